@@ -15,21 +15,19 @@ const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// use little_raft_cluster::Config;
 /// use std::time::Duration;
 ///
-/// // These three found the group. Any other host with the same settings asks them to add it.
-/// let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).bootstrapping().joining();
-/// config.call_timeout = Duration::from_secs(5);
+/// // These three bootstrap the group. Any other host with these settings asks them to add it. let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).bootstrapping().joining(); config.call_timeout = Duration::from_secs(5);
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
     /// The addresses at which to look for the group, as their hosts give them to
-    /// [`Host::open`](crate::Host::open). For founders, it is the list of all founders. For anybody
-    /// else, one member is enough. A replica remembers the members, so the list may change or go
-    /// out of date.
+    /// [`Host::open`](crate::Host::open). An initial member must list all initial members. For
+    /// anybody else, one member is enough. A replica remembers the members, so the list may change
+    /// or go out of date.
     pub seeds: Vec<String>,
-    /// Whether a replica without data offers to found the group. Default: never.
+    /// Whether an empty replica offers to bootstrap the group. Default: never.
     pub bootstrap: Bootstrap,
-    /// Whether a replica without data agrees to be a founder with somebody else's initial state.
+    /// Whether an empty replica accepts a bootstrap that another initial member has started.
     /// Default: never.
     pub consent: Consent,
     /// Whether a replica asks to be made a voter. Default: never.
@@ -54,10 +52,10 @@ pub struct Config {
     /// replica does so while some member is down or behind. A member that misses more has to start
     /// over with a new snapshot. Default: 512 MiB.
     pub catch_up_bytes: usize,
-    /// How long after a change the replicas compare their states, or `None` if they should not. A
-    /// state that takes long to hash is compared less often. A replica that differs from a quorum
-    /// [ends](crate::error::FenceReason::Diverged). If no quorum agrees, they all warn, and nobody is sent a
-    /// snapshot. A [`Store`](crate::Store) is only compared if it has a
+    /// How long after a change the replicas check that their states agree, or `None` if they should
+    /// not. A state that takes long to hash is checked less often. A replica that differs from a
+    /// quorum is [fenced](crate::error::FenceReason::Diverged). If no quorum agrees, they all warn,
+    /// and nobody is sent a snapshot. A [`Store`](crate::Store) is only compared if it has a
     /// [digest](crate::Store::digest). Default: 5 s.
     pub consistency_check_interval: Option<Duration>,
     /// Replicas only compare their states if they run the same release. By default, that means the
@@ -71,8 +69,8 @@ pub struct Config {
     pub max_pending_bytes: usize,
 }
 
-/// Whether a replica offers to found its group. It only does if it has no data, and its own address
-/// is among the [seeds](Config::seeds).
+/// Whether a replica offers to bootstrap its group. It only does if it is empty, and its own
+/// address is among the [seeds](Config::seeds).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Bootstrap {
@@ -84,8 +82,8 @@ pub enum Bootstrap {
     Restore,
 }
 
-/// Whether a replica without data agrees to found a group on the terms of another founder that
-/// lists it. It then gets that founder's initial state.
+/// Whether an empty replica accepts a bootstrap that another initial member has started. It then
+/// gets that member's initial state.
 ///
 /// This lets an operator create or restore a group with a command to just one of its hosts, which
 /// calls [`Handle::bootstrap`](crate::Handle::bootstrap).
@@ -93,7 +91,7 @@ pub enum Bootstrap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consent {
-    /// It only becomes a founder by making the same offer as the others.
+    /// It only becomes an initial member by making the same offer as the others.
     Never,
     /// It agrees to a restore, unless it is restoring something itself.
     ToRestore,
@@ -134,23 +132,24 @@ impl Config {
         }
     }
 
-    /// Offers to found the group, with the seeds as its voters. That happens once **all** of them
-    /// are running, have no data, and make this offer with the same list and initial state.
+    /// Offers to bootstrap the group, with the seeds as its voters. That happens once **all** of
+    /// them are running, have no data, and make this offer with the same list and initial state.
     ///
-    /// You can leave this on for good. It only founds a second group if every founder has lost its
-    /// whole directory, and none of them has heard from the old group since it was started. With a
-    /// single founder, that takes only one lost disk, so see [`FenceReason::Superseded`](crate::error::FenceReason).
+    /// You can leave this on for good. It only creates a second group if every initial member has
+    /// lost its whole directory, and none of them has heard from the old group since it was
+    /// started. With a sole initial member, that takes only one lost disk, so see
+    /// [`FenceReason::Superseded`](crate::error::FenceReason::Superseded).
     #[must_use]
     pub fn bootstrapping(self) -> Config {
         Config { bootstrap: Bootstrap::New, ..self }
     }
 
-    /// Like [`bootstrapping`](Self::bootstrapping), but on purpose in the place of an earlier group, whose
-    /// members we ignore from now on. Keep those off, or your clients may find two groups. A replica
-    /// that still has data keeps it, so [erase](crate::Host::erase) that first.
+    /// Like [`bootstrapping`](Self::bootstrapping), but deliberately replaces an earlier group,
+    /// whose members we ignore from now on. Keep those off, or your clients may find two groups. A
+    /// replica that still has data keeps it, so [erase](crate::Host::erase) that first.
     ///
-    /// Go back to `bootstrapping` afterwards. Otherwise a lone founder that loses its disk restores the
-    /// old backup again, and nothing stops it.
+    /// Go back to `bootstrapping` afterwards. Otherwise a sole initial member that loses its disk
+    /// restores the old backup again, and nothing stops it.
     #[must_use]
     pub fn restoring(self) -> Config {
         Config { bootstrap: Bootstrap::Restore, ..self }

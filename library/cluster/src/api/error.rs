@@ -32,8 +32,8 @@ pub enum Error {
     NotMember(NotMemberReason),
     /// This replica has stopped for good, for this reason.
     Fenced(FenceReason),
-    /// This replica is importing a snapshot, or has just started and has yet to catch up with what
-    /// it may have shown before.
+    /// This replica is restoring a snapshot, or has just started and its state may still be older
+    /// than what readers saw before the restart.
     NotCurrent,
     /// The log has a command or a snapshot that this version of the program cannot read, for this
     /// reason. See [`State`](crate::State#changing-your-types).
@@ -45,7 +45,7 @@ pub enum Error {
     Unserializable(little_raft_codec::Error),
     /// The command has 1 GiB or more, or the note has more than 4 KiB.
     TooLarge,
-    /// The snapshot could not be exported or written. The reason was logged.
+    /// The snapshot could not be taken or written. The reason was logged.
     SnapshotFailed,
     /// After the membership change, too few voters would be up to date to form a quorum.
     NoQuorum,
@@ -55,7 +55,7 @@ pub enum Error {
     UnknownAddress,
     /// No replica of the group's name has answered at the address that was supposed to be added.
     NoAnswer,
-    /// The replica that was supposed to be added has the data of another founding.
+    /// The replica that was supposed to be added belongs to another group of the same name.
     OtherGroup,
     /// The replica that was supposed to become the leader is not a voter.
     NotVoter,
@@ -83,41 +83,42 @@ pub enum BootstrapRefusal {
 /// Why a replica is not a member yet. Its log says the same, under the target
 /// `little_raft_cluster::waiting`, which you can switch off if you give advice of your own.
 ///
-/// If only an operator can end the wait, calls fail at once. Otherwise they wait along, and only
+/// If only an operator can end the wait, calls fail at once. Otherwise they are queued, and only
 /// fail with this when they time out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum NotMemberReason {
-    /// Nothing stands in the way of the founding so far.
+    /// The bootstrap is in progress, and nothing has blocked it so far.
     Bootstrapping,
     /// The group exists, and we have asked to be added.
     Joining,
     /// We need an answer from these addresses.
     NoAnswer { addresses: Vec<String> },
-    /// These founders are running, but don't offer to found the group.
+    /// These initial members are running, but don't offer to bootstrap the group.
     NoOffer { addresses: Vec<String> },
-    /// None of the seeds has the group, and we are no founder.
+    /// None of the seeds has the group, and we are not bootstrapping it.
     NoGroup,
-    /// The founder at `address` has this other list of founders.
+    /// The replica at `address` has a different list of initial members.
     OtherInitialMembers { address: String, initial_members: Vec<String> },
-    /// The founder at `address` has another initial state.
+    /// The replica at `address` has a different initial state.
     OtherState { address: String },
     /// The group exists, as this member says, and nobody has added us.
     NotAdded { member: String },
     /// The group has a member at our address, but we don't have that member's data.
     Wiped,
-    /// We would be a founder, but since our start we have heard of a group of that name at `member`.
+    /// We would bootstrap the group, but since our start we have heard of a group of that name at
+    /// `member`.
     EarlierGroup { member: String },
-    /// We would be a founder, but our host or our store has had this group before, and its folder
+    /// We would bootstrap the group, but our host or our store has had it before, and its directory
     /// is missing. A crash in [`bootstrap_from`](crate::Handle::bootstrap_from) has the same effect.
     Lost,
     /// Our data is that of the member at another address.
     Moved { from: String },
 }
 
-/// Why a replica has stopped for good. It keeps its data, and gives the same reason at every start
-/// until you [erase](crate::Host::erase) it.
+/// Why a replica is fenced, which means that it has stopped for good. It keeps its data, and gives
+/// the same reason at every start until you [erase](crate::Host::erase) it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FenceReason {
@@ -125,8 +126,8 @@ pub enum FenceReason {
     Removed,
     /// Its directory is an old copy. A peer remembers a start or an entry that it lacks.
     RolledBack,
-    /// It founded its group alone, and has since been reached by an earlier group of that name,
-    /// which had a member at its address. Most likely its disk was wiped. To keep the new
+    /// It bootstrapped its group alone, and has since been reached by an earlier group of that
+    /// name, which had a member at its address. Most likely its disk was wiped. To keep the new
     /// group anyway, start it once with [`Config::restoring`](crate::Config::restoring).
     Superseded,
     /// Its state differs from that of a quorum; see

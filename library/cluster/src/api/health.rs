@@ -19,7 +19,7 @@ pub struct Health {
     /// Problems that it lives with, such as a disk that is filling up or a peer that it has to
     /// ignore. The texts are for people, and may change in any release.
     pub warnings: Vec<String>,
-    /// Why its latest snapshot or export has failed, if it has. That is among the warnings too.
+    /// Why its latest snapshot failed, if it did. This is among the warnings too.
     pub snapshot_error: Option<String>,
     /// The address of the leader, if this replica is hearing from one.
     pub leader: Option<String>,
@@ -69,11 +69,12 @@ pub struct MemberHealth {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Phase {
-    /// It is [not a member](crate::error::NotMemberReason), and waits for other founders or for an operator.
+    /// It is [not a member](crate::error::NotMemberReason), and waits for the other initial members
+    /// or for an operator.
     Waiting,
     /// It has asked to be added or has been added, and has none of the group's data yet.
     Joining,
-    /// It is receiving or importing a snapshot, or is more than an election timeout behind.
+    /// It is receiving or restoring a snapshot, or is more than an election timeout behind.
     Loading,
     /// It is up to date, and hears from a leader.
     Serving,
@@ -85,7 +86,7 @@ pub enum Phase {
     Outdated,
     /// It was removed from the group.
     Removed,
-    /// It was stopped, has failed, or has come to another [`FenceReason`](crate::error::FenceReason).
+    /// It was stopped, has failed, or is [fenced](crate::error::FenceReason) for another reason.
     Stopped,
     /// The leader does not hear from this member. It may be down, cut off, or stuck on its disk.
     Unreachable,
@@ -128,7 +129,7 @@ pub struct Note {
 pub struct Update {
     /// The leader, if this replica is hearing from one.
     pub leader: Option<ReplicaID>,
-    /// The replica's current term. It shows that a leader has lost its office and won it back, and
+    /// The replica's current term. It reveals that a leader was deposed and then elected again, and
     /// it can fence a leader's commands; see [`Store::apply`](crate::Store::apply).
     pub term: Term,
     /// The index up to which the log has been applied here. It grows whenever the state changes,

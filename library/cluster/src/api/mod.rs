@@ -1,4 +1,12 @@
-//! What a user provides and gets back.
+//! What a user provides and gets back. `lib.rs` gives these types their public paths.
+//!
+//! * `state`, `store`: the two traits, of which a user implements one.
+//! * `command`, `snapshot_writer`: how a store's commands and data become bytes.
+//! * `dyn_store`: a store with its type erased, as the rest of the library sees it.
+//! * `config`: the settings of a replica.
+//! * `address`: the addresses of hosts, and the names of groups.
+//! * `pending`, `error`: the result of a call.
+//! * `health`, `progress`: what a replica reports about itself and its snapshots.
 
 pub(crate) mod address;
 pub(crate) mod command;

@@ -18,7 +18,7 @@ pub struct SnapshotProgress {
     pub task: SnapshotTask,
     /// How many bytes are done.
     pub bytes: u64,
-    /// How many bytes there are. An export does not know that in advance.
+    /// The total number of bytes, which is unknown while a snapshot or a backup is being written.
     pub total: Option<u64>,
 }
 
@@ -106,7 +106,7 @@ impl<T> Metered<T> {
         Metered { inner, meter, error: None }
     }
 
-    /// Returns our first error if there was one, and otherwise the result of whoever has used us.
+    /// Returns the first I/O error if there was one, and otherwise `result`.
     pub(crate) fn finish<R>(self, result: io::Result<R>) -> io::Result<R> {
         self.error.map_or(result, Err)
     }
@@ -148,7 +148,7 @@ impl<T: Write> Write for Metered<T> {
     }
 }
 
-// Whoever goes back to read what it has written starts the meter over.
+// A caller that seeks back to verify what it has written resets the meter.
 impl<T: Seek> Seek for Metered<T> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.inner.seek(to).inspect(|position| self.meter.set(*position))

@@ -22,12 +22,12 @@ pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 /// });
 /// ```
 pub struct SnapshotWriter {
-    content: Content,
+    data: Data,
 }
 
 type WriteView = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 
-enum Content {
+enum Data {
     Stream(WriteView),
     /// The clone of a `State`. Unlike a stream, we can look into it, and read it back.
     Value(Box<dyn Value>),
@@ -42,7 +42,7 @@ pub(crate) enum Encoder {
     Buffered,
 }
 
-/// Where an export goes.
+/// Where a snapshot is written.
 pub(crate) trait Medium: Read + Write + Seek {}
 
 impl<T: Read + Write + Seek> Medium for T {}
@@ -56,43 +56,43 @@ impl SnapshotWriter {
     pub fn new(
         write: impl FnOnce(&mut dyn Write) -> StoreResult<()> + Send + 'static,
     ) -> SnapshotWriter {
-        SnapshotWriter { content: Content::Stream(Box::new(write)) }
+        SnapshotWriter { data: Data::Stream(Box::new(write)) }
     }
 
     pub(crate) fn of_value(state: impl State) -> SnapshotWriter {
-        SnapshotWriter { content: Content::Value(Box::new(state)) }
+        SnapshotWriter { data: Data::Value(Box::new(state)) }
     }
 
     /// Writes the data from the current position on.
     pub(crate) fn write(self, to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>> {
-        match self.content {
-            Content::Stream(write) => write_buffered(write, to).map(|()| None),
-            Content::Value(value) => value.write(to, encoder),
+        match self.data {
+            Data::Stream(write) => write_buffered(write, to).map(|()| None),
+            Data::Value(value) => value.write(to, encoder),
         }
     }
 
     /// A hash that ignores order, because two equal `HashMap`s are written in different ones. Fails
     /// if the data cannot be written.
     pub(crate) fn fingerprint(self) -> io::Result<u64> {
-        match self.content {
-            Content::Stream(write) => {
+        match self.data {
+            Data::Stream(write) => {
                 let mut fingerprint = Fingerprint::default();
                 write_buffered(write, &mut fingerprint)?;
                 Ok(fingerprint.sum)
             }
-            Content::Value(value) => value.fingerprint(),
+            Data::Value(value) => value.fingerprint(),
         }
     }
 
-    /// What replicas compare if their store is a [`State`].
+    /// The digest for the consistency check, if the store is a [`State`].
     pub(crate) fn digest_of_value(self) -> Option<u64> {
-        let Content::Value(value) = self.content else { return None };
+        let Data::Value(value) = self.data else { return None };
         value.digest()
     }
 
     /// For a [`State`], a hash that depends on the order of its lists, and so of its `HashSet`s.
     pub(crate) fn ordered_digest_of_value(&self) -> Option<u64> {
-        let Content::Value(value) = &self.content else { return None };
+        let Data::Value(value) = &self.data else { return None };
         value.ordered_digest()
     }
 }
@@ -159,6 +159,6 @@ impl Write for Fingerprint {
 
 impl fmt::Debug for SnapshotWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Export").finish_non_exhaustive()
+        f.debug_struct("SnapshotWriter").finish_non_exhaustive()
     }
 }

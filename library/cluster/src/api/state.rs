@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// All your data must be inside the value, and its clones must not share any that changes. For an
 /// object with files, channels or skipped fields, implement [`Store`](crate::Store) instead.
 /// Replicas [compare](crate::Config::consistency_check_interval) their states, and one that differs from a
-/// quorum ends.
+/// quorum is fenced.
 ///
 /// A snapshot begins with a clone of the value, and the replica cannot apply anything until that
 /// is done. If it takes too long, keep the large parts in a persistent collection, such as

@@ -55,22 +55,23 @@ use std::io::{self, ErrorKind, Read};
 ///
 /// # Restarts
 ///
-/// With just these three methods, a replica exports its store whenever it compacts its log. At each
-/// start, it imports the latest export and applies the rest of the log again, so your store needs
-/// neither transactions nor fsyncs. If it has them, also implement [`commit`](Self::commit) and
-/// [`committed`](Self::committed). Then a start continues where the store left off, and it is only
-/// exported for a backup, or for a replica that is too far behind.
+/// With just these three methods, a replica takes a snapshot whenever it compacts its log. At each
+/// start, it restores the latest snapshot and applies the rest of the log again, so your store
+/// needs neither transactions nor fsyncs. If it has them, also implement [`commit`](Self::commit)
+/// and [`committed`](Self::committed). Then a start continues where the store left off, and a
+/// snapshot is only taken for a backup, or for a replica that is too far behind.
 ///
 /// Either way, an effect outside of the store, like the message above, is repeated when a command
-/// is applied again, and skipped when an import takes the place of a command.
+/// is applied again, and skipped when a snapshot takes the place of a command.
 ///
 /// # Errors
 ///
 /// If a method fails or panics, this replica stops and hides its store, and the others carry on.
 /// Nothing is lost, because the log still has the command. Drop the [`Handle`](crate::Handle), open
-/// the store again, and start it once the cause is gone. The exceptions are a failed export, which
-/// we try again later, and the error [`outdated`]. A leader hands over if its store has been stuck,
-/// behind or unable to export for ten election timeouts, and another voter's has not.
+/// the store again, and start it once the cause is gone. The exceptions are a failure to take a
+/// snapshot, which we retry later, and the error [`outdated`]. A leader hands over if its store has
+/// been stuck, behind or unable to take a snapshot for ten election timeouts, and another voter's
+/// has not.
 #[diagnostic::on_unimplemented(note = "for a plain value, implement `State`")]
 pub trait Store: Send + Sync + 'static {
     /// The commands that change the store: any type with serde's two traits, or your own
@@ -90,7 +91,7 @@ pub trait Store: Send + Sync + 'static {
     const IS_VALUE: bool = false;
 
     /// Applies a committed command. This must be deterministic. To refuse a command, say so in its
-    /// outcome, and only fail if this replica's own machine has let you down.
+    /// outcome, and only fail for a local problem, such as a disk error.
     ///
     /// `term` is that of the leader that appended the command, and is the same at every replica. A
     /// task that runs at the leader can put [its own term](crate::health::Update::term) into its commands,
@@ -98,16 +99,16 @@ pub trait Store: Send + Sync + 'static {
     fn apply(&mut self, command: Self::Command, term: Term) -> StoreResult<Self::Outcome>;
 
     /// Freezes a view of all data, for example by beginning a read transaction. Another thread then
-    /// writes that view, while further commands or even an import go on, so **the closure must not
+    /// writes that view, while further commands or even a restore go on, so **the closure must not
     /// look at the live data.** Commands wait while this method runs. The view must have all that
     /// was [committed](Self::commit), even without `sync`.
     ///
-    /// Every release that runs in your group has to be able to import the result.
+    /// Every release that runs in your group has to be able to restore the result.
     fn snapshot(&self) -> StoreResult<SnapshotWriter>;
 
-    /// Replaces **all** data with that of an export, which has passed its checksum. You may do that
-    /// in several transactions. If it is interrupted, nobody sees the store until another import
-    /// has succeeded.
+    /// Replaces **all** data with that of a snapshot, which has passed its checksum. You may do
+    /// that in several transactions. If it is interrupted, nobody sees the store until another
+    /// restore has succeeded.
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
 
     /// Like [`restore`](Self::restore), but for [`backup::restore`](crate::backup::restore) and
@@ -119,13 +120,13 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Stores `position` atomically with all changes since the previous call. We call this after
-    /// each log entry, which can have many commands, and before and after an import. Nobody reads
+    /// each log entry, which can have many commands, and before and after a restore. Nobody reads
     /// the store while it has changes that are not committed.
     ///
     /// If `sync` is set, everything must be durable when you return, because we are about to
     /// compact the log. Otherwise you may keep it in memory, as long as reads see it. A crash must
-    /// always leave the data exactly as it was at one of these calls, unless it interrupts an
-    /// import.
+    /// always leave the data exactly as it was at one of these calls, unless it interrupts a
+    /// restore.
     fn commit(&mut self, _position: Position, _sync: bool) -> StoreResult<()> {
         Ok(())
     }
@@ -137,13 +138,13 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// A hash of the data, which must be the same for stores that have applied the same commands,
-    /// whether or not they have been imported on the way. While it is `None`, this replica is not
-    /// [compared](crate::Config::consistency_check_interval) with the others.
+    /// whether or not they have restored a snapshot on the way. While it is `None`, this replica is
+    /// not [compared](crate::Config::consistency_check_interval) with the others.
     ///
     /// Commands wait while this runs, so a large store should keep a running hash, such as the sum
-    /// of the hashes of its rows. Founders compare this too. Without it, they only check that their
-    /// exports have the same bytes in some order. Either way, they all start from the first one's
-    /// data.
+    /// of the hashes of its rows. The initial members also compare this at the bootstrap. Without
+    /// it, they only check that their snapshots have the same bytes in some order. Either way, they
+    /// all start from the first one's data.
     fn digest(&self) -> StoreResult<Option<u64>> {
         Ok(None)
     }
@@ -181,7 +182,7 @@ pub fn outdated(reason: impl Display) -> StoreError {
 }
 
 /// Says how far a [`Store`] has applied the log, and whose log that is. Keep it as bytes or with
-/// serde, and leave it out of your exports and digests, because each replica has its own.
+/// serde, and leave it out of your snapshots and digests, because each replica has its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     pub(crate) owner: Owner,
@@ -192,7 +193,8 @@ pub struct Position {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) group: u64,
-    /// The first ID of its folder, which stays the same when it moves.
+    /// The first replica ID that its directory had. Unlike the current ID, this survives a move to
+    /// another address.
     pub(crate) replica: ReplicaID,
 }
 

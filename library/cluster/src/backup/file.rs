@@ -44,10 +44,10 @@ pub(crate) const IF_CORRUPT: &str = "use another backup";
 /// ```
 ///
 /// # Errors
-/// If the export or the disk fails, if a state cannot be serialized and read back, or if a store's
-/// position shows that its import was interrupted. Rather than fill a disk that a log may need, it
-/// fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny disk. It
-/// fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
+/// If the snapshot or the disk fails, if a state cannot be serialized and read back, or if a
+/// store's position shows that a restore was interrupted. Rather than fill a disk that a log may
+/// need, it fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny
+/// disk. It fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     let store: &dyn DynStore = store;
     store.check_complete()?;
@@ -68,7 +68,7 @@ pub(crate) fn write_from(path: &Path, writer: SnapshotWriter, meters: &Meters) -
     written.map(drop).map_err(|error| explain(error, "write", &path))
 }
 
-/// A slip in the path must not destroy a log, or anything else.
+/// A mistyped path must not destroy a log, or anything else.
 fn check_replaceable(path: &Path) -> io::Result<()> {
     let length = match files().metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

@@ -18,7 +18,7 @@ use std::path::Path;
 pub struct Inspection {
     /// The address that the replica has in its group.
     pub address: String,
-    /// Why it has stopped for good, if it has.
+    /// Why it is fenced, if it is.
     pub fenced: Option<FenceReason>,
     /// The addresses of the voters and learners in the latest membership of its log.
     pub members: Vec<String>,
@@ -29,11 +29,11 @@ pub struct Inspection {
     pub commit: Index,
     /// The size of its snapshot. It is 0 for a store that keeps its own position.
     pub snapshot_bytes: u64,
-    /// The command in which its last run died. It is only known from the second death on.
+    /// The command that crashed its last run. It is only known from the second crash on.
     pub fatal_command: Option<CommandPlace>,
 }
 
-/// The names of the groups that have a folder in a host's directory, in order.
+/// The names of the groups in a host's directory, in order.
 ///
 /// # Errors
 /// If the directory cannot be read.
@@ -51,8 +51,8 @@ pub fn list_groups(dir: impl AsRef<Path>) -> io::Result<Vec<String>> {
 /// [`inspect`], this is quick, and also works while that replica is running.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidInput`] if this cannot be the name of a group, or if the folder belongs to
-/// another. Any other error means that there are files which we cannot read.
+/// [`ErrorKind::InvalidInput`] if this cannot be the name of a group, or if its directory belongs
+/// to another group. Any other error means that there are files which we cannot read.
 pub fn has_data(dir: impl AsRef<Path>, group: &str) -> io::Result<bool> {
     check_group_name(group)?;
     let meta = read_meta(&group_path(dir.as_ref(), group), group)?;

@@ -1,4 +1,12 @@
 //! Backups, and what you can do with the directory of a stopped replica.
+//!
+//! [`Handle::write_backup`](crate::Handle::write_backup) backs up a running group. Load the file
+//! with [`read()`] or [`restore()`] to get the initial state of a new group. If a group can no
+//! longer run, [`inspect()`] tells you what each replica has, and [`recover()`] rebuilds the state
+//! from their directories.
+
+// `file` writes and reads backups, `recover` rebuilds a state from the logs of stopped replicas,
+// and `inspect` describes one such replica.
 
 pub(crate) mod file;
 pub(crate) mod inspect;

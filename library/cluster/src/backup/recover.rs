@@ -1,4 +1,4 @@
-//! Gets the state out of a group that cannot run any more, so that it can found a new one.
+//! Gets the state out of a group that cannot run any more, to bootstrap a new group from it.
 //!
 //! This is an election among directories (§5.4.1). Every committed entry is on a quorum, so the
 //! most up-to-date log of any quorum has all of them.
@@ -66,7 +66,7 @@ impl Recovery {
     }
 }
 
-/// The folder of one stopped replica.
+/// What we have read from the directory of one stopped replica.
 pub(super) struct Survivor {
     /// The host's directory, as the user has named it.
     host_dir: PathBuf,
@@ -91,7 +91,7 @@ pub(super) struct Survivor {
 /// With a quorum, the state has every write that was ever acknowledged, provided that the old group
 /// never runs again. It may also have some whose callers were told that they had failed, because we
 /// cannot know which of the last entries were committed. To go on with it, [erase](crate::Host::erase) the group
-/// everywhere, and give the state to each founder along with
+/// everywhere, and give the state to each initial member along with
 /// [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
@@ -129,7 +129,7 @@ fn read_survivors(dirs: &[PathBuf], group: &str) -> io::Result<Vec<Survivor>> {
             && first.member_meta.group != survivor.member_meta.group
         {
             let text = format!(
-                "{} and {} come from different foundings of the group: leave one of them out",
+                "{} and {} belong to different groups of the same name: leave one of them out",
                 first.dir.path.display(),
                 survivor.dir.path.display()
             );
@@ -187,8 +187,7 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
     // A directory that was rolled back cannot vouch for what its replica has acknowledged.
     let is_present = |id| {
         survivors.iter().any(|Survivor { member_meta, last, .. }| {
-            let mut marks =
-                survivors.iter().filter_map(|detector| detector.applied_record.marks.get(&id));
+            let mut marks = survivors.iter().filter_map(|peer| peer.applied_record.marks.get(&id));
             let is_current = marks.all(|mark| member_meta.incarnations.covers(*mark, last.index));
             member_meta.id == id
                 && member_meta.fenced != Some(FenceReason::RolledBack)
@@ -209,7 +208,7 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
 }
 
 impl Survivor {
-    /// `None` if the folder is blank.
+    /// `None` if the replica has never been a member.
     pub(super) fn read(dir: &Path, group: &str) -> io::Result<Option<Survivor>> {
         let group_dir = &group_path(dir, group);
         // If we skipped a path that is only mistyped, we might skip the newest log.

@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 const LINGER: Duration = Duration::from_micros(150);
 /// After a quicker write, lingering would cost more than the entry that it saves.
 const MIN_WRITE_TIME: Duration = Duration::from_micros(200);
-/// We don't linger for this few proposals. One is the stamp, which only joins a batch later.
+/// We don't linger if only this many proposals are missing. One of them is the leader's stamp,
+/// which is added to a batch later.
 const NEGLIGIBLE: usize = 2;
 /// With this many proposals, each one's share of the fsync is small anyway.
 const ENOUGH: usize = 100;
@@ -32,18 +33,18 @@ pub(crate) struct Batcher {
     /// When we offered the entry that the core is writing, if a hold should follow that write.
     write_began_at: Option<Instant>,
     hold_until: Option<Instant>,
-    /// The number of transitions in the latest entry, or 0 if we should not linger for as many.
+    /// The number of transitions in the latest entry, which we expect again. 0 turns lingering off.
     expected: usize,
 }
 
 impl Batcher {
-    /// If we must not propose now, returns when we may at the latest.
+    /// If proposals are being held back, returns the time at which the hold expires.
     pub(crate) fn holds_until(&self, now: Instant) -> Option<Instant> {
         self.hold_until.filter(|until| now < *until)
     }
 
-    /// Call this before you offer these proposals. If it returns true, a short hold has begun
-    /// instead. That happens at most once for each entry.
+    /// Decides whether to wait for more than these proposals, and if so, begins a short hold. That
+    /// happens at most once for each entry.
     pub(crate) fn lingers(&mut self, proposals: usize, now: Instant) -> bool {
         let are_more_likely = proposals + NEGLIGIBLE < take(&mut self.expected).min(ENOUGH);
         if are_more_likely {
@@ -52,27 +53,27 @@ impl Batcher {
         are_more_likely
     }
 
-    /// Call this when you offer the core a batch. If more proposals are waiting than fit into it,
-    /// a hold would only make that backlog longer.
+    /// Starts timing the write of a batch that we offer the core. If more proposals are waiting
+    /// than fit into it, a hold would only make that backlog longer.
     pub(crate) fn on_offered(&mut self, now: Instant, has_backlog: bool) {
         self.write_began_at = if has_backlog { None } else { Some(now) };
     }
 
-    /// Call this for each transition that the core has taken.
+    /// Counts a transition that the core has taken.
     pub(crate) fn on_appended(&mut self) {
         self.in_flight += 1;
         self.expected += 1;
     }
 
-    /// Call this when the core has turned proposals down, so that we don't offer them in a busy
+    /// Holds back proposals that the core has turned down, so that we don't offer them in a busy
     /// loop.
     pub(crate) fn on_turned_down(&mut self, retry_at: Instant) {
         self.write_began_at = None;
         self.hold_until = Some(retry_at);
     }
 
-    /// Call this for each transition that is applied. Early in a term, some are not our proposals,
-    /// which at worst ends a hold too soon.
+    /// Counts an applied transition, and ends the hold after the last one. Early in a term, some
+    /// are not our proposals, which at worst ends a hold too soon.
     pub(crate) fn on_applied(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
         if self.in_flight == 0 {
@@ -80,7 +81,7 @@ impl Batcher {
         }
     }
 
-    /// Call this at the end of each iteration, when its entry is durable.
+    /// Begins a hold now that the entry is durable, for as long as its write took.
     pub(crate) fn on_persisted(&mut self, now: Instant) {
         let Some(write_began_at) = self.write_began_at.take() else { return };
         let write_time = now - write_began_at;

@@ -3,7 +3,7 @@
 //! We keep telling whoever leads what we want, until a leader answers that it is so, or that it
 //! cannot be done. Each time, the leader takes at most one step.
 //!
-//! To add a replica, we first have to ask its address who is there.
+//! To add a replica, we first send a discovery request to its address to learn its ID.
 
 use crate::api::address::Address;
 use crate::api::config::Config;
@@ -111,7 +111,7 @@ impl Changes {
         self.waiting.iter().any(|call| call.wants(change))
     }
 
-    /// The addresses that we should ask now, each with its question.
+    /// The discovery requests that are due, each with its destination.
     pub(crate) fn take_discovery_requests(
         &mut self, now: Instant,
     ) -> Vec<(Address, DiscoveryRequest)> {
@@ -130,12 +130,12 @@ impl Changes {
         requests
     }
 
-    /// The inquiry with this nonce has found a replica that can be added, or one that cannot.
+    /// Handles the response to a discovery request: a replica to add, or why it cannot be added.
     pub(crate) fn on_found(
-        &mut self, answered: u64, found: Result<Newcomer, Error>, wakers: &mut Wakers,
+        &mut self, response_nonce: u64, found: Result<Newcomer, Error>, wakers: &mut Wakers,
     ) {
         let has_asked =
-            |call: &Call| matches!(call.goal, Goal::Find { nonce, .. } if nonce == answered);
+            |call: &Call| matches!(call.goal, Goal::Find { nonce, .. } if nonce == response_nonce);
         let Some(position) = self.waiting.iter().position(has_asked) else { return };
         match found {
             Ok(newcomer) => self.waiting[position].goal = Goal::Change(Change::Add(newcomer)),

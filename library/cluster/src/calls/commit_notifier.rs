@@ -1,9 +1,9 @@
 //! Tells a follower at once when the commands that it has forwarded are committed.
 //!
 //! Its callers only get their outcomes when it applies those commands itself. The core waits a
-//! millisecond before it announces a commit, in case a new entry can carry the news. But a caller
-//! with one write in flight has no new entry until it hears of the last. So such a follower gets a
-//! heartbeat of its own, and the others, for whom nobody is waiting, cost no extra message.
+//! millisecond before it announces a commit, in case a new entry can carry the commit index. But a
+//! caller with one write in flight has no new entry until it hears of the last. So such a follower
+//! gets a heartbeat of its own, and the others, for whom nobody is waiting, cost no extra message.
 
 use crate::protocol::message::RaftBody;
 use little_raft::{Body, Index, LogId, ReplicaID};
@@ -29,7 +29,7 @@ impl CommitNotifier {
         self.waiting.entry(from).or_default();
     }
 
-    /// Call this for each message from the core.
+    /// Remembers the core's latest `Append` to each waiting follower.
     pub(crate) fn on_outgoing(&mut self, to: ReplicaID, body: &RaftBody) {
         if let Some(sent) = self.waiting.get_mut(&to)
             && let Body::Append { prev, ref entries, commit, sent_at } = *body
@@ -40,8 +40,8 @@ impl CommitNotifier {
         }
     }
 
-    /// Call this at the end of each iteration, and say whether any proposals have yet to go into
-    /// the log. Returns the heartbeats to send.
+    /// Returns the heartbeats to send. `has_proposals` says whether any proposals have yet to go
+    /// into the log.
     pub(crate) fn take_due(
         &mut self, commit: Index, has_proposals: bool,
     ) -> Vec<(ReplicaID, RaftBody)> {
@@ -72,29 +72,29 @@ mod tests {
         Body::Append { prev, entries: Vec::new(), commit, sent_at: Duration::from_secs(1) }
     }
 
-    fn receivers(events: &mut CommitNotifier, commit: Index) -> Vec<ReplicaID> {
-        events.take_due(commit, false).into_iter().map(|(to, _)| to).collect()
+    fn receivers(notifier: &mut CommitNotifier, commit: Index) -> Vec<ReplicaID> {
+        notifier.take_due(commit, false).into_iter().map(|(to, _)| to).collect()
     }
 
     #[test]
     fn only_the_follower_that_has_forwarded_hears_of_the_commit_and_only_once() {
-        let mut events = CommitNotifier::default();
-        events.on_forward(2);
+        let mut notifier = CommitNotifier::default();
+        notifier.on_forward(2);
         for follower in [2, 3] {
-            events.on_outgoing(follower, &append(5, 4));
+            notifier.on_outgoing(follower, &append(5, 4));
         }
-        assert!(receivers(&mut events, 4).is_empty());
-        assert_eq!(receivers(&mut events, 5), [2]);
-        events.on_outgoing(2, &append(6, 5));
-        assert!(receivers(&mut events, 6).is_empty());
+        assert!(receivers(&mut notifier, 4).is_empty());
+        assert_eq!(receivers(&mut notifier, 5), [2]);
+        notifier.on_outgoing(2, &append(6, 5));
+        assert!(receivers(&mut notifier, 6).is_empty());
     }
 
     #[test]
     fn a_busy_leader_sends_no_extra_message() {
-        let mut events = CommitNotifier::default();
-        events.on_forward(2);
-        events.on_outgoing(2, &append(5, 4));
-        events.on_outgoing(2, &append(6, 5));
-        assert!(receivers(&mut events, 5).is_empty());
+        let mut notifier = CommitNotifier::default();
+        notifier.on_forward(2);
+        notifier.on_outgoing(2, &append(5, 4));
+        notifier.on_outgoing(2, &append(6, 5));
+        assert!(receivers(&mut notifier, 5).is_empty());
     }
 }

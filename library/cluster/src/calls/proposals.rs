@@ -102,13 +102,13 @@ impl Proposals {
         batch
     }
 
-    /// Call this when the oldest proposal is in the log.
+    /// Removes the oldest proposal, which the core has appended to its log.
     pub(crate) fn pop(&mut self) {
         self.has_appended = true;
         self.remove_oldest();
     }
 
-    /// Call this with the term of each status.
+    /// Checks that the core has only appended our proposals in their own term.
     ///
     /// A replica that applies an entry of a later term concludes that its remaining commands are
     /// lost, and sends them again. If the core had appended them in that later term, they would be

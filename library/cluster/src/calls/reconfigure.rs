@@ -38,25 +38,25 @@ pub(crate) struct ChangeRequest {
 /// also refuse it. So the caller tells us which ones we may forget (thesis §6.3).
 #[derive(Default)]
 struct Session {
-    /// The lowest number that the caller may still ask for. We ignore late envelopes below it.
+    /// The lowest number that the caller may still ask for. We ignore late messages below it.
     oldest: u64,
-    /// By their numbers.
-    records: BTreeMap<u64, Record>,
+    /// The changes that we remember, by their numbers.
+    records: BTreeMap<u64, ChangeRecord>,
 }
 
-/// What we remember about a change, so that a repeated envelope does not repeat a step.
-struct Record {
+/// What we remember about a change, so that a repeated message does not repeat a step.
+struct ChangeRecord {
     caller: ReplicaID,
     /// The commit index at its first step. A learner that has reached it has caught up.
     first_commit: Index,
     /// Once we have proposed a probe, an index that was not committed yet at that time.
     probe: Option<Index>,
-    stage: Stage,
+    stage: ChangeStage,
 }
 
 /// How far a change has got.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum ChangeStage {
     Begun,
     /// We have tried to transfer the leadership, which we only do once for each change.
     TriedTransfer,
@@ -75,8 +75,8 @@ enum Step {
 }
 
 impl Reconfigurer {
-    /// Treat the request like a read: first let the core confirm that we still lead, and then call
-    /// this. Otherwise we could answer from a membership that is out of date.
+    /// Queues a request. As for a read, the core must first have confirmed that we still lead.
+    /// Otherwise we could answer from a membership that is out of date.
     pub(crate) fn on_change_request(&mut self, asked: ChangeRequest) {
         self.change_requests.push(asked);
     }
@@ -106,7 +106,12 @@ impl Reconfigurer {
             log::debug!("ignoring a late request of replica {caller} for a change that is over");
             return;
         }
-        let new = Record { caller, first_commit: status.commit, probe: None, stage: Stage::Begun };
+        let new = ChangeRecord {
+            caller,
+            first_commit: status.commit,
+            probe: None,
+            stage: ChangeStage::Begun,
+        };
         let record = session.records.entry(id.number).or_insert(new);
         match next_step(&change, record, status, addresses, group_health) {
             Step::Wait => {}
@@ -115,7 +120,7 @@ impl Reconfigurer {
                 self.proposals.push(Transition::Noop);
             }
             Step::Transfer(to) => {
-                record.stage = Stage::TriedTransfer;
+                record.stage = ChangeStage::TriedTransfer;
                 self.request = Some((Some(id), Request::TransferLeadership(to)));
             }
             Step::ChangeMembers(Membership { voters, learners, .. }) => {
@@ -151,7 +156,7 @@ impl Reconfigurer {
         let Some((Some(id), request)) = self.request.take() else { return };
         let Some(record) = self.record(id) else { return };
         match (result, request) {
-            (Ok(()), Request::ChangeMembers { .. }) => record.stage = Stage::Appended,
+            (Ok(()), Request::ChangeMembers { .. }) => record.stage = ChangeStage::Appended,
             (Err(RejectionReason::NoQuorum), _) => {
                 self.finish(id, Err(ChangeError::NoQuorum), output);
             }
@@ -160,23 +165,23 @@ impl Reconfigurer {
         }
     }
 
-    fn record(&mut self, id: ChangeID) -> Option<&mut Record> {
+    fn record(&mut self, id: ChangeID) -> Option<&mut ChangeRecord> {
         self.sessions.get_mut(&id.incarnation)?.records.get_mut(&id.number)
     }
 
     fn finish(&mut self, id: ChangeID, result: Result<(), ChangeError>, output: &mut Output) {
         if let Some(record) = self.record(id) {
-            record.stage = Stage::Finished(result);
+            record.stage = ChangeStage::Finished(result);
             output.send(record.caller, PeerMessage::Changed { id, result });
         }
     }
 }
 
 fn next_step(
-    change: &Change, record: &Record, status: &Status, addresses: &Addresses,
+    change: &Change, record: &ChangeRecord, status: &Status, addresses: &Addresses,
     group_health: &GroupHealth,
 ) -> Step {
-    if let Stage::Finished(result) = record.stage {
+    if let ChangeStage::Finished(result) = record.stage {
         return Step::Finish(result);
     }
     let Role::Leader { peers, transferee, .. } = &status.role else { return Step::Wait };
@@ -184,7 +189,7 @@ fn next_step(
         return Step::Wait;
     }
     // No change is in progress, so one that we have appended is committed.
-    if record.stage == Stage::Appended {
+    if record.stage == ChangeStage::Appended {
         return Step::Finish(Ok(()));
     }
     let current = &status.membership;
@@ -200,10 +205,10 @@ fn next_step(
             return step_to_leader(voter, record.stage, status);
         }
         Change::Add(new) | Change::Promote(new) if current.voters.contains(&new.id) => {
-            // A late application may have added a replica that used to run at its address.
+            // A delayed join request may have added a replica that used to run at this address.
             wanted.learners.retain(|id| !(new.may_replace && new.replaces(*id, addresses)));
         }
-        // Only a replica that asks for itself can be blocked, and nobody reads its result.
+        // Only a replica's own join request can be blocked, and nobody reads its result.
         Change::Add(new) | Change::Promote(new)
             if new.is_blocked_by(current.members(), addresses) =>
         {
@@ -239,7 +244,7 @@ fn next_step(
             wanted.voters = voters;
         }
     }
-    // A voter that is far behind would hold up the quorum (thesis §4.2.1). One that is still blank
+    // A voter that is far behind would hold up the quorum (thesis §4.2.1). One that is still empty
     // could not even vote, and might need a leader to find out that it was added.
     let has_caught_up = |id| peers.get(id).is_some_and(|peer| peer.matched >= record.first_commit);
     if !wanted.voters.difference(&current.voters).all(has_caught_up) {
@@ -273,11 +278,11 @@ fn members_at(
     wanted.iter().map(find).collect()
 }
 
-fn step_to_leader(voter: Option<ReplicaID>, stage: Stage, status: &Status) -> Step {
+fn step_to_leader(voter: Option<ReplicaID>, stage: ChangeStage, status: &Status) -> Step {
     let Some(wanted) = voter else { return Step::Finish(Err(ChangeError::NotVoter)) };
     if status.leader == Some(wanted) {
         Step::Finish(Ok(()))
-    } else if stage == Stage::TriedTransfer {
+    } else if stage == ChangeStage::TriedTransfer {
         Step::Finish(Err(ChangeError::TransferFailed))
     } else {
         Step::Transfer(wanted)
@@ -285,8 +290,8 @@ fn step_to_leader(voter: Option<ReplicaID>, stage: Stage, status: &Status) -> St
 }
 
 fn step_to_members(
-    wanted: Membership, record: &Record, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
-    group_health: &GroupHealth,
+    wanted: Membership, record: &ChangeRecord, status: &Status,
+    peers: &BTreeMap<ReplicaID, Progress>, group_health: &GroupHealth,
 ) -> Step {
     if wanted == *status.membership {
         return Step::Finish(Ok(()));
@@ -315,7 +320,9 @@ fn step_to_members(
     let staying = &wanted.voters & &status.membership.voters;
     let successors = peers.iter().filter(|(id, _)| staying.contains(id));
     match successors.max_by_key(|(_, peer)| (peer.matched, peer.acked_at)) {
-        Some((id, _)) if removes_us && record.stage != Stage::TriedTransfer => Step::Transfer(*id),
+        Some((id, _)) if removes_us && record.stage != ChangeStage::TriedTransfer => {
+            Step::Transfer(*id)
+        }
         _ => Step::ChangeMembers(wanted),
     }
 }

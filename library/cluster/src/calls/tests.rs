@@ -1,5 +1,5 @@
 //! Runs the two sides of writes against each other, through a network that loses, repeats and
-//! reorders envelopes, and leaders that come and go. Each seed is one reproducible run.
+//! reorders messages, and leaders that come and go. Each seed is one reproducible run.
 
 use super::changes::Changes;
 use super::proposals::Proposals;
@@ -182,7 +182,7 @@ fn number(command: &[u8]) -> u32 {
 }
 
 #[test]
-fn lost_envelopes_and_elections_cost_no_command() {
+fn lost_messages_and_elections_cost_no_command() {
     for seed in 0..100 {
         let mut world = World::new(seed);
         for _ in 0..1000 {
@@ -341,7 +341,7 @@ fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
 }
 
 #[test]
-fn a_late_envelope_for_a_forgotten_change_is_ignored() {
+fn a_late_message_for_a_forgotten_change_is_ignored() {
     let output = ask_leader([
         (1, 1, Change::Add(newcomer(4))),
         (2, 2, Change::Remove(Address::of(4))),

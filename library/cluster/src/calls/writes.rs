@@ -37,7 +37,7 @@ const WINDOW_BYTES: Limit = Limit::new("unsettled bytes", 4 << 20, 128);
 pub(crate) struct Writes {
     /// The commands that are in no stream, and so cannot be applied. Oldest first.
     waiting: Queue,
-    stream: Option<Stream>,
+    stream: Option<WriteStream>,
     /// The term of the last entry that we have applied. No earlier leader can commit anything more.
     applied_term: Term,
     max_bytes: usize,
@@ -45,7 +45,7 @@ pub(crate) struct Writes {
     probe_interval: Duration,
 }
 
-struct Stream {
+struct WriteStream {
     id: StreamID,
     leadership: Leadership,
     /// The commands that we have sent but not applied yet. Oldest first.
@@ -108,7 +108,7 @@ impl Writes {
             Some(current) if current.leadership == leadership => current,
             // The stream to an earlier leader has to be settled first.
             Some(earlier) if !earlier.unsettled.writes.is_empty() => return,
-            _ => self.stream.insert(Stream::new(leadership)),
+            _ => self.stream.insert(WriteStream::new(leadership)),
         };
         stream.send_new(&mut self.waiting, now, output);
         stream.probe_if_idle(now, self.probe_interval, output);
@@ -197,10 +197,10 @@ impl Writes {
     }
 }
 
-impl Stream {
-    fn new(leadership: Leadership) -> Stream {
+impl WriteStream {
+    fn new(leadership: Leadership) -> WriteStream {
         let id = StreamID(system::random().max(1));
-        Stream {
+        WriteStream {
             id,
             leadership,
             unsettled: Queue::new(),
@@ -241,7 +241,7 @@ impl Stream {
         }
     }
 
-    /// Sends the unsettled commands but the first `skipped`, in at least one envelope.
+    /// Sends the unsettled commands but the first `skipped`, in at least one message.
     fn send_from(&self, skipped: usize, output: &mut Output) {
         let mut position = self.position + skipped as u64;
         let mut send = |commands: Vec<Bytes>| {

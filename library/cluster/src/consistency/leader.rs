@@ -1,4 +1,4 @@
-//! The leader's part in the comparison of states. It lasts for one term.
+//! The leader's part in the consistency check. It lasts for one term.
 //!
 //! A leader that has diverged could spread its state through a snapshot, and then even outvote the
 //! replicas that are right. So a snapshot has to be *cleared* before we send it, by a round that
@@ -26,12 +26,12 @@ pub(crate) struct ConsistencyCheck {
     own_id: ReplicaID,
     /// The least time between two rounds that replicas ask for.
     interval: Duration,
-    /// How much longer than for our own digest we wait for the others.
+    /// How long we wait for the other replicas' digests, on top of the time that ours took.
     patience: Duration,
     round: Option<Round>,
     is_requested: bool,
     rests_until: Option<Instant>,
-    /// How long our own digest has last taken.
+    /// How long it took to compute our latest digest.
     cost: Duration,
     /// When voters have last contradicted each other, unless a quorum has agreed since.
     disputed_at: Option<Instant>,
@@ -43,12 +43,12 @@ struct Round {
     id: RoundID,
     /// Its `ComputeHash` comes after this index.
     after: Index,
-    stage: Stage,
+    stage: RoundStage,
     reports: BTreeMap<ReplicaID, Option<Digest>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum RoundStage {
     Proposed {
         at: Instant,
     },
@@ -76,7 +76,7 @@ impl ConsistencyCheck {
             rests_until: None,
             cost: Duration::ZERO,
             disputed_at: None,
-            // The founders have compared their initial states.
+            // The bootstrap has already checked that the initial states agree.
             cleared: ORIGIN.index,
         }
     }
@@ -85,10 +85,10 @@ impl ConsistencyCheck {
         self.is_requested = true;
     }
 
-    /// Call this for each `ComputeHash` that is committed.
+    /// Records that a round's `ComputeHash` is committed.
     pub(crate) fn on_compute_hash(&mut self, id: RoundID) {
         if let Some(round) = self.round.as_mut().filter(|round| round.id == id) {
-            round.stage = Stage::Committed;
+            round.stage = RoundStage::Committed;
         }
     }
 
@@ -97,11 +97,12 @@ impl ConsistencyCheck {
             return;
         };
         round.reports.insert(from, report.digest);
-        if round.stage == Stage::Committed && from == self.own_id {
+        if round.stage == RoundStage::Committed && from == self.own_id {
             self.cost = report.cost;
             // In a dispute, a slow voter must get the chance to repeat its objection.
             let rounds = if self.disputed_at.is_some() { DISPUTE_ROUNDS / 2 } else { 1 };
-            round.stage = Stage::Collecting { until: now + (self.cost + self.patience) * rounds };
+            round.stage =
+                RoundStage::Collecting { until: now + (self.cost + self.patience) * rounds };
             self.rests_until = self.rests_until.max(Some(now + REST_FACTOR * self.cost));
         }
     }
@@ -118,8 +119,9 @@ impl ConsistencyCheck {
         if let Some(result) = self.conclude(membership, applied, now) {
             return Some(Transition::VerifyHash(result));
         }
-        let is_over =
-            |round: &Round| matches!(round.stage, Stage::Overdue | Stage::Disputed | Stage::Agreed);
+        let is_over = |round: &Round| {
+            matches!(round.stage, RoundStage::Overdue | RoundStage::Disputed | RoundStage::Agreed)
+        };
         let has_rested = self.rests_until.is_none_or(|until| now >= until);
         // In a dispute, urgent rounds would follow each other without a pause.
         let may_hurry = self.disputed_at.is_none_or(|at| now - at >= self.patience);
@@ -128,7 +130,7 @@ impl ConsistencyCheck {
             return None;
         }
         let id = RoundID(system::random());
-        let stage = Stage::Proposed { at: now };
+        let stage = RoundStage::Proposed { at: now };
         self.round = Some(Round { id, after: applied, stage, reports: BTreeMap::new() });
         self.is_requested = false;
         self.rests_until = now.checked_add(self.interval);
@@ -141,7 +143,7 @@ impl ConsistencyCheck {
         let round = self.round.as_mut()?;
         let after = round.after;
         let deadline = match round.stage {
-            Stage::Proposed { at } => {
+            RoundStage::Proposed { at } => {
                 // Without the follower that needs our snapshot, we may have no quorum to commit
                 // with.
                 if now - at >= self.patience {
@@ -149,12 +151,12 @@ impl ConsistencyCheck {
                 }
                 return None;
             }
-            Stage::Committed | Stage::Agreed => return None,
-            Stage::Collecting { until } => Some(until),
-            Stage::Overdue | Stage::Disputed => None,
+            RoundStage::Committed | RoundStage::Agreed => return None,
+            RoundStage::Collecting { until } => Some(until),
+            RoundStage::Overdue | RoundStage::Disputed => None,
         };
         if let Some(agreed) = round.agreement(membership) {
-            round.stage = Stage::Agreed;
+            round.stage = RoundStage::Agreed;
             self.disputed_at = None;
             let result = CheckResult::Agreed(round.id, agreed);
             if !round.digest_of(self.own_id).is_some_and(|own| own.contradicts(agreed)) {
@@ -164,16 +166,18 @@ impl ConsistencyCheck {
         }
         let voters = membership.all_voters();
         let is_complete = voters.iter().all(|id| round.reports.contains_key(id));
-        if deadline.is_some_and(|at| now < at && !is_complete) || round.stage == Stage::Disputed {
+        if deadline.is_some_and(|at| now < at && !is_complete)
+            || round.stage == RoundStage::Disputed
+        {
             return None;
         }
         let digests = Vec::from_iter(voters.iter().filter_map(|id| round.digest_of(*id)));
         if digests.iter().any(|one| digests.iter().any(|other| one.contradicts(*other))) {
-            round.stage = Stage::Disputed;
+            round.stage = RoundStage::Disputed;
             self.disputed_at = Some(now);
             return Some(CheckResult::Disputed);
         }
-        round.stage = Stage::Overdue;
+        round.stage = RoundStage::Overdue;
         self.clear(after, now);
         None
     }
@@ -207,37 +211,37 @@ mod tests {
     const SNAPSHOT: Index = 7;
 
     /// Replica 1 leads the voters 1 to 3, and has a snapshot waiting.
-    struct Leader {
-        consistency_check: ConsistencyCheck,
+    struct Fixture {
+        check: ConsistencyCheck,
         membership: Membership,
         now: Instant,
     }
 
-    impl Leader {
-        fn new() -> Leader {
+    impl Fixture {
+        fn new() -> Fixture {
             let mut membership = Membership::default();
             membership.voters.extend(1..=3);
-            Leader {
-                consistency_check: ConsistencyCheck::new(1, Duration::MAX, PATIENCE),
+            Fixture {
+                check: ConsistencyCheck::new(1, Duration::MAX, PATIENCE),
                 membership,
                 now: Instant::now(),
             }
         }
 
         fn poll(&mut self) -> Option<Transition> {
-            self.consistency_check.poll(&self.membership, SNAPSHOT, true, self.now)
+            self.check.poll(&self.membership, SNAPSHOT, true, self.now)
         }
 
-        /// Runs a round in which the first replicas report these states. Returns its verdict.
+        /// Runs a round in which the first replicas report these states. Returns its result.
         fn run_round(&mut self, states: &[u64]) -> Option<CheckResult> {
             self.now += PATIENCE;
             let Some(Transition::ComputeHash(round)) = self.poll() else {
                 panic!("no round begins")
             };
-            self.consistency_check.on_compute_hash(round);
+            self.check.on_compute_hash(round);
             for (from, state) in (1..).zip(states) {
                 let digest = Some(Digest { release: 0, state: *state });
-                self.consistency_check.on_report(
+                self.check.on_report(
                     from,
                     Report { round, digest, cost: Duration::ZERO },
                     self.now,
@@ -245,7 +249,7 @@ mod tests {
             }
             self.now += PATIENCE * DISPUTE_ROUNDS / 2;
             let Transition::VerifyHash(result) =
-                self.consistency_check.poll(&self.membership, SNAPSHOT, false, self.now)?
+                self.check.poll(&self.membership, SNAPSHOT, false, self.now)?
             else {
                 panic!("another round begins")
             };
@@ -255,42 +259,38 @@ mod tests {
 
     #[test]
     fn a_leader_that_is_outvoted_clears_nothing() {
-        let mut leader = Leader::new();
+        let mut leader = Fixture::new();
         assert!(matches!(leader.run_round(&[5, 6, 6]), Some(CheckResult::Agreed(..))));
-        assert!(!leader.consistency_check.is_cleared(SNAPSHOT));
+        assert!(!leader.check.is_cleared(SNAPSHOT));
     }
 
     #[test]
     fn a_dispute_outlasts_a_missing_report_but_not_a_voter_that_is_gone() {
-        let mut leader = Leader::new();
+        let mut leader = Fixture::new();
         assert_eq!(leader.run_round(&[5, 6]), Some(CheckResult::Disputed));
         assert_eq!(leader.run_round(&[5]), None);
-        assert!(!leader.consistency_check.is_cleared(SNAPSHOT));
+        assert!(!leader.check.is_cleared(SNAPSHOT));
         for _ in 0..DISPUTE_ROUNDS {
             leader.run_round(&[5]);
         }
-        assert!(leader.consistency_check.is_cleared(SNAPSHOT));
+        assert!(leader.check.is_cleared(SNAPSHOT));
     }
 
     #[test]
     fn a_late_report_still_makes_a_dispute() {
-        let mut leader = Leader::new();
+        let mut leader = Fixture::new();
         assert_eq!(leader.run_round(&[5]), None);
-        let round = leader.consistency_check.round.as_ref().unwrap().id;
+        let round = leader.check.round.as_ref().unwrap().id;
         let digest = Some(Digest { release: 0, state: 6 });
-        leader.consistency_check.on_report(
-            2,
-            Report { round, digest, cost: Duration::ZERO },
-            leader.now,
-        );
+        leader.check.on_report(2, Report { round, digest, cost: Duration::ZERO }, leader.now);
         assert!(matches!(leader.poll(), Some(Transition::VerifyHash(CheckResult::Disputed))));
     }
 
     #[test]
     fn a_quorum_ends_a_dispute_at_once() {
-        let mut leader = Leader::new();
+        let mut leader = Fixture::new();
         leader.run_round(&[5, 6]);
         assert!(matches!(leader.run_round(&[5, 6, 5]), Some(CheckResult::Agreed(..))));
-        assert!(leader.consistency_check.is_cleared(SNAPSHOT));
+        assert!(leader.check.is_cleared(SNAPSHOT));
     }
 }

@@ -26,8 +26,8 @@ impl Config {
     }
 }
 
-/// Call this at a start. An upgrade may replace the executable while we run, and only on Linux can
-/// we still read the old one then.
+/// Hashes the executable when a replica starts. An upgrade may replace it while we run, and only on
+/// Linux can we still read the old one then.
 pub(crate) fn pin_release(config: &Config, store_type: &str) {
     if !cfg!(target_os = "linux") && config.consistency_check_interval.is_some() {
         config.release_hash_of(store_type);

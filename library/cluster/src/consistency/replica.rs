@@ -3,27 +3,28 @@
 //! differently once it has been loaded from a snapshot.
 //!
 //! ```text
-//!  log:   command  ComputeHash  command  command  CheckResult  command
-//!                     │                          ▲
+//!  log:   command  ComputeHash  command  command  VerifyHash  command
+//!                     │                            ▲
 //!                     └── each replica reports its digest to the leader,
 //!                         which logs the one that a quorum of voters has
 //! ```
 //!
-//! One `ComputeHash` and what follows from it is a *round*. A replica that had another digest than the
-//! verdict ends. That includes the leader. A false alarm would cost a healthy replica, so digests
-//! only count if they come from the same release, and nobody ends unless a quorum agrees.
+//! One `ComputeHash` and what follows from it is a *round*. A replica whose digest differs from the
+//! one in the `VerifyHash` is fenced, even if it is the leader. A false alarm would cost a healthy
+//! replica, so digests only count if they come from the same release, and nobody is fenced unless a
+//! quorum agrees.
 //!
-//! This can only ever end a minority. A leader gives no verdict on a round once it has begun the
-//! next, so a replica that is outvoted ends before it could report again and outvote another.
+//! This can only ever fence a minority. A leader logs no result for a round once it has begun the
+//! next, so a replica that is outvoted is fenced before it could report again and outvote another.
 //!
-//! This file has every replica's part, and `consistency_check` has the leader's.
+//! This file has every replica's part, and `leader` has the leader's.
 
 use crate::protocol::entry::{CheckResult, Digest, RoundID};
 use crate::protocol::message::Report;
 use std::time::{Duration, Instant};
 
 /// Asks for rounds while our state has changes that were never compared, and checks our digests
-/// against the verdicts.
+/// against the results.
 pub(crate) struct DigestVerifier {
     /// `None` if we take no part.
     interval: Option<Duration>,
@@ -42,7 +43,7 @@ impl DigestVerifier {
         DigestVerifier { interval, abstentions: 0, ask_at: None, own: None, agreed: None }
     }
 
-    /// Call this when the state has been changed or loaded.
+    /// Schedules a request for a round, because the state has been changed or loaded.
     pub(crate) fn on_change(&mut self, now: Instant) {
         if self.ask_at.is_none() {
             let factor = 2u32.saturating_pow(self.abstentions);
@@ -50,12 +51,12 @@ impl DigestVerifier {
         }
     }
 
-    /// Call this for each `ComputeHash` that is committed.
+    /// Cancels our request, because a `ComputeHash` has been committed.
     pub(crate) fn on_compute_hash(&mut self) {
         self.ask_at = None;
     }
 
-    /// Call this after a report if the store had no digest. It may have one after a change.
+    /// Backs off after a round in which the store had no digest. It may have one after a change.
     pub(crate) fn abstain(&mut self) {
         self.abstentions = self.abstentions.saturating_add(1);
         self.ask_at = None;

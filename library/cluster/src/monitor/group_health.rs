@@ -1,5 +1,5 @@
-//! Only the leader hears from all members. It sums up how they are doing in an *overview*, and
-//! sends that to each of them, so that an operator can ask any replica.
+//! Only the leader hears from all members. It sums up how they are doing in a [`GroupHealth`]
+//! report, and sends that to each of them, so that an operator can ask any replica.
 
 use crate::api::health::{MemberHealth, Phase};
 use crate::protocol::meta::Addresses;
@@ -9,15 +9,16 @@ use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::{Duration, Instant};
 
-/// Makes the overviews of one term.
+/// Compiles the leader's reports during one term.
 pub(crate) struct HealthTracker {
-    /// The latest overview.
+    /// The latest report.
     pub(crate) group_health: GroupHealth,
     /// What each member must have applied, or else it is behind. That is the commit index of one to
     /// two election timeouts ago, which works for any load. But however short a member's absence
     /// was, it has to apply all that it has missed.
     required: BTreeMap<ReplicaID, Index>,
-    /// What we require next, and since when we know that. We also send an overview at each move.
+    /// The index that we will require next, and when we chose it. We also send a report whenever it
+    /// moves.
     next_required: Index,
     moved_at: Instant,
 }
@@ -33,7 +34,7 @@ impl HealthTracker {
         }
     }
 
-    /// Makes a new overview, and returns whether the members should get it. `stats_of` returns
+    /// Compiles a new report, and returns whether the members should get it. `stats_of` returns
     /// `None` for a member that is silent.
     pub(crate) fn update(
         &mut self, status: &Status, addresses: &Addresses,
@@ -94,14 +95,14 @@ mod tests {
     #[test]
     fn no_voter_can_be_spared_during_a_change() {
         let now = Instant::now();
-        let mut health_tracker = HealthTracker::new(0, now);
+        let mut tracker = HealthTracker::new(0, now);
         let mut status = Status::default();
         Arc::make_mut(&mut status.membership).voters = [1, 2, 3].into();
         let serving = |_| Some(PeerStats { phase: Phase::Serving, ..PeerStats::default() });
         for is_changing in [true, false] {
             status.is_changing = is_changing;
-            health_tracker.update(&status, &Addresses::new(), &serving, Duration::MAX, now);
-            assert_eq!(health_tracker.group_health.can_spare_a_voter, !is_changing);
+            tracker.update(&status, &Addresses::new(), &serving, Duration::MAX, now);
+            assert_eq!(tracker.group_health.can_spare_a_voter, !is_changing);
         }
     }
 }

@@ -1,12 +1,11 @@
-//! How replicas are doing, and what follows from that. Nothing in here blocks, except for
-//! `release`.
+//! Watches how the replicas are doing, and adapts the timeouts and the leadership to that. Nothing
+//! in here blocks.
 //!
-//! `status` is what an operator sees. Replicas tell each other their `stats`, from which each
-//! derives its `timeouts`. The leader also makes an `group_health` of them, and uses that to decide on
-//! the `placement` of the leadership.
-//!
-//! `verifier` and `consistency_check` find a replica whose state differs, for which they need `release`.
-//! `notes` are for the user's program.
+//! * `peer_stats`: the latest stats that each peer has sent us.
+//! * `timeouts`: stretches the election timeout while disks are slow.
+//! * `group_health`: the leader's report on all members.
+//! * `placement`: decides when a leader hands over, and to whom.
+//! * `notes`: a few bytes that the user's program publishes to the other members.
 
 pub(crate) mod group_health;
 pub(crate) mod notes;

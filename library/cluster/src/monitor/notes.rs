@@ -15,7 +15,7 @@ pub(crate) const MAX_NOTE_BYTES: usize = 4096;
 pub(crate) struct Notes {
     own_id: ReplicaID,
     next_version: NoteVersion,
-    /// The latest posting of each member, including ours, with the time at which we got it.
+    /// The latest note of each member, including ours, with the time at which we got it.
     latest: BTreeMap<ReplicaID, (NoteUpdate, Instant)>,
     /// When we send our own note next. `None` if we have none.
     send_at: Option<Instant>,

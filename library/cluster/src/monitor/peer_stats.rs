@@ -1,6 +1,6 @@
-//! A replica's *vitals* say how it is doing. They travel in the header of each packet, so they cost
-//! no packets of their own. A leader has recent ones of all members, and a candidate of all voters
-//! that have answered it.
+//! A replica's [`PeerStats`] say how it is doing. They travel in the header of each packet, so they
+//! cost no packets of their own. A leader has recent ones of all members, and a candidate of all
+//! voters that have answered it.
 
 use crate::protocol::stats::PeerStats;
 use little_raft::{Membership, ReplicaID};
@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// The latest vitals of each peer.
+/// The latest stats of each peer.
 #[derive(Default)]
 pub(crate) struct StatsByPeer {
     latest: BTreeMap<ReplicaID, Reading>,
@@ -24,7 +24,7 @@ impl StatsByPeer {
         self.latest.insert(from, Reading { stats, heard_at: now });
     }
 
-    /// A long packet from or to this peer holds up its next vitals, but shows that it is alive.
+    /// A long packet from or to this peer holds up its next stats, but shows that it is alive.
     pub(crate) fn on_streaming(&mut self, id: ReplicaID, now: Instant) {
         self.latest.entry(id).and_modify(|reading| reading.heard_at = now);
     }

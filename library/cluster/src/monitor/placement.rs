@@ -9,8 +9,8 @@
 //!    unless it is much further away than another. Every write would pay for that.
 //!
 //! We cannot see the links between other voters, so any move may turn out badly. That is why each
-//! replica remembers its *reach*, which is the round trip to the furthest voter when it last led.
-//! A successor whose reach is much longer than ours hands back, and we then leave it out.
+//! replica remembers `max_rtt`, its longest round trip to a voter when it last led. If a
+//! successor's is much longer than ours, it hands back, and we then stop choosing it.
 //!
 //! Each move holds up writes for a moment, so a *cool-down* follows every election. It doubles with
 //! every attempt that fails.
@@ -25,22 +25,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The cool-down, in the longest election timeouts. It is also how long a leader may be unwell
-/// while others are not, so that a checkpoint or a slow import causes no handover.
+/// The cool-down, in the longest election timeouts. It is also how long a leader may be unhealthy
+/// while others are not, so that a checkpoint or a slow restore causes no handover.
 const COOL_DOWN_IN_ELECTIONS: u32 = 10;
 const MAX_DOUBLINGS: u32 = 6;
 /// A disk or a link is slower than another if it takes this many times as long, and more than this
 /// fraction of the shortest election timeout. By default, that is 50 ms.
 const SLOWER_BY: u32 = 4;
 const NOTICEABLE_FRACTION: u32 = 10;
-/// The same goes for a voter's distance, with this fraction. By default, that is 5 ms.
+/// A voter only counts as far away if its round trip exceeds this fraction of the shortest election
+/// timeout. By default, that is 5 ms.
 const FAR_FRACTION: u32 = 100;
 /// How many cool-downs we remember a write for. If we forgot it sooner, a slow disk with sparse
 /// writes would keep getting its leadership back. If we never did, one slow write could keep an idle
 /// group unbalanced for good.
 const MEMORY_IN_COOL_DOWNS: u32 = 3;
-/// The same for a reach. It takes two moves to find out whether a link has recovered, so we rarely
-/// try. By default, this is ten minutes.
+/// How many cool-downs we remember a `max_rtt` for. It takes two moves to find out whether a link
+/// has recovered, so we rarely try. By default, this is ten minutes.
 const RTT_MEMORY_IN_COOL_DOWNS: u32 = 60;
 /// How many slow writes in a row are more than a hiccup. The value is arbitrary.
 const MAX_SLOW_WRITES: u32 = 8;
@@ -48,7 +49,7 @@ const MAX_SLOW_WRITES: u32 = 8;
 /// in this many heartbeats, or all its groups would pick the same successor at once.
 const HEARTBEATS_PER_MOVE: u32 = 2;
 
-/// What the groups of one host share. Clones refer to the same.
+/// How many groups a host leads, and when it may next hand one over. Clones share the counts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HostLoad {
     counts: Arc<Mutex<Counts>>,
@@ -72,7 +73,7 @@ pub(crate) struct Placement {
     slow_writes: u32,
     /// The shortest round trip to each voter in this term. Longer ones only show that it was busy.
     round_trips: BTreeMap<ReplicaID, Duration>,
-    /// Since when we have been unwell, while some other voter was ready.
+    /// Since when we have been unhealthy, while some other voter was ready.
     unhealthy_since: Option<Instant>,
 }
 
@@ -83,7 +84,7 @@ pub(crate) struct Situation {
     pub(crate) candidates: Vec<Candidate>,
     /// Whether we have written to our log since the previous call.
     pub(crate) has_written: bool,
-    /// Whether we are not ready, or cannot make the export that a follower needs.
+    /// Whether we are not ready, or cannot take the snapshot that a follower needs.
     pub(crate) is_unhealthy: bool,
     /// Whether only our health may move us, because the operator has chosen us, or because a move
     /// would disturb a change of members or a follower that is catching up.
@@ -154,7 +155,7 @@ impl Placement {
         }
     }
 
-    /// Takes the latest round trip to each voter that we hear from, and returns our reach.
+    /// Takes the latest round trip to each voter that we hear from, and returns our `max_rtt`.
     pub(crate) fn measure_max_rtt(
         &mut self, mut latest: BTreeMap<ReplicaID, Duration>,
     ) -> Option<Duration> {
@@ -165,7 +166,7 @@ impl Placement {
         self.round_trips.values().max().copied()
     }
 
-    /// Returns the voter that should take over now. Call this about once per heartbeat.
+    /// Returns the voter that should take over now. This runs about once per heartbeat.
     pub(crate) fn choose(
         &mut self, situation: &Situation, now: Instant,
     ) -> Option<(ReplicaID, Reason)> {
@@ -235,7 +236,7 @@ impl Placement {
             && rtts.is_some_and(|(own, its)| self.exceeds(own, its.max(candidate.round_trip)))
     }
 
-    /// Whether `one` has a much slower disk or a much longer reach.
+    /// Whether `one` has a much slower disk or a much longer `max_rtt` than `other`.
     fn is_worse(&self, one: &PeerStats, other: &PeerStats) -> bool {
         let rtts = self.max_rtt_in(one).zip(self.max_rtt_in(other));
         self.is_slower(one, other) || rtts.is_some_and(|(one, other)| self.exceeds(one, other))
@@ -272,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unwell_leader_hands_over_and_waits_twice_as_long_after_each_attempt() {
+    fn an_unhealthy_leader_hands_over_and_waits_twice_as_long_after_each_attempt() {
         let elected_at = Instant::now();
         let mut placement = Placement::new(HostLoad::default(), &Config::for_tests(2), elected_at);
         let cool_down = placement.cool_down;

@@ -48,9 +48,9 @@ impl Timeouts {
         self.longest * self.factor
     }
 
-    /// How long a replica's writes take. One only counts for as long as the timeout that it has
-    /// caused. If the next is slow again, we find out before our timer can fire, because we are
-    /// busy with that write too.
+    /// How long a replica's writes take. A slow write only counts for as long as the timeout that
+    /// it has caused. If the next is slow again, we find out before our timer can fire, because we
+    /// are busy with that write too.
     pub(crate) fn write_time_in(&self, stats: &PeerStats) -> Duration {
         let is_recent = |it: &Measurement| it.age < self.longest * self.factor_for(it.time);
         stats.latest_write.filter(is_recent).map_or(Duration::ZERO, |write| write.time)

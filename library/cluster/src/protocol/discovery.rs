@@ -1,5 +1,5 @@
-//! How replicas find out about each other. Anybody may *ask* any address who is there, and every
-//! running replica answers, whichever group it belongs to.
+//! How replicas find out about each other. Anybody may send a discovery request to any address, and
+//! a running replica responds even if it belongs to another group of the same name.
 
 use super::meta::{Addresses, CommittedMembership, HighWaterMarks};
 use super::stats::PeerStats;
@@ -8,25 +8,25 @@ use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What comes before every envelope.
+/// What comes before the message in every packet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) from: ReplicaID,
     /// The member that the sender expects at our address, if it expects one.
     pub(crate) to: Option<ReplicaID>,
     pub(crate) marks: HighWaterMarks,
-    /// The addresses for the memberships in the envelope.
+    /// The addresses for the memberships in the message.
     pub(crate) addresses: Addresses,
     pub(crate) stats: PeerStats,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DiscoveryRequest {
-    /// Random, so that we never take an old answer for a new one.
+    /// Random, so that we never take an old response for a new one.
     pub(crate) nonce: u64,
     /// Set if the sender wants to be added.
     pub(crate) join: Option<Newcomer>,
-    /// Set if it wants to found the group.
+    /// Set if the sender wants to bootstrap the group.
     pub(crate) offer: Option<BootstrapOffer>,
 }
 
@@ -43,13 +43,13 @@ pub(crate) enum Presence {
     Joiner {
         offer: Option<BootstrapOffer>,
     },
-    /// With the latest view that it knows.
+    /// A member, with the latest committed membership that it knows.
     Member(CommittedMembership),
-    /// An applicant that agrees to the offer in the question.
+    /// A joiner that accepts the offer in the request.
     Consenting,
 }
 
-/// The terms on which a blank replica is willing to found the group.
+/// The terms on which an empty replica is willing to bootstrap the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BootstrapOffer {
     pub(crate) initial_members: BTreeSet<Address>,
@@ -72,7 +72,8 @@ pub(crate) struct Newcomer {
 }
 
 impl Newcomer {
-    /// Whether it would take the place of this member, because it has its address or its folder.
+    /// Whether it would take the place of `member`, because it has that member's address or
+    /// directory.
     pub(crate) fn replaces(&self, member: ReplicaID, addresses: &Addresses) -> bool {
         let has_its_address = addresses.get(&member) == Some(&self.address);
         member != self.id && (has_its_address || self.former_ids.contains(&member))

@@ -25,7 +25,7 @@ pub enum Transition {
     },
     /// Asks every replica for a digest of its state.
     ComputeHash(RoundID),
-    /// What has come of that.
+    /// The result of a consistency check, against which each replica verifies its digest.
     VerifyHash(CheckResult),
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn contains<D>(log: &LogUpdate<Transition, D>, id: LogId) -> bool {
     id == log.base || entry.is_some_and(|entry| entry.term == id.term)
 }
 
-/// The last entry of a stored log that is more than a part of a comparison, or else its base.
+/// The last entry of a stored log that is not just part of a consistency check, or else its base.
 pub(crate) fn last_entry_before_checks<D>(log: &LogUpdate<Transition, D>) -> LogId {
     let is_check =
         |it: &Transition| matches!(it, Transition::ComputeHash(_) | Transition::VerifyHash(_));
@@ -100,7 +100,7 @@ pub(crate) fn last_entry<D>(log: &LogUpdate<Transition, D>) -> LogId {
     LogId { term, index: log.first + log.entries.len() - 1 }
 }
 
-/// Tells one round from all others. It is random.
+/// Identifies one round of the consistency check. It is random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundID(#[serde(with = "postcard::fixint::le")] pub(crate) u64);
 

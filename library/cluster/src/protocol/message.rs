@@ -1,5 +1,5 @@
-//! What the replicas of a group say to each other. A packet is a [`Header`] and one envelope, in
-//! postcard.
+//! What the replicas of a group say to each other. A packet is a [`Header`] and one
+//! [`PeerMessage`], in postcard.
 
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{Digest, RoundID, StreamID, Transition};
@@ -38,7 +38,7 @@ pub(crate) enum PeerMessage {
     Changed { id: ChangeID, result: Result<(), ChangeError> },
     /// Asks who is at an address.
     DiscoveryRequest(DiscoveryRequest),
-    /// The answer to an `DiscoveryRequest`, with the leader that its sender hears from.
+    /// The answer to a `DiscoveryRequest`, with the leader that its sender hears from.
     DiscoveryResponse { response: DiscoveryResponse, leadership: Option<Leadership> },
     /// Asks the leader for a part of the snapshot that it has announced.
     Fetch(Fetch),
@@ -46,9 +46,9 @@ pub(crate) enum PeerMessage {
     Chunk(Chunk),
     /// Tells the leader that its snapshot does not match its checksum.
     Corrupt(SnapshotID),
-    /// Asks the leader to let the replicas compare their states.
+    /// Asks the leader to start a consistency check.
     CheckRequest,
-    /// The sender's digest for such a comparison.
+    /// The sender's digest for a consistency check.
     Report(Report),
     /// The sender's latest note.
     Note(NoteUpdate),
@@ -127,7 +127,7 @@ pub(crate) struct Leadership {
     pub(crate) leader: ReplicaID,
 }
 
-/// What the logic wants done: envelopes to send, and callers to wake.
+/// What the logic wants done: messages to send, and callers to wake.
 #[derive(Default)]
 pub(crate) struct Output {
     pub(crate) messages: Vec<(ReplicaID, PeerMessage)>,
@@ -186,7 +186,7 @@ impl PeerMessage {
 pub(crate) struct Report {
     pub(crate) round: RoundID,
     pub(crate) digest: Option<Digest>,
-    /// How long that took. Only our own counts, so it does not travel.
+    /// How long the digest took to compute. A leader only uses its own cost, so this is not sent.
     #[serde(skip)]
     pub(crate) cost: Duration,
 }

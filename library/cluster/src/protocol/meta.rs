@@ -1,4 +1,5 @@
-//! A *seat* is what a folder knows about who it is. Each change is durable before we act on it.
+//! A replica's metadata says who it is, and which group it belongs to. It is kept in the file
+//! `meta`, and each change is durable before we act on it.
 
 use crate::api::address::Address;
 use crate::api::error::FenceReason;
@@ -26,7 +27,8 @@ pub(crate) type Addresses = BTreeMap<ReplicaID, Address>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ReplicaMeta {
-    /// A founder has to keep its ID across a restart, and `salt` determines that.
+    /// Not a member yet. An initial member has to keep its ID if it restarts during the bootstrap,
+    /// so the ID is derived from `salt`.
     Uninitialized {
         salt: u64,
     },
@@ -38,14 +40,14 @@ pub(crate) struct MemberMeta {
     pub(crate) group: GroupID,
     pub(crate) id: ReplicaID,
     pub(crate) address: Address,
-    /// The IDs that this folder has had at other addresses, oldest first.
+    /// The IDs that this directory has had at other addresses, oldest first.
     pub(crate) former_ids: Vec<ReplicaID>,
-    /// The view in which we found our ID.
+    /// The committed membership in which we first saw our ID.
     pub(crate) joined_in: CommittedMembership,
     /// Covers every membership in our log. Otherwise we might not reach a quorum after a restart.
     pub(crate) addresses: Addresses,
     pub(crate) incarnations: IncarnationHistory,
-    /// Whether we founded the group without anybody's consent, and not as a restore.
+    /// Whether we bootstrapped the group as its sole initial member, and not as a restore.
     pub(crate) bootstrapped_alone: bool,
     pub(crate) fenced: Option<FenceReason>,
 }
@@ -63,7 +65,7 @@ pub(crate) struct CommittedMembership {
 
 impl GroupID {
     pub(crate) fn draw() -> GroupID {
-        /// The time needs the other 42 until the year 2109.
+        /// The other 42 bits hold the time, which is enough until the year 2109.
         const RANDOM_BITS: u32 = 22;
         let time = (system::unix_time().as_millis() as u64) << RANDOM_BITS;
         GroupID((time | system::random() >> (u64::BITS - RANDOM_BITS)).max(1))
@@ -82,16 +84,17 @@ impl ReplicaMeta {
         }
     }
 
-    /// The ID with which this folder starts at an address. We store nothing for a new address, so a
-    /// start at the wrong one leaves no trace.
+    /// The ID with which this directory starts at an address. We store nothing for a new address,
+    /// so a start at the wrong one leaves no trace.
     pub(crate) fn id_at(&self, address: &Address) -> ReplicaID {
         let bits = match self {
             ReplicaMeta::Initialized(member_meta) if member_meta.address == *address => {
                 return member_meta.id;
             }
-            // If somebody copies the folder here a second time, that must be yet another replica.
+            // If somebody copies the directory here a second time, that must be yet another
+            // replica.
             ReplicaMeta::Initialized(_) => system::random(),
-            // Several machines may have been cloned from one image with a blank folder.
+            // Several machines may have been cloned from one image with an uninitialized replica.
             ReplicaMeta::Uninitialized { salt } => {
                 salt ^ u64::from(crc32fast::hash(address.canonical().as_bytes()))
             }
@@ -134,13 +137,14 @@ impl CommittedMembership {
     }
 }
 
-/// How many earlier incarnations a seat keeps, so that a crash loop cannot make it grow without end.
-/// We have to believe a mark that is older than these. The value is arbitrary.
+/// How many earlier incarnations the metadata keeps, so that a crash loop cannot make it grow
+/// without end. We cannot check a high-water mark that is older than these, so we accept it. The
+/// value is arbitrary.
 pub(crate) const MAX_EARLIER: usize = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Incarnation {
-    /// Counts the starts. A copy counts on from where it was made, so that alone is not enough.
+    /// Counts the starts. An old copy of the directory reuses numbers, so we also need `nonce`.
     pub(crate) number: usize,
     pub(crate) nonce: u32,
 }
@@ -176,7 +180,8 @@ impl IncarnationHistory {
         self.current
     }
 
-    /// Whether this replica, whose log now ends at `last`, is the one that a mark is about.
+    /// Whether this replica, whose log now ends at `last`, has ever reached a high-water mark. If
+    /// not, its directory was rolled back.
     pub(crate) fn covers(&self, mark: HighWaterMark, last: Index) -> bool {
         if mark.incarnation == self.current {
             return mark.index <= last;

@@ -1,4 +1,14 @@
-//! All that is sent or stored.
+//! The types that replicas send to each other or store. They are kept apart from their handlers, so
+//! that no feature has to import another.
+//!
+//! * `message`: every message between two replicas.
+//! * `discovery`: the header of each packet, and how replicas find each other.
+//! * `stats`: what they report about their health.
+//! * `packet`: an encoded message, as a transport sees it.
+//! * `entry`: what the log holds.
+//! * `snapshot`: the bytes of a snapshot, and the messages that transfer them.
+//! * `meta`: a replica's metadata, including its incarnation history.
+//! * `identity`: the IDs that tie a log or a connection to its owner.
 
 pub(crate) mod discovery;
 pub(crate) mod entry;

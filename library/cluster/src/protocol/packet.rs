@@ -8,7 +8,7 @@ use std::io::{self, Cursor, Read};
 
 /// We stop adding commands to an entry, and entries to a packet, at this many bytes. Heartbeats
 /// queue up behind a packet, and at 100 Mbit/s, one of this size takes a little less than the
-/// default heartbeat timeout.
+/// default heartbeat interval.
 pub(crate) const BATCH_BYTES: Limit = Limit::new("bytes in a batch", 1 << 20, 64);
 
 /// The hard limit for one packet, which only matters for huge commands. It is

@@ -1,12 +1,13 @@
-//! The content of a snapshot or a backup: an export, and its CRC-32. The checksum stays with the
-//! export all the way from the replica that wrote it to the one that imports it.
+//! The content of a snapshot or a backup: the bytes that a store has written, and their CRC-32. The
+//! checksum stays with them all the way from the replica that wrote them to the one that restores
+//! them.
 //!
-//! An export can be larger than memory, so a [`SnapshotData`] only refers to its bytes, which are
+//! A snapshot can be larger than memory, so a [`SnapshotData`] only refers to its bytes, which are
 //! in a file unless the replica has no disk. It may also have none:
 //!
 //! * In a message, it only announces the size and the checksum, and the follower fetches the bytes.
-//! * A store that keeps its own position needs no export to compact the log. Such a snapshot is a
-//!   *checkpoint*, and only says that the store is durable up to there.
+//! * A store that keeps its own position need not write out its data to compact the log. Such a
+//!   snapshot is a *checkpoint*, and only says that the store is durable up to there.
 
 use crate::api::progress::{Meter, Metered, Meters, SnapshotTask};
 use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotWriter};
@@ -66,7 +67,7 @@ impl SnapshotData {
         SnapshotData { size, checksum, location: Some(Location::Memory(bytes.into())) }
     }
 
-    /// Refers to an export that begins at `start`, and ends with its checksum, which is not
+    /// Refers to a snapshot that begins at `start`, and ends with its checksum, which is not
     /// verified yet. Returns `None` if the file is too short for that.
     pub(crate) fn in_file(
         mut file: File, path: &Path, start: usize,
@@ -132,7 +133,7 @@ impl SnapshotData {
     }
 }
 
-/// Writes an export to memory.
+/// Writes a snapshot to memory.
 pub(crate) fn write_to_memory(
     writer: SnapshotWriter, encoder: Encoder, meter: Meter,
 ) -> io::Result<(SnapshotData, Option<Loss>)> {
@@ -143,7 +144,7 @@ pub(crate) fn write_to_memory(
     Ok((SnapshotData::in_memory(memory.into_inner()), loss))
 }
 
-/// Writes an export and its checksum from the current position on. We hash what the file returns
+/// Writes a snapshot and its checksum from the current position on. We hash what the file returns
 /// afterwards, because an encoder may seek and write again.
 pub(crate) fn write_to_file(
     writer: SnapshotWriter, encoder: Encoder, meter: Meter, file: &mut dyn Medium,
@@ -173,7 +174,7 @@ impl Read for FileTail {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut file = self.shared.file.lock();
         let result = file.seek(SeekFrom::Start(self.position)).and_then(|_| file.read(buffer));
-        // Nobody reads beyond the export, so we should never reach the end of the file.
+        // Nobody reads beyond the snapshot, so we should never reach the end of the file.
         if !matches!(result, Ok(1..)) && !buffer.is_empty() {
             self.shared.is_unreadable.store(true, Relaxed);
         }
@@ -189,7 +190,8 @@ impl fmt::Debug for SnapshotData {
     }
 }
 
-/// Two exports of the same state need not have the same bytes, so the last entry is not enough.
+/// Two snapshots of the same state need not have the same bytes, so the last entry is not enough to
+/// identify one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotID {
     pub(crate) last: LogId,
@@ -209,7 +211,8 @@ pub(crate) struct Fetch {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Chunk {
     pub(crate) fetch: Fetch,
-    /// They travel behind the envelope, so that the leader's replica need not read them itself.
+    /// These follow the encoded message, so that the leader's replica thread need not read the
+    /// file.
     #[serde(skip)]
     pub(crate) bytes: Bytes,
 }

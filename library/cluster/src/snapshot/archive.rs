@@ -1,11 +1,11 @@
 //! The entries that a replica has compacted, for as long as a member may need them.
 //!
-//! A large snapshot takes minutes to send and to import, and is of no use without all entries that
+//! A large snapshot takes minutes to send and to restore, and is of no use without all entries that
 //! were written meanwhile. The core has its log in memory, so it cannot keep that many. We put them
 //! into scratch files instead. Those need no fsync, because we only lose time if we lose them.
 //!
 //! Only a leader sends them. But if it were the only one to keep them, each election during a long
-//! import would make the member start over.
+//! restore would make the member start over.
 
 use crate::api::snapshot_writer::Medium;
 use crate::protocol::entry::{Transition, entry_size};
@@ -32,12 +32,12 @@ pub(crate) struct Archive {
     /// Without files, entries stay in memory.
     files: Option<SnapshotFiles>,
     /// Oldest first. None is empty.
-    segments: VecDeque<Segment>,
+    segments: VecDeque<ArchiveSegment>,
     /// The index of the last entry that we were given.
     end: Index,
 }
 
-struct Segment {
+struct ArchiveSegment {
     file: Box<dyn Medium + Send>,
     size: u64,
     blocks: Vec<Block>,
@@ -105,7 +105,7 @@ impl Archive {
                 Some(files) => Box::new(files.scratch_file()?),
                 None => Box::new(Cursor::new(Vec::new())),
             };
-            self.segments.push_back(Segment { file, size: 0, blocks: Vec::new() });
+            self.segments.push_back(ArchiveSegment { file, size: 0, blocks: Vec::new() });
         }
         let segment = self.segments.back_mut().expect("we have just made sure of that");
         let bytes = encode_sized(&entries)?;
@@ -128,7 +128,9 @@ impl Archive {
         let mut bytes = 0;
         let begins_early = |block: &Block| block.prev.index <= index;
         let first = self.segments.partition_point(|segment| begins_early(&segment.blocks[0]));
-        for Segment { file, blocks, .. } in self.segments.range_mut(first.saturating_sub(1)..) {
+        for ArchiveSegment { file, blocks, .. } in
+            self.segments.range_mut(first.saturating_sub(1)..)
+        {
             for block in &blocks[blocks.partition_point(begins_early).saturating_sub(1)..] {
                 if bytes >= BATCH_BYTES.get() {
                     return Ok(found);

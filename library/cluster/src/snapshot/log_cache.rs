@@ -1,5 +1,5 @@
-//! The core keeps its log to itself, so we follow what it persists. The entries are shared with the
-//! core, so this takes little memory.
+//! A copy of the core's log. The core keeps its own private, so we follow what it persists. The
+//! entries are shared with the core, so this takes little memory.
 
 use super::archive::Entries;
 use crate::protocol::entry::{Transition, contains, last_entry};
@@ -15,7 +15,7 @@ pub(crate) struct LogCache {
 }
 
 impl LogCache {
-    /// Call this with what the storage has loaded, and with each update that it has persisted.
+    /// Merges in what the storage has just loaded or persisted.
     pub(crate) fn on_update(&mut self, update: LogUpdate<Transition, ()>) {
         if let Some(log) = &self.log
             && update.base.index > log.base.index

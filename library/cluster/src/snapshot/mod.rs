@@ -15,8 +15,10 @@
 //! To the cores, this is just a slow network. The follower knows how far it has got, so it goes on
 //! from there after a lost packet, a broken connection or its own restart.
 //!
-//! Read this file, then `archive`, `mirror` and `upload` for the leader's side, and `download` for
-//! the follower's.
+//! * `sender`: the leader's side.
+//! * `receiver`: the follower's side.
+//! * `archive`: compacted entries that a follower may still need.
+//! * `log_cache`: a copy of the core's log, from which the archive gets those entries.
 
 pub(crate) mod archive;
 pub(crate) mod log_cache;

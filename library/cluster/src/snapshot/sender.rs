@@ -4,7 +4,7 @@
 //!
 //! The core always picks its latest snapshot. But that may be a checkpoint without bytes, and a
 //! long transfer would never end if each new snapshot restarted it. So we keep an offer for as long
-//! as we have the entries that follow it, and only export the store when we have none.
+//! as we have the entries that follow it, and only take a new snapshot when we have no offer.
 
 use super::archive::{Archive, Entries};
 use crate::api::config::Config;
@@ -95,8 +95,7 @@ impl SnapshotSender {
         }
     }
 
-    /// Call this for each message that the core sends. We keep an `InstallSnapshot`, and return all
-    /// others.
+    /// Intercepts an `InstallSnapshot` that the core sends, and passes any other message through.
     pub(crate) fn on_outgoing(&mut self, message: RaftMessage) -> Option<RaftMessage> {
         match message.body {
             Body::InstallSnapshot { snapshot, membership, sent_at } => {
@@ -110,7 +109,7 @@ impl SnapshotSender {
         Some(message)
     }
 
-    /// Call this for each message of our term, before the core gets it.
+    /// Tracks a follower's progress from a message of our term, before the core gets it.
     pub(crate) fn on_incoming(&mut self, message: &RaftMessage, now: Instant) {
         let Body::AppendResponse { success, last, commit, sent_at } = message.body else { return };
         if !success {
@@ -127,20 +126,20 @@ impl SnapshotSender {
         follower.batch.take_if(is_over);
     }
 
-    /// Call this for each snapshot that the core gets.
+    /// Remembers the core's latest snapshot, if it is one that we can send.
     pub(crate) fn on_snapshot(&mut self, latest: OfferedSnapshot) {
         let is_intact = self.corrupt != Some(SnapshotID::of(&latest.snapshot));
         self.latest = (latest.snapshot.data.has_bytes() && is_intact).then_some(latest);
     }
 
-    /// Call this with the export that we [need](Self::needs_snapshot).
+    /// Offers the snapshot that a follower [needs](Self::needs_snapshot).
     pub(crate) fn on_snapshot_for_follower(&mut self, offer: OfferedSnapshot, now: Instant) {
         self.needed_at = Some(now);
         self.max_archive_bytes = self.max_archive_bytes.max(offer.snapshot.data.size);
         self.offer.get_or_insert(offer);
     }
 
-    /// Call this if a snapshot cannot be read, or a follower has found its checksum wrong.
+    /// Withdraws a snapshot that cannot be read, or whose checksum a follower has found wrong.
     pub(crate) fn on_corrupt(&mut self, id: SnapshotID) {
         self.corrupt = Some(id);
         for offer in [&mut self.offer, &mut self.latest] {
@@ -163,7 +162,8 @@ impl SnapshotSender {
         self.archive.append(compacted, self.max_archive_bytes)
     }
 
-    /// Call this at the end of each iteration, when the log begins after `base`.
+    /// Updates which followers we look after, and which snapshot we offer. The core's log begins
+    /// after `base`.
     pub(crate) fn on_status(
         &mut self, peers: &BTreeMap<ReplicaID, Progress>, base: Index, now: Instant,
     ) {
@@ -294,54 +294,54 @@ mod tests {
     const BASE: LogId = LogId { term: 1, index: 3 };
 
     /// Replica 2, whose log is empty, rejects the message that we sent at `sent_at`.
-    fn reject(snapshot_sender: &mut SnapshotSender, sent_at: Duration, now: Instant) {
+    fn reject(sender: &mut SnapshotSender, sent_at: Duration, now: Instant) {
         let last = LogId::default();
         let body = Body::AppendResponse { success: false, last, commit: 0, sent_at };
-        snapshot_sender.on_incoming(&Message::new(2, 1, 1, body), now);
-        end_iteration(snapshot_sender, now);
+        sender.on_incoming(&Message::new(2, 1, 1, body), now);
+        end_iteration(sender, now);
     }
 
-    fn end_iteration(snapshot_sender: &mut SnapshotSender, now: Instant) {
+    fn end_iteration(sender: &mut SnapshotSender, now: Instant) {
         let mut peer = Progress::default();
         peer.snapshot_sent_at = Some(Duration::ZERO);
-        snapshot_sender.on_status(&[(2, peer)].into(), BASE.index, now);
+        sender.on_status(&[(2, peer)].into(), BASE.index, now);
     }
 
     #[test]
     fn old_entries_are_sent_again_once_a_later_message_is_rejected() {
-        let mut snapshot_sender = SnapshotSender::new(archive(), &Config::for_tests(2));
+        let mut sender = SnapshotSender::new(archive(), &Config::for_tests(2));
         for (sent_at, batches) in [(0, 1), (0, 0), (1, 1)] {
-            reject(&mut snapshot_sender, Duration::from_secs(sent_at), Instant::now());
-            assert_eq!(snapshot_sender.old_entries(BASE.index).unwrap().len(), batches);
+            reject(&mut sender, Duration::from_secs(sent_at), Instant::now());
+            assert_eq!(sender.old_entries(BASE.index).unwrap().len(), batches);
         }
     }
 
     #[test]
     fn a_follower_that_dies_is_forgotten_and_its_snapshot_is_dropped() {
         let now = Instant::now();
-        let mut snapshot_sender = SnapshotSender::new(Archive::new(None), &Config::for_tests(2));
-        reject(&mut snapshot_sender, Duration::ZERO, now);
-        assert!(snapshot_sender.needs_snapshot());
+        let mut sender = SnapshotSender::new(Archive::new(None), &Config::for_tests(2));
+        reject(&mut sender, Duration::ZERO, now);
+        assert!(sender.needs_snapshot());
         let snapshot = snapshot_at(BASE, SnapshotData::in_memory(vec![1]));
-        snapshot_sender.on_snapshot_for_follower(
+        sender.on_snapshot_for_follower(
             OfferedSnapshot { snapshot, membership: Arc::default() },
             now,
         );
-        end_iteration(&mut snapshot_sender, now + MAX_SILENCE);
-        assert!(!snapshot_sender.has_followers() && snapshot_sender.offer.is_some());
-        end_iteration(&mut snapshot_sender, now + OFFER_LIFETIME);
-        assert!(snapshot_sender.offer.is_none());
+        end_iteration(&mut sender, now + MAX_SILENCE);
+        assert!(!sender.has_followers() && sender.offer.is_some());
+        end_iteration(&mut sender, now + OFFER_LIFETIME);
+        assert!(sender.offer.is_none());
     }
 
     #[test]
     fn the_archive_is_dropped_once_no_member_needs_it() {
-        let mut snapshot_sender = SnapshotSender::new(archive(), &Config::for_tests(2));
+        let mut sender = SnapshotSender::new(archive(), &Config::for_tests(2));
         let compacted = Entries { prev: BASE, entries: Vec::new() };
         let mut peer = Progress::default();
         for (matched, start) in [(1, Some(0)), (BASE.index, None)] {
             peer.matched = matched;
-            snapshot_sender.on_compacted(&compacted, &[(2, peer.clone())].into(), true).unwrap();
-            assert_eq!(snapshot_sender.archive.start(), start);
+            sender.on_compacted(&compacted, &[(2, peer.clone())].into(), true).unwrap();
+            assert_eq!(sender.archive.start(), start);
         }
     }
 }

@@ -1,12 +1,12 @@
-//! A note of the last entry that a replica has applied or queued for its store, of the furthest that
-//! the store has ever got, and of the members' marks.
+//! The file `applied`. It records the last entry that a replica has applied or queued for its
+//! store, the furthest that the store has ever got, and the members' high-water marks.
 //!
 //! Raft does not store the commit index, so after a restart a replica would have to wait for a
-//! leader before it could apply its log again. With the note, it can do that by itself.
+//! leader before it could apply its log again. With this file, it can do that by itself.
 //!
-//! These change with every entry, and a second fsync would double the cost of a write. So we
-//! leave the note to the operating system. An old one is still true. It only makes us wait longer
-//! for a leader, and a poorer witness.
+//! The values change with every entry, and a second fsync would double the cost of a write, so we
+//! never sync the file. A stale file is safe. We replay less of the log after a restart, and may
+//! miss a peer's rollback.
 
 use super::files::explain;
 use crate::protocol::meta::{HighWaterMark, HighWaterMarks, Incarnation};
@@ -22,7 +22,7 @@ const NAME: &str = "applied";
 #[derive(Default)]
 pub(crate) struct AppliedRecord {
     pub(crate) applied: LogId,
-    /// The highest index that the store has survived in any run.
+    /// The highest index that the store has applied without crashing, in any run.
     pub(crate) survived: Index,
     pub(crate) marks: HighWaterMarks,
 }
@@ -47,21 +47,21 @@ impl AppliedFile {
         let content = system::files().read(&dir.join(NAME)).unwrap_or_default();
         let text = String::from_utf8_lossy(&content);
         let mut lines = text.split_inclusive('\n').map(parse_line);
-        let mut applied_record = AppliedRecord::default();
+        let mut record = AppliedRecord::default();
         if let Some(&[index, term, survived]) = lines.next().flatten().as_deref() {
-            applied_record.applied = LogId { term, index };
-            applied_record.survived = survived;
+            record.applied = LogId { term, index };
+            record.survived = survived;
         }
         let numbers = lines.next().flatten().unwrap_or_default();
         let (marks, _) = numbers.as_chunks();
         for &[id, number, nonce, index] in marks {
             let incarnation = Incarnation { number, nonce: nonce as u32 };
-            applied_record.marks.insert(id, HighWaterMark { incarnation, index });
+            record.marks.insert(id, HighWaterMark { incarnation, index });
         }
-        applied_record
+        record
     }
 
-    /// Updates the note, unless we have done that within the last `interval`.
+    /// Updates the file, unless we have done that within the last `interval`.
     pub(crate) fn update(
         &mut self, applied: LogId, survived: Index, marks: &HighWaterMarks, now: Instant,
         interval: Duration,

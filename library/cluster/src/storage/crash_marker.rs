@@ -29,7 +29,7 @@ pub struct CommandPlace {
     pub number: usize,
 }
 
-/// It is only a help for the operator, so we ignore all its errors.
+/// The marker is only a hint for the operator, so we ignore any error in writing it.
 pub(crate) struct CrashMarker {
     file: File,
     watched: RangeInclusive<Index>,
@@ -65,7 +65,8 @@ impl CrashMarker {
         }
     }
 
-    /// Call this after each entry and each import. Returns `None` once we have nothing to watch.
+    /// Moves past an applied entry or a restored snapshot. Returns `None` once we have nothing left
+    /// to watch.
     pub(crate) fn advance(mut self, applied: Index) -> Option<CrashMarker> {
         if applied < *self.watched.end() {
             return Some(self);

@@ -1,4 +1,4 @@
-//! The top of a data directory. Its *manifest* has what must outlive a group's folder.
+//! The top of a data directory. Its *manifest* has what must outlive a group's own directory.
 
 use super::files::{Lock, create_dir, lock_dir, sync_dir};
 use super::format::{read_value, write_value};
@@ -35,7 +35,7 @@ pub(crate) struct Manifest {
     pub(crate) left: BTreeSet<GroupID>,
 }
 
-/// The exclusive right to one group's folder.
+/// The exclusive right to one group's directory.
 pub(crate) struct Reservation {
     pub(crate) data_dir: Arc<DataDir>,
     pub(crate) name: String,
@@ -122,7 +122,7 @@ fn create(path: &Path) -> io::Result<Lock> {
 
 /// Creates a directory if necessary, and makes its name and all names in it durable.
 ///
-/// Call this before you rely on what you find there. An earlier process may have been killed just
+/// Until then, we cannot rely on what we find there. An earlier process may have been killed just
 /// before an fsync, and a power cut could then still take away a file that we have read.
 pub(crate) fn settle(dir: &Path) -> io::Result<()> {
     create_dir(dir)?;

@@ -141,7 +141,7 @@ fn convert<T, D, NewT, NewD>(
 impl DiskStorage<()> {
     /// Creates the data directory of a new replica, along with any missing parents.
     ///
-    /// Call this once in the life of a replica, and keep it out of your normal start-up path.
+    /// A replica is only created once in its life, so keep this out of your normal start-up path.
     /// Otherwise an unmounted volume looks like a first start, and the replica forgets its votes.
     ///
     /// # Errors

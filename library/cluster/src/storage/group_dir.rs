@@ -1,8 +1,8 @@
-//! The folder of one group.
+//! The directory of one group.
 //!
-//! Its file `meta` decides what the other files mean. While that says "blank", they mean nothing.
-//! So writing the seat is the one atomic step with which a log comes into use or goes out of it:
-//! we bind by creating the log first, and erase by deleting it afterwards.
+//! Its file `meta` decides what the other files mean. While that says `Uninitialized`, they mean
+//! nothing. So writing the metadata is the one atomic step with which a log comes into use or goes
+//! out of it: to join, we create the log first, and to erase, we delete it afterwards.
 
 use super::data_dir::{DataDir, Reservation, settle};
 use super::files::{explain, list_dir, sync_dir};
@@ -26,14 +26,14 @@ pub(crate) struct GroupDir {
     reservation: Reservation,
 }
 
-/// A folder with a log, and the identity that its files must have.
+/// A directory with a log, and the identity that its files must have.
 #[derive(Clone)]
 pub(crate) struct LogDir {
     pub(crate) path: PathBuf,
     pub(crate) identity: Identity,
 }
 
-/// The content of the file `meta`. With the two names, we notice a folder in the wrong place.
+/// The content of the file `meta`. With the two names, we notice a directory in the wrong place.
 #[derive(Serialize, Deserialize)]
 struct MetaFile {
     cluster: String,
@@ -52,7 +52,7 @@ impl GroupDir {
         Ok(GroupDir { path: group_path(&data_dir.path, name), reservation })
     }
 
-    /// Returns the seat, after creating a blank one if the folder is missing or empty.
+    /// Returns the metadata. A directory that is missing or empty becomes an uninitialized replica.
     pub(crate) fn open(&self) -> io::Result<ReplicaMeta> {
         let Reservation { data_dir, name } = &self.reservation;
         data_dir.write(|| settle(&self.path))?;
@@ -106,7 +106,7 @@ impl GroupDir {
         })
     }
 
-    /// Creates an empty log. Fails if the stored seat is no longer blank.
+    /// Creates an empty log. Fails if the stored metadata is already initialized.
     pub(crate) fn create_log(&self, member_meta: &MemberMeta) -> io::Result<()> {
         if let Some(ReplicaMeta::Initialized(_)) = read_meta(&self.path, &self.reservation.name)? {
             let path = self.path.display();
@@ -163,12 +163,12 @@ impl LogDir {
     }
 }
 
-/// A folder can be a volume of its own, which then has a `lost+found`.
+/// A group's directory can be a volume of its own, which then has a `lost+found`.
 fn belongs_to_log(name: &str) -> bool {
     !name.starts_with(META) && name != "lost+found"
 }
 
-/// Reads the seat of a folder without changing anything. `None` if the folder is missing or empty.
+/// Reads the metadata without changing anything. `None` if the directory is missing or empty.
 pub(crate) fn read_meta(group_dir: &Path, group: &str) -> io::Result<Option<ReplicaMeta>> {
     Ok(read_meta_file(group_dir, group)?.map(|file| file.meta))
 }

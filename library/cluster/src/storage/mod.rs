@@ -1,19 +1,31 @@
-//! The data directory of a process:
+//! Ready-made implementations of the core's [`Storage`](little_raft::Storage) trait.
+//!
+//! If you run a [`Replica`](little_raft::Replica) yourself, give it a [`DiskStorage`], or a
+//! [`MemoryStorage`] in tests. To write a storage of your own, see [`append`]. A
+//! [`Host`](crate::Host) manages its own storage, in a data directory with these files:
 //!
 //! ```text
 //! manifest                       its cluster, the groups that have data, and those that are gone
 //! lock
 //! groups/NAME/meta               who this replica of the group is
-//! groups/NAME/                   its write-ahead log, as `little_raft_disk` writes it
-//! groups/NAME/INDEX-TERM.state   its latest snapshot, unless that is a checkpoint
+//! groups/NAME/identity           whom the log belongs to
+//! groups/NAME/*.segment          the write-ahead log
+//! groups/NAME/INDEX-TERM.state   the latest snapshot, unless the store keeps its own position
 //! groups/NAME/*.part             a snapshot that is still arriving
-//! groups/NAME/applied            the last entry that it has applied, and the members' marks
-//! groups/NAME/applying           the command in which it has died, if any
-//! admin/                         not ours
+//! groups/NAME/applied            the last applied entry, and the members' high-water marks
+//! groups/NAME/applying           the command that crashed the process, if any
+//! admin/                         reserved for an operator's tools
 //! ```
-//!
-//! Read `format`, `space`, `data_dir`, `group_dir`, `applied`, `crash_marker`, `snapshots` and `storage`.
-//! `backup`, `recovery` and `inspection` are for the operator.
+
+// * `data_dir`, `group_dir`: the directories of a host and of a group, with `manifest` and `meta`.
+// * `wal`: the write-ahead log.
+// * `snapshot_files`: the snapshots beside it.
+// * `log`: combines those two into the `Storage` of a group.
+// * `applied`, `crash_marker`: the files `applied` and `applying`.
+// * `replica_storage`: hides whether a replica is on disk or, in a test, in memory.
+// * `disk_storage`, `memory`, `updates`: the public storages, and the rule for merging updates.
+// * `files`, `format`, `paced`: helpers for durable writes, file headers and large files.
+// * `space`: checks for free disk space and file descriptors.
 
 pub(crate) mod applied;
 pub(crate) mod crash_marker;

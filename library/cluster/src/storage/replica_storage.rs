@@ -1,4 +1,4 @@
-//! Where a replica keeps its seat and its log: in a folder or, for tests, in memory.
+//! Where a replica keeps its metadata and its log: in a directory or, for tests, in memory.
 
 use super::group_dir::GroupDir;
 use super::log::GroupStorage;
@@ -23,7 +23,7 @@ pub(crate) type AnyStorage = Box<dyn Storage<Transition, SnapshotData>>;
 
 pub(crate) enum ReplicaStorage {
     Disk(GroupDir),
-    /// The storage is there until the log is opened.
+    /// `open_log` takes `log_storage`, and leaves `None`.
     Memory {
         meta: Arc<Mutex<ReplicaMeta>>,
         log_storage: Option<AnyStorage>,
@@ -110,17 +110,17 @@ pub(crate) fn cannot_store(error: io::Error) -> io::Error {
     io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
 }
 
-/// Gives an empty log the initial state as its first snapshot, with the founders as its voters.
+/// Gives an empty log the initial state as its first snapshot, with the initial members as voters.
 pub(crate) fn begin_log(
     log_storage: &mut AnyStorage, initial_members: &CommittedMembership,
-    writer: impl FnOnce() -> io::Result<SnapshotData>,
+    write_snapshot: impl FnOnce() -> io::Result<SnapshotData>,
 ) -> io::Result<()> {
     if log_storage.load()?.is_some() {
         return Ok(());
     }
     let mut membership = Membership::default();
     membership.voters.extend(initial_members.members.keys());
-    let snapshot = snapshot_at(ORIGIN, writer()?);
+    let snapshot = snapshot_at(ORIGIN, write_snapshot()?);
     log_storage.persist(LogUpdate {
         term: ORIGIN.term,
         voted_for: None,
@@ -132,8 +132,8 @@ pub(crate) fn begin_log(
     })
 }
 
-/// Returns the first seat of a replica in a test, whose address is its ID. If it is among the
-/// founders, it is bound already and has the state, so that a test can begin with a partition.
+/// Returns the first metadata of a replica in a test, whose address is its ID. An initial member
+/// has joined already and has the state, so that a test can begin with a partition.
 pub(crate) fn meta_for_test(
     id: ReplicaID, initial_members: &BTreeSet<Address>, log_storage: &mut AnyStorage,
     state: &dyn DynStore,

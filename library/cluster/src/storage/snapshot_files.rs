@@ -71,7 +71,7 @@ impl SnapshotFiles {
         remove(&path).map(|()| file)
     }
 
-    /// Writes an export that only has to last for as long as we are sending it.
+    /// Writes a snapshot that only has to last for as long as we are sending it.
     pub(crate) fn create_scratch(
         &self, writer: SnapshotWriter, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {

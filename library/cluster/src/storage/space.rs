@@ -1,9 +1,9 @@
 //! Keeps a host from running out of disk space and of file descriptors.
 //!
-//! A replica stops if its log cannot grow. Exports, backups and old entries can all be done
-//! without, or done again later, so they must never be what fills the disk. They fail once the free
-//! space is down to a *reserve*. A replica's own snapshots may use that, because it cannot compact
-//! its log without them.
+//! A replica stops if its log cannot grow. Snapshots for followers, backups and archived entries
+//! can all be done without, or done again later, so they must never be what fills the disk. They
+//! fail once the free space is down to a *reserve*. A replica's own snapshots may use that, because
+//! it cannot compact its log without them.
 
 use super::paced::STEP;
 use little_raft_system::files::Space;
@@ -44,7 +44,7 @@ pub(crate) fn check_room(dir: &Path) -> io::Result<()> {
 /// to start. Otherwise it would be the running groups that fail, whenever they next need a file.
 pub(crate) fn check_descriptors(groups: usize) -> io::Result<()> {
     let Some(Descriptors { open, limit }) = system::descriptors() else { return Ok(()) };
-    // A group that has yet to be founded has opened nothing so far.
+    // A group that is still waiting for its bootstrap has opened nothing so far.
     let for_groups = groups as u64 * DESCRIPTORS_PER_GROUP;
     let needed = for_groups.max(open + DESCRIPTORS_PER_GROUP) + SPARE_DESCRIPTORS;
     if needed <= limit {

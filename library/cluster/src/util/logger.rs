@@ -63,7 +63,8 @@ impl Logger {
         self.warn_after(LASTING, module_path!(), text);
     }
 
-    /// Says why a replica is not a member yet. [`Waiting`](crate::error::Waiting) documents the target.
+    /// Says why a replica is not a member yet. [`NotMemberReason`](crate::error::NotMemberReason)
+    /// documents the target.
     pub(crate) fn warn_of_waiting(&self, text: &str) {
         self.warn_after(LASTING, "little_raft_cluster::waiting", text);
     }

@@ -1,4 +1,8 @@
 //! Small tools that know nothing of Raft.
+//!
+//! * `logger`: warnings that don't flood the log.
+//! * `stack`: threads with enough stack for the user's values.
+//! * `ticker`: the thread that keeps time for all replicas of a process.
 
 pub(crate) mod logger;
 pub(crate) mod stack;

@@ -8,7 +8,7 @@ use std::io;
 /// Only the part of a stack that is actually used takes up memory.
 pub const STACK_BYTES: usize = 16 << 20;
 
-/// Runs a function on a new thread with such a stack, and waits for it.
+/// Runs a function on a new thread with a stack of [`STACK_BYTES`], and waits for it.
 pub(crate) fn with_large_stack<R: Send>(run: impl FnOnce() -> R + Send) -> io::Result<R> {
     let mut run = Some(run);
     let mut result = None;

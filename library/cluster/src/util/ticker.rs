@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// How often each replica gets a tick, and so how late a timeout can be. The value is arbitrary.
 const TICK: Duration = Duration::from_millis(25);
 
-/// A replica, as the clock sees it. Only `warn_stuck` may block.
+/// A replica, as the ticker sees it. Only `warn_stuck` may block.
 pub(crate) trait Timed: Send + Sync {
     fn tick(&self, now: Instant);
 

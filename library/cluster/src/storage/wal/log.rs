@@ -26,7 +26,7 @@ const SEGMENT_SIZE: u64 = 64 << 20;
 /// by default. The value is arbitrary. Larger steps would mean fewer slow fsyncs, but longer ones.
 const GROWTH_STEPS: u64 = 64;
 
-/// The log behind [`DiskStorage`](crate::storage::DiskStorage), for the other packages of Little Raft. It
+/// The log behind [`DiskStorage`](crate::storage::DiskStorage), and behind each group of a host. It
 /// writes `T` and `D` in postcard, which knows fields only by their position and has no limit on
 /// nesting. So they must be flat types whose layout never changes.
 #[derive(Debug)]

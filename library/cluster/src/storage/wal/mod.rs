@@ -13,6 +13,11 @@
 //! was interrupted by a crash, and so was never acknowledged. A corrupt record is an error. We
 //! cannot detect that a log has lost its latest records, since it just looks like a shorter log.
 //! `docs/wal.md` in the repository has the details, and `docs/formats.md` describes every byte.
+//!
+//! # Modules
+//!
+//! `record` is the format of a record, `segment` is one file of records, and `log` is the sequence
+//! of segments. `identity` reads and writes the file of that name.
 
 pub(crate) mod identity;
 pub(crate) mod log;

@@ -68,7 +68,7 @@ pub(crate) enum BadSector {
     /// The sector at this offset is corrupt, or has another owner.
     CorruptAt(usize),
     /// It is intact, but has this format version.
-    NoteVersion(u8),
+    OtherVersion(u8),
 }
 
 impl BadSector {
@@ -76,7 +76,7 @@ impl BadSector {
     pub(crate) fn in_file(self, path: &Path) -> io::Error {
         match self {
             BadSector::CorruptAt(offset) => corrupt(path, offset),
-            BadSector::NoteVersion(version) => other_version(path, version, VERSION),
+            BadSector::OtherVersion(version) => other_version(path, version, VERSION),
         }
     }
 }
@@ -154,7 +154,7 @@ fn read_sector(
         return Err(BadSector::CorruptAt(offset));
     }
     if sector[VERSION_AT] != VERSION {
-        return Err(BadSector::NoteVersion(sector[VERSION_AT]));
+        return Err(BadSector::OtherVersion(sector[VERSION_AT]));
     }
     if sector[OWNER_AT..NUMBER_AT] != owner.to_bytes() {
         return Err(BadSector::CorruptAt(offset));
