@@ -65,8 +65,8 @@ impl Count {
 pub(crate) fn inventory_of(value: &impl Serialize) -> Result<Inventory, String> {
     let walk = Walk::default();
     let sum = Cell::new(0);
-    let position = Position { path: 0, place: ROOT };
-    let root = Context { walk: &walk, position, sum: &sum, rust_type: "" };
+    let cursor = Cursor { path: 0, place: ROOT };
+    let root = Context { walk: &walk, cursor, sum: &sum, rust_type: "" };
     root.visit(value).map_err(|error| error.to_string())?;
     let count = Count { written: 1, skipped: 0 };
     let place =
@@ -80,7 +80,7 @@ pub(crate) fn inventory_of(value: &impl Serialize) -> Result<Inventory, String> 
 struct Walk {
     inventory: RefCell<Inventory>,
     /// The structs and enums that we are inside of, outermost first, and where each began.
-    types: RefCell<Vec<(Type, Position)>>,
+    types: RefCell<Vec<(Type, Cursor)>>,
 }
 
 /// Serde's name of a type, and Rust's. The first lacks the module, and the second may be that of a
@@ -88,7 +88,7 @@ struct Walk {
 type Type = [&'static str; 2];
 
 #[derive(Clone, Copy)]
-struct Position {
+struct Cursor {
     /// A hash of the fields and variants that lead here.
     path: u64,
     /// The field that we are in.
@@ -99,7 +99,7 @@ struct Position {
 #[derive(Clone, Copy)]
 struct Context<'a> {
     walk: &'a Walk,
-    position: Position,
+    cursor: Cursor,
     /// For this occurrence of the field that we are in.
     sum: &'a Cell<u64>,
     /// The type of the value that is being serialized.
@@ -159,7 +159,7 @@ impl<'a> Context<'a> {
 
     /// Continues the path with the name of a variant, or with another step that is not a field.
     fn within(mut self, name: &str) -> Context<'a> {
-        self.position.path = mix(self.position.path, mix_bytes(name.as_bytes()));
+        self.cursor.path = mix(self.cursor.path, mix_bytes(name.as_bytes()));
         self
     }
 
@@ -170,9 +170,9 @@ impl<'a> Context<'a> {
         let mut types = self.walk.types.borrow_mut();
         let depth = types.len();
         match types.iter().find(|(outer, _)| *outer == [name, self.rust_type]) {
-            Some((_, position)) => self.position = *position,
+            Some((_, cursor)) => self.cursor = *cursor,
             None if name.is_empty() => {}
-            None => types.push(([name, self.rust_type], self.position)),
+            None => types.push(([name, self.rust_type], self.cursor)),
         }
         depth
     }
@@ -183,11 +183,11 @@ impl<'a> Context<'a> {
 
     /// The place of the field or the variant whose name ends our path.
     fn place_id(self) -> PlaceID {
-        (self.position.path as PlaceID).max(ROOT + 1)
+        (self.cursor.path as PlaceID).max(ROOT + 1)
     }
 
     fn record(self, id: PlaceID, name: Name, kind: Kind, update: impl FnOnce(&mut Place)) {
-        let parent = self.position.place;
+        let parent = self.cursor.place;
         let new = || Place { name, kind, parent, count: Count::default(), sum: 0 };
         update(self.walk.inventory.borrow_mut().entry(id).or_insert_with(new));
     }
@@ -202,10 +202,10 @@ impl<'a> Context<'a> {
     /// Records one occurrence of a field.
     fn field<V: Serialize + ?Sized>(self, name: Name, value: &V) -> Done {
         let inside = self.within(&name);
-        let position = Position { place: inside.place_id(), ..inside.position };
+        let cursor = Cursor { place: inside.place_id(), ..inside.cursor };
         let sum = Cell::new(0);
-        Context { position, sum: &sum, ..self }.visit(value)?;
-        self.record(position.place, name, Kind::Field, |place| {
+        Context { cursor, sum: &sum, ..self }.visit(value)?;
+        self.record(cursor.place, name, Kind::Field, |place| {
             place.count.written += 1;
             place.sum = place.sum.wrapping_add(sum.get());
         });

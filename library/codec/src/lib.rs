@@ -1,7 +1,8 @@
 #![doc = include_str!("../README.md")]
 
 // `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make
-// sure that a reader with other types knows all names, and reads through `lenient`.
+// sure that a reader with other types knows all names, and reads through `lenient`. `byte_list`
+// speeds up the hashing of a `Vec<u8>`.
 
 mod byte_list;
 mod inventory;

@@ -315,7 +315,7 @@ impl<'a> Footer<'a> {
         let parent = |place: &&Listed<'_>| {
             if place.parent == ROOT { None } else { self.places.get(&place.parent) }
         };
-        // The limit only matters if a faulty writer has sent us a circle.
+        // The limit only matters if a faulty writer has sent us a cycle.
         let ancestry = iter::successors(Some(place), parent).take(MAX_DEPTH);
         let fields = ancestry.filter(|place| place.kind == Kind::Field);
         let mut names = Vec::from_iter(fields.map(|place| place.name));

@@ -1,17 +1,17 @@
 //! The structural hash, which is our one definition of whether two values are the same.
 //!
-//! We have to compare the user's values in several places, such as results across nodes, or a value
-//! with its decoded copy. We cannot use `PartialEq`, which the types need not implement, and we
-//! cannot compare bytes, because two equal `HashMap`s serialize differently. So we walk the value
-//! with a serde serializer that computes a hash instead of writing anything. [`Between`] selects
-//! which differences count.
+//! We have to compare the user's values in several places, such as states across replicas, or a
+//! value with its decoded copy. We cannot use `PartialEq`, which the types need not implement, and
+//! we cannot compare bytes, because two equal `HashMap`s serialize differently. So we walk the
+//! value with a serde serializer that computes a hash instead of writing anything. [`Between`]
+//! selects which differences count.
 //!
-//! Order matters in sequences and tuples, but not in maps. Serde writes a set as a sequence, so two
-//! equal `HashSet`s count as different. We accept that false alarm because it is loud, whereas
-//! ignoring the order of every sequence would silently hide real divergence.
+//! Order always matters in tuples, and never in maps. For sequences it depends on the mode, because
+//! serde writes a set as a sequence too. `SameProgram` and `Versions` respect the order, so two
+//! equal `HashSet`s can count as different. `RoundTrip`, `Shapes` and `Replicas` ignore it, which
+//! avoids that false alarm but misses a list that was reordered.
 //!
-//! The same walk also notices anything that MessagePack
-//! would change.
+//! The same walk also notices anything that MessagePack would change.
 
 use crate::byte_list::{is_byte, sum_of_bytes};
 use serde::de::value::Error;
@@ -36,7 +36,7 @@ pub struct Structure {
     /// The same for equal values, and almost always different otherwise.
     pub digest: u64,
     /// The value is empty: 0, an empty list, `None` or the like.
-    is_blank: bool,
+    is_empty: bool,
     /// The value contains a `Some(None)` or a `Some(())`, which MessagePack writes as `None`.
     pub has_nested_none: bool,
     /// MessagePack writes the value itself as `None`.
@@ -87,7 +87,7 @@ struct Parts {
     /// In a map, the digest of the key whose value comes next.
     key: u64,
     /// Whether to ignore empty entries.
-    skips_blanks: bool,
+    skips_empty: bool,
 }
 
 /// Combines two numbers into a hash, by multiplying them and folding the two halves of the product
@@ -118,11 +118,11 @@ pub fn hash_in_any_order(bytes: &[u8]) -> u64 {
 
 impl Structure {
     fn new(digest: u64) -> Structure {
-        Structure { digest, is_blank: false, has_nested_none: false, is_none: false }
+        Structure { digest, is_empty: false, has_nested_none: false, is_none: false }
     }
 
-    fn blank_if(self, is_blank: bool) -> Structure {
-        Structure { is_blank, ..self }
+    fn empty_if(self, is_empty: bool) -> Structure {
+        Structure { is_empty, ..self }
     }
 }
 
@@ -151,15 +151,15 @@ impl Hasher {
     /// Starts an enum variant, which never counts as empty even if all its fields are.
     fn variant(self, kind: u64, name: &'static str) -> Result<Parts, Error> {
         let parts = self.parts(kind, name)?;
-        Ok(Parts { structure: parts.structure.blank_if(false), ..parts })
+        Ok(Parts { structure: parts.structure.empty_if(false), ..parts })
     }
 
     fn parts(self, kind: u64, name: &'static str) -> Result<Parts, Error> {
         Ok(Parts {
             hasher: self.inside()?,
-            structure: self.of_type(name, Structure::new(kind).blank_if(true)),
+            structure: self.of_type(name, Structure::new(kind).empty_if(true)),
             key: 0,
-            skips_blanks: self.between == Between::Versions,
+            skips_empty: self.between == Between::Versions,
         })
     }
 }
@@ -174,7 +174,7 @@ impl Parts {
     fn in_order<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
         let part = self.hash(value)?;
         self.structure.digest = mix(self.structure.digest, part.digest);
-        self.structure.is_blank &= part.is_blank;
+        self.structure.is_empty &= part.is_empty;
         Ok(())
     }
 
@@ -194,9 +194,9 @@ impl Parts {
     /// so the order has no effect.
     #[inline]
     fn in_any_order(&mut self, name: u64, part: Structure) {
-        if !(self.skips_blanks && part.is_blank) {
+        if !(self.skips_empty && part.is_empty) {
             self.structure.digest = self.structure.digest.wrapping_add(mix(name, part.digest));
-            self.structure.is_blank = false;
+            self.structure.is_empty = false;
         }
     }
 }
@@ -205,7 +205,7 @@ macro_rules! numbers {
     ($($name:ident: $type:ty),*) => {$(
         #[inline]
         fn $name(self, value: $type) -> Result<Structure, Error> {
-            let structure = self.scalar(mix(value as u64, 3)).blank_if(value as u64 == 0);
+            let structure = self.scalar(mix(value as u64, 3)).empty_if(value as u64 == 0);
             Ok(self.of_type(stringify!($type), structure))
         }
     )*};
@@ -240,7 +240,7 @@ impl ser::Serializer for Hasher {
     }
 
     fn serialize_u128(self, value: u128) -> Result<Structure, Error> {
-        Ok(self.scalar(mix(value as u64, (value >> 64) as u64)).blank_if(value == 0))
+        Ok(self.scalar(mix(value as u64, (value >> 64) as u64)).empty_if(value == 0))
     }
 
     // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself.
@@ -259,11 +259,11 @@ impl ser::Serializer for Hasher {
     fn serialize_bytes(self, value: &[u8]) -> Result<Structure, Error> {
         let is_ordered = self.between != Between::Replicas;
         let digest = if is_ordered { mix_bytes(value) } else { hash_in_any_order(value) };
-        Ok(self.scalar(digest).blank_if(value.is_empty()))
+        Ok(self.scalar(digest).empty_if(value.is_empty()))
     }
 
     fn serialize_none(self) -> Result<Structure, Error> {
-        Ok(Structure { is_none: true, is_blank: true, ..Structure::new(4) })
+        Ok(Structure { is_none: true, is_empty: true, ..Structure::new(4) })
     }
 
     fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<Structure, Error> {
@@ -271,18 +271,18 @@ impl ser::Serializer for Hasher {
         let has_nested_none = inner.has_nested_none || inner.is_none;
         let digest =
             if self.between == Between::Versions { inner.digest } else { mix(inner.digest, 5) };
-        // We inherit `is_blank`, because a field with the value 0 may have become `Some(0)` in
+        // We inherit `is_empty`, because a field with the value 0 may have become `Some(0)` in
         // another version. The price is that `Between::Versions` cannot tell a field that is
         // `Some(0)` from one that is `None`.
         Ok(Structure { digest, has_nested_none, ..inner })
     }
 
     fn serialize_unit(self) -> Result<Structure, Error> {
-        Ok(Structure { is_none: true, is_blank: true, ..Structure::new(6) })
+        Ok(Structure { is_none: true, is_empty: true, ..Structure::new(6) })
     }
 
     fn serialize_unit_struct(self, name: &'static str) -> Result<Structure, Error> {
-        Ok(self.of_type(name, Structure::new(7).blank_if(true)))
+        Ok(self.of_type(name, Structure::new(7).empty_if(true)))
     }
 
     fn serialize_unit_variant(
@@ -302,7 +302,7 @@ impl ser::Serializer for Hasher {
     ) -> Result<Structure, Error> {
         let inner = value.serialize(self.inside()?)?;
         let digest = mix(inner.digest, mix_bytes(variant.as_bytes()));
-        Ok(Structure { digest, is_blank: false, is_none: false, ..inner })
+        Ok(Structure { digest, is_empty: false, is_none: false, ..inner })
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts, Error> {
@@ -327,7 +327,7 @@ impl ser::Serializer for Hasher {
         let mut parts = self.parts(MAP, "")?;
         // A struct with `#[serde(flatten)]` arrives as a map without a length. In a real map, a key
         // counts even if its value is 0.
-        parts.skips_blanks &= length.is_none();
+        parts.skips_empty &= length.is_none();
         Ok(parts)
     }
 
@@ -335,7 +335,7 @@ impl ser::Serializer for Hasher {
         let mut parts = self.serialize_seq(None)?;
         if is_byte::<I::Item>() && self.between == Between::RoundTrip {
             let sum = sum_of_bytes(list.into_iter(), &BYTE_HASHES);
-            // Only `Between::Versions` cares whether it is blank.
+            // Only `Between::Versions` cares whether it is empty.
             return Ok(Structure::new(parts.structure.digest.wrapping_add(sum)));
         }
         for entry in list {
@@ -373,7 +373,7 @@ impl SerializeSeq for Parts {
     type Error = Error;
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
-        self.structure.is_blank = false;
+        self.structure.is_empty = false;
         if matches!(self.hasher.between, Between::SameProgram | Between::Versions) {
             return self.in_order(value);
         }

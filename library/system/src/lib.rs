@@ -101,9 +101,9 @@ impl Limit {
         simulator.limit(self.name, self.smallest..=self.usual)
     }
 
-    /// Call this just before you add to a queue. If the simulator has lowered the limit, it checks
-    /// that the queue is below it. `measure` should go through the items rather than trust a
-    /// counter, so that a mistake in the accounting shows too. It never runs in a real process.
+    /// Checks that a queue has room for another item, if the simulator has lowered this limit.
+    /// `measure` should go through the items rather than trust a counter, so that a mistake in the
+    /// accounting shows too. It never runs in a real process.
     #[inline]
     pub fn assert_room(self, measure: impl FnOnce() -> usize) {
         if let Some(simulator) = simulator()
