@@ -161,10 +161,10 @@ impl<S: Store> Handle<S> {
     /// being applied.
     ///
     /// # Errors
-    /// [`Error::NotCurrent`] during an import, and after a start until it has caught up, which may
-    /// take a leader;
-    /// [`Error::NotMember`], [`Error::Fenced`], [`Error::Outdated`], [`Error::Stopped`] if the
-    /// replica stopped in the middle of applying, and [`Error::Timeout`] if `apply` hangs.
+    /// [`Error::NotCurrent`] while a snapshot is being restored, and after a start until the
+    /// replica has caught up, which may take a leader; [`Error::NotMember`], [`Error::Fenced`],
+    /// [`Error::Outdated`], [`Error::Stopped`] if the replica stopped in the middle of applying,
+    /// and [`Error::Timeout`] if `apply` hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let state = self.shared.state.read(self.shared.config.deadline())?;
         Ok(read(state.downcast()))
@@ -230,7 +230,8 @@ impl<S: Store> Handle<S> {
     }
 
     /// Removes the voter or learner at `address`. If it is the leader, it hands over to another
-    /// voter first. It [ends](crate::error::FenceReason) as soon as it finds out, even if it is off right now.
+    /// voter first. It is [fenced](crate::error::FenceReason) as soon as it finds out, even if it
+    /// is off right now.
     ///
     /// # Errors
     /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left, or
@@ -301,8 +302,9 @@ impl<S: Store> Handle<S> {
     }
 
     /// Logs a problem of your own, and shows it among the [warnings](Health::warnings) for ten
-    /// seconds. Call this for as long as the problem lasts, because the same text is only logged
-    /// once in that time. It follows the name of the replica, as in "has a clock that is off".
+    /// seconds. You can repeat the call for as long as the problem lasts, because the same text is
+    /// only logged once in that time. It follows the name of the replica, as in "has a clock that
+    /// is off".
     pub fn warn(&self, text: &str) {
         self.shared.mailbox.logger.warn(text);
     }
@@ -339,8 +341,8 @@ impl<S: Store> Handle<S> {
         self.shared.mailbox.id
     }
 
-    /// The number that tells this founding of the group from any other, such as its restore. It is
-    /// `None` until this replica is a member.
+    /// The number that tells this group from any other of the same name, such as one restored from
+    /// its backup. It is `None` until this replica is a member.
     pub fn group_id(&self) -> Option<u64> {
         self.shared.status.read(|status| status.group_id)
     }
@@ -383,7 +385,7 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// If the replica stopped by itself, because its disk or its store failed or panicked. The same
-    /// error was logged when it happened. If it has come to an [`FenceReason`](crate::error::FenceReason), the error
+    /// error was logged when it happened. If it is [fenced](crate::error::FenceReason), the error
     /// [contains](io::Error::downcast) an [`Error::Fenced`].
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         self.shared.wait_until_stopped()

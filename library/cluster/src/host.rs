@@ -103,15 +103,15 @@ impl Host {
     /// 1 to 64 lowercase letters, digits, hyphens and underscores.
     ///
     /// Use the same call at the first start and at every later one. A replica that has its data
-    /// simply resumes. Any other one waits until it has [founded](Config::bootstrapping) the group or
-    /// was [added](Handle::add_voter), and meanwhile its log and [its errors](crate::error::Waiting) say
-    /// what is missing. If the replica has come to an [`FenceReason`](crate::error::FenceReason), you still get a handle,
-    /// whose calls say so.
+    /// simply resumes. Any other one waits until it has [bootstrapped](Config::bootstrapping) the
+    /// group or was [added](Handle::add_voter), and meanwhile its log and its
+    /// [errors](crate::error::NotMemberReason) say what is missing. If the replica is
+    /// [fenced](crate::error::FenceReason), you still get a handle, whose calls say so.
     ///
     /// `initial_state` is what a new group starts with, for example the content of a backup. It
-    /// only matters while the group is being founded, and all founders must have the same. A
-    /// [`Store`] is also the object that the replica works on, so open the same one at every start.
-    /// Its import and its replay go on after this returns.
+    /// only matters during the bootstrap, and must be the same for all initial members. A [`Store`]
+    /// is also the object that the replica works on, so open the same one at every start. It may
+    /// still be restoring a snapshot or replaying the log when this returns.
     ///
     /// # Errors
     /// If the group is running already, if its files are corrupt, if they or the store belong to
@@ -163,8 +163,8 @@ impl Host {
         self.network.own_address().as_str()
     }
 
-    /// The absolute path of the data directory. We never touch the folders `admin` and `state` in
-    /// it, which are for an operator's tools and for your stores.
+    /// The absolute path of the data directory. We never touch the directories `admin` and `state`
+    /// in it, which are for an operator's tools and for your stores.
     pub fn dir(&self) -> &Path {
         &self.data_dir.path
     }

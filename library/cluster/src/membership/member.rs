@@ -1,9 +1,9 @@
 //! A replica that belongs to a group: which packets it may act on, where its peers are, and whether
-//! it has come to an [`FenceReason`].
+//! it is [fenced](FenceReason).
 //!
 //! Nobody keeps calling a member that was removed, and it may have been off at the time. So it is
 //! the replica that has to find out. Whenever it has no leader, it asks its seeds and the members
-//! for their views.
+//! for the latest committed membership.
 
 use super::rollback::RollbackDetector;
 use crate::api::address::Address;
@@ -28,7 +28,7 @@ pub(crate) struct LocalMember {
     joining: Joining,
     nonce: u64,
     detector: RollbackDetector,
-    /// The latest view that we know, from our own log or from an answer.
+    /// The latest committed membership that we know, from our own log or from a discovery response.
     committed: CommittedMembership,
     /// The membership from which we have built `committed`, so that we need not do that each time.
     committed_source: Option<Arc<Membership>>,
@@ -39,11 +39,11 @@ pub(crate) struct LocalMember {
 /// Whom a packet comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// A replica of our group that means us.
+    /// A replica of our group that has addressed the packet to our ID.
     Peer,
     /// A replica of another group with our name, which expects one of its members at our address.
     Rival(GroupID),
-    /// Anybody else. We only answer its questions.
+    /// Anybody else. We only exchange discovery messages with it.
     Stranger,
 }
 
@@ -85,7 +85,7 @@ impl LocalMember {
         self.member_meta.fenced
     }
 
-    /// Returns the binding if it has to be stored.
+    /// Returns the metadata if it has to be stored.
     pub(crate) fn take_change(&mut self) -> Option<MemberMeta> {
         take(&mut self.has_changed).then(|| self.member_meta.clone())
     }
@@ -109,14 +109,15 @@ impl LocalMember {
         ids.into_iter().filter_map(|id| Some((id, self.addresses().get(&id)?.clone()))).collect()
     }
 
-    /// Call this before you send a message from the core.
+    /// Starts our own high-water mark, if the message that the core is about to send is part of
+    /// replication.
     pub(crate) fn on_sending<T, D>(&mut self, body: &Body<T, D>) {
         if !matches!(body, Body::RequestVote { .. } | Body::Vote { .. } | Body::NewerTerm) {
             self.detector.on_replication();
         }
     }
 
-    /// `members` are those of the memberships in the envelope.
+    /// `members` are those of the memberships in the message.
     pub(crate) fn header(
         &self, to: Option<ReplicaID>, members: BTreeSet<ReplicaID>, stats: PeerStats,
     ) -> Header {
@@ -124,7 +125,8 @@ impl LocalMember {
         Header { from: self.member_meta.id, to, marks, addresses: self.locate(members), stats }
     }
 
-    /// Call this for each packet, before you act on it. `last` is the end of our log.
+    /// Decides whom a packet comes from, and learns from its header, which may fence us. `last` is
+    /// the end of our log.
     pub(crate) fn on_header(
         &mut self, from: &Address, group_id: Option<GroupID>, header: &Header, last: LogId,
     ) -> Origin {
@@ -147,13 +149,15 @@ impl LocalMember {
         Origin::Peer
     }
 
-    /// Nobody could stop a lone founder from founding a second group after its disk was wiped, so
-    /// it yields to an older one. With several founders, that is more likely to be left over.
+    /// Nobody can stop a sole initial member from bootstrapping a second group after its disk was
+    /// wiped, so it yields to an older one. If several members have agreed on a bootstrap, the
+    /// older group is more likely a leftover.
     pub(crate) fn yields_to(&self, rival: GroupID) -> bool {
         self.member_meta.bootstrapped_alone && rival < self.member_meta.group
     }
 
-    /// Call this when our log is durable up to `last`, and applied up to an entry of `applied_term`.
+    /// Updates the committed membership, and fences us if we were removed. Our log must be durable
+    /// up to `last`, and applied up to an entry of `applied_term`.
     pub(crate) fn on_status(&mut self, status: &Status, applied_term: Term, last: LogId) {
         self.detector.on_status(status);
         self.membership.clone_from(&status.membership);
@@ -180,8 +184,10 @@ impl LocalMember {
         self.detector.unverified().count()
     }
 
-    /// Each address, with the member that we expect there.
-    pub(crate) fn whom_to_ask(&self, has_leader: bool) -> BTreeMap<Address, Option<ReplicaID>> {
+    /// Where to send discovery requests: each address, with the member that we expect there.
+    pub(crate) fn discovery_targets(
+        &self, has_leader: bool,
+    ) -> BTreeMap<Address, Option<ReplicaID>> {
         if has_leader {
             let restarted = self.locate(self.detector.unverified());
             return restarted.into_iter().map(|(id, address)| (address, Some(id))).collect();
@@ -208,7 +214,7 @@ impl LocalMember {
         }
     }
 
-    /// Call this with each answer from a bound replica of our group.
+    /// Learns from the discovery response of a member of our group.
     pub(crate) fn on_response(
         &mut self, from: ReplicaID, mark: Option<HighWaterMark>, committed: &CommittedMembership,
     ) {
@@ -224,7 +230,7 @@ impl LocalMember {
         }
     }
 
-    /// Whether we should ask the leader to add an applicant. `group_id` is that of its packet.
+    /// Whether we should ask the leader to add a joiner. `group_id` is that of its packet.
     pub(crate) fn supports(&self, joiner: &Newcomer, group_id: Option<GroupID>) -> bool {
         let members = &self.committed.members;
         self.could_admit(group_id)
@@ -232,7 +238,7 @@ impl LocalMember {
             && !joiner.is_blocked_by(members.keys().copied(), members)
     }
 
-    /// Whether a replica whose packets have this founding is blank, or has our group's data.
+    /// Whether a replica whose packets carry this group ID is empty, or has our group's data.
     pub(crate) fn could_admit(&self, group_id: Option<GroupID>) -> bool {
         group_id.is_none_or(|group| group == self.member_meta.group)
     }

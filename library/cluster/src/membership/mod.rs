@@ -2,22 +2,26 @@
 //!
 //! Raft assumes that a replica is one disk that never forgets. Operators lose disks, copy them,
 //! restore them, and start them in the wrong place. So they only name addresses, and we draw the
-//! IDs. A replica is one group's folder at one address, and it goes through these stages:
+//! IDs. A replica is one group's directory at one address, and it goes through these stages:
 //!
 //! ```text
-//!                    founds the group, or is added            removed, rolled back, ...
-//!     joiner ─────────────────────────────────► local ─────────────────────────────► ended
-//!       ▲   ▲                                        │                                    │
-//!       │   └────────── starts at another address ───┘                                    │
-//!       └─────────────────────────────── is erased ───────────────────────────────────────┘
+//!              bootstraps the group, or is added            removed, rolled back, ...
+//!     joiner ────────────────────────────────────► member ────────────────────────────► fenced
+//!      ▲  ▲                                          │                                    │
+//!      │  └──────────── starts at another address ───┘                                    │
+//!      └──────────────────────────────── is erased ───────────────────────────────────────┘
 //! ```
 //!
-//! An *applicant* has an ID that was never a member, and takes no part in Raft. It is *blank* if it
-//! has no data either. So neither a wiped disk nor a copy can vote in the place of the original.
-//! A *bound* replica only hears packets with its group's random ID, so two foundings never mix.
-//! What is left is an old copy at the original's own address, which only its peers can expose.
+//! A *joiner* has an ID that was never a member, and takes no part in Raft. It is *empty* if it has
+//! no data either. So neither a wiped disk nor a copy can vote in the place of the original. A
+//! member only accepts packets with its group's random ID, so two groups of the same name never
+//! mix. What is left is an old copy at the original's own address, which only its peers can detect.
 //!
-//! Read `meta`, `inquiry`, `joiner`, `marks` and `local`. `Identity.tla` in the repository has
+//! * `joiner`: decides whether to bootstrap the group, join it, or wait.
+//! * `member`: which packets a member accepts, and when it is fenced.
+//! * `rollback`: detects a directory that was replaced with an older copy.
+//!
+//! They build on `protocol::meta` and `protocol::discovery`. `Identity.tla` in the repository has
 //! the same rules as a model.
 
 pub(crate) mod joiner;

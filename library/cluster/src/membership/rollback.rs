@@ -3,20 +3,22 @@
 //! Such a replica has forgotten entries that it acknowledged, and could help to elect a leader that
 //! lacks them. It cannot tell by itself, so its peers have to remember for it.
 //!
-//! Each start of a replica is an *incarnation*, and its seat lists them, each with how long the log
-//! was afterwards. A member's *mark* says that in a certain incarnation, it held the log up to a
-//! certain committed index. Committed entries are never removed (§5.4), so its [`IncarnationHistory`] has to
-//! cover that for all time. A copy's does not, however long it has been running on its own:
+//! Each start of a replica is an *incarnation*, and its metadata lists them, each with how long the
+//! log was afterwards. A member's *high-water mark* says that in a certain incarnation, it held the
+//! log up to a certain committed index. Committed entries are never removed (§5.4), so its
+//! [history](crate::protocol::meta::IncarnationHistory) has to cover that mark for all time. A
+//! copy's history does not, however long it has been running on its own:
 //!
 //! ```text
 //!     1 ────── 2 ────── 3 ──●──     the original, and the mark that a peer has
 //!              └─ 3' ────── 4' ──   a copy from the middle of incarnation 2
 //! ```
 //!
-//! Every packet carries all marks. So even a follower is a *witness* for another follower, and the
-//! copy ends at the first packet from a witness. But the copy's own packets must not make a witness
-//! forget. So we only move a mark on to a new incarnation once that has answered an `DiscoveryRequest` of ours,
-//! which shows that it has seen the old mark and is still running.
+//! Every packet carries all high-water marks. So even a follower remembers another follower's, and
+//! the copy is fenced by the first packet from a peer that remembers the original. But the copy's
+//! own packets must not make that peer forget. So we only move a mark on to a new incarnation once
+//! that has answered our discovery request, which shows that it has seen the old mark and is still
+//! running.
 //!
 //! An incarnation only has a mark once it takes part in replication. Until then it has acknowledged
 //! nothing, so if it is a copy that was started by mistake, the original may still come back.
@@ -42,7 +44,7 @@ impl RollbackDetector {
         RollbackDetector { own, incarnation, marks, unverified: BTreeMap::new() }
     }
 
-    /// Call this before we send or acknowledge any part of the log.
+    /// Gives this incarnation a high-water mark, before it sends or acknowledges any entries.
     pub(crate) fn on_replication(&mut self) {
         self.marks
             .entry(self.own)
@@ -53,12 +55,12 @@ impl RollbackDetector {
         &self.marks
     }
 
-    /// The members that we have to ask.
+    /// The restarted members to which we have to send a discovery request.
     pub(crate) fn unverified(&self) -> impl Iterator<Item = ReplicaID> {
         self.unverified.keys().copied()
     }
 
-    /// Call this with the marks in each packet of our group.
+    /// Merges in the high-water marks from a packet of our group.
     pub(crate) fn on_marks(&mut self, heard: &HighWaterMarks) {
         for (id, heard) in heard.iter().filter(|(id, _)| **id != self.own) {
             let known = self.marks.entry(*id).or_insert(*heard);
@@ -71,7 +73,7 @@ impl RollbackDetector {
         }
     }
 
-    /// A member with this mark has answered an `DiscoveryRequest` of ours.
+    /// Accepts a member's new incarnation, because it has answered our discovery request.
     pub(crate) fn on_verified(&mut self, id: ReplicaID, mark: HighWaterMark) {
         let number = mark.incarnation.number;
         if let Some(known) = self.marks.get_mut(&id).filter(|it| it.incarnation.number < number) {
@@ -82,7 +84,7 @@ impl RollbackDetector {
         }
     }
 
-    /// Call this when our own log is durable. It also drops the marks of former members.
+    /// Raises the high-water marks, and drops those of former members. Our own log must be durable.
     pub(crate) fn on_status(&mut self, status: &Status) {
         self.raise(self.own, status.commit);
         if let Role::Leader { peers, .. } = &status.role {
@@ -116,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_keeps_its_mark_until_the_new_incarnation_has_answered() {
+    fn a_high_water_mark_stays_until_the_new_incarnation_has_answered() {
         let mut detector =
             RollbackDetector::new(1, Incarnation::default(), [(2, mark(1, 50))].into());
         detector.on_marks(&[(2, mark(4, 10))].into());

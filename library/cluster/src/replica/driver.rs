@@ -39,11 +39,11 @@ pub(super) struct Driver {
     shared: Arc<Shared>,
     worker: ApplyWorker,
     events: Receiver<Event>,
-    /// The last entry that the applier has got. For the core, that is the last applied one.
+    /// The last entry that we have given to the worker. For the core, that is the last applied one.
     queued: LogId,
     /// Whether the core has paused in the middle of the entry after it.
     is_in_entry: bool,
-    /// Whether the state needs a comparison that `verifier` does not know of yet.
+    /// Whether the state has changed since we last told `verifier`.
     has_changed: bool,
     snapshot_policy: SnapshotPolicy,
     /// A snapshot that the core has yet to take from us.
@@ -51,14 +51,14 @@ pub(super) struct Driver {
     verifier: DigestVerifier,
     applied_file: Option<AppliedFile>,
     router: Router,
-    /// The old entries that we keep in case we are elected. While we lead, the leader has them.
+    /// The old entries that we keep in case we are elected. While we lead, `Leader` owns them.
     archive: Archive,
     has_known_a_leader: bool,
 }
 
 impl Driver {
-    /// `last` is the last entry that we may have shown. Only a replica on disk has `files`, a
-    /// `applied_file` and a `crash_marker`.
+    /// `last` is the last entry that readers may have seen before our start. Only a replica on disk
+    /// has `files`, an `applied_file` and a `crash_marker`.
     pub(super) fn new(
         shared: Arc<Shared>, bus: MessageBus, owner: Owner, last: LogId,
         files: Option<SnapshotFiles>, applied_file: Option<AppliedFile>,
@@ -104,7 +104,8 @@ impl Driver {
         } else {
             self.set_snapshot(snapshot.clone());
         }
-        // `committed` comes from the note, which may be lost, or older than the start of the log.
+        // `committed` comes from the `applied` file, which may be lost, or older than the start of
+        // the log.
         let committed = if contains(stored, committed) { committed } else { self.queued };
         for (index, entry) in (stored.first..).zip(&stored.entries) {
             if index <= snapshot.last_included_index {
@@ -333,7 +334,8 @@ impl Driver {
             self.shared.mailbox.logger.warn(
                 "sees that the replicas' states differ, and no quorum agrees. All carry on, but \
                  none is sent a snapshot: check that `apply` is deterministic, and remove the \
-                 replicas that are wrong. If it is harmless, switch the comparison off in `Config`",
+                 replicas that are wrong. If it is harmless, switch off the consistency check \
+                 in `Config`",
             );
         }
     }
@@ -368,7 +370,7 @@ impl Driver {
         }
     }
 
-    /// Updates the note, unless we have done that within the last `interval`.
+    /// Updates the `applied` file, unless we have done that within the last `interval`.
     fn update_applied_file(&mut self, now: Instant, interval: Duration) {
         if let Some(applied_file) = &mut self.applied_file {
             let survived = self.shared.status.read(|status| status.survived);

@@ -28,11 +28,11 @@ pub(super) struct Leader {
     pub(super) batcher: Batcher,
     pub(super) commit_notifier: CommitNotifier,
     pub(super) snapshot_sender: SnapshotSender,
-    /// `None` if we don't compare states.
+    /// `None` if the consistency check is switched off.
     pub(super) consistency_check: Option<ConsistencyCheck>,
     health_tracker: HealthTracker,
     placement: Placement,
-    /// The time for which we have last asked the clock to wake the core.
+    /// The time for which we have last asked the ticker to wake the core.
     alarm: Option<Instant>,
 }
 
@@ -57,7 +57,7 @@ impl Leader {
         }
     }
 
-    /// Call this at the end of each iteration.
+    /// Advances the batcher, the membership changes and the consistency check.
     pub(super) fn on_status(
         &mut self, status: &Status, addresses: &Addresses, now: Instant, output: &mut Output,
     ) {
@@ -81,7 +81,7 @@ impl Leader {
             .is_none_or(|consistency_check| consistency_check.is_cleared(snapshot))
     }
 
-    /// Makes a new overview, and sends it to all members if that is due.
+    /// Updates the group's health report, and sends it to all members if that is due.
     pub(super) fn report_health(
         &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor, now: Instant,
         output: &mut Output,
@@ -95,7 +95,7 @@ impl Leader {
         }
     }
 
-    /// Begins a handover if the latest overview calls for one, and returns to whom and why.
+    /// Begins a handover if the latest health report calls for one, and returns to whom and why.
     pub(super) fn hand_over_if_due(
         &mut self, status: &Status, monitor: &mut Monitor, cannot_serve_followers: bool,
         now: Instant,
@@ -133,8 +133,7 @@ impl Leader {
         Some((successor, reason))
     }
 
-    /// Returns the announcements and the old entries that are due. Call this before
-    /// [`on_status`](Self::on_status).
+    /// Returns the snapshot announcements and the archived entries that are due.
     ///
     /// # Errors
     /// If the archive has failed. It is empty then, so followers get a snapshot.
@@ -185,7 +184,7 @@ impl Leader {
         batch
     }
 
-    /// Makes sure that the core asks for our next offer as soon as the pacer allows one.
+    /// Makes sure that the core asks for our next offer as soon as the batcher allows one.
     pub(super) fn schedule_offer(&mut self, shared: &Shared, now: Instant) {
         let has_proposals = !self.proposals.is_empty();
         // During a hold, our own writes stay in their queue. They are not proposals yet, but they

@@ -1,5 +1,6 @@
-//! Stands between a bound replica and the network. It puts a header on each packet, only lets in
-//! what [`LocalMember`] allows, answers inquiries, and stores the seat whenever that has changed.
+//! Stands between a member and the network. It puts a header on each packet, only lets in what
+//! [`LocalMember`] allows, answers discovery requests, and stores the metadata whenever that
+//! changes.
 
 use super::shared::Shared;
 use crate::api::address::Address;
@@ -27,17 +28,18 @@ pub(super) struct MessageBus {
     shared: Arc<Shared>,
     sender: PacketSender,
     pub(super) local_member: LocalMember,
-    /// It is dropped after the messenger, so whoever gets our folder next can also have our name.
+    /// This is dropped after `sender`, so whoever gets our directory next also finds the group's
+    /// name free on the network.
     storage: ReplicaStorage,
     /// What our headers say about us.
     pub(super) stats: PeerStats,
-    /// When we may ask our peers next.
-    ask_at: Instant,
+    /// When we may send the next discovery requests.
+    discover_at: Instant,
     /// The membership whose addresses we have last given to the handle.
     published: Arc<Membership>,
-    /// The latest leader that an answer has named.
+    /// The latest leader that a discovery response has named.
     reported_leadership: Option<Leadership>,
-    /// Once we have ended, when we may stop.
+    /// Once we are fenced, when we may stop.
     stop_at: Option<Instant>,
 }
 
@@ -69,7 +71,7 @@ impl MessageBus {
             local_member,
             storage,
             stats: PeerStats::default(),
-            ask_at: system::now(),
+            discover_at: system::now(),
             published: Arc::default(),
             reported_leadership: None,
             stop_at: None,
@@ -121,7 +123,7 @@ impl MessageBus {
         }
     }
 
-    /// Calls and inquiries cope with lost envelopes.
+    /// Ignores errors, because calls and discovery both cope with lost messages.
     fn send_to(&self, address: &Address, member: Option<ReplicaID>, message: PeerMessage) {
         let header = self.local_member.header(member, BTreeSet::new(), self.stats);
         if let Ok(packet) = pack(&self.shared, self.group_id(), &header, message) {
@@ -171,12 +173,12 @@ impl MessageBus {
             let mark = header.marks.get(&header.from).copied();
             let source = Source { id: header.from, address: from, group_id, mark };
             let stats = (!message.is_discovery()).then_some(header.stats);
-            admitted.push(Delivery { source, stats, message: message });
+            admitted.push(Delivery { source, stats, message });
         }
         if self.local_member.unverified_count() > unverified {
             // We cannot advance a restarted peer's high-water mark until it has answered, so query
             // it now.
-            self.ask_at = system::now();
+            self.discover_at = system::now();
         }
         // The core must not see a membership before its addresses are durable.
         if !self.store_meta() || self.is_fenced() {
@@ -201,7 +203,7 @@ impl MessageBus {
 
     fn warn_of_rival(&self, address: &Address) {
         self.shared.mailbox.logger.warn(&format!(
-            "ignores {address}, which belongs to another founding of this group: stop the replicas \
+            "ignores {address}, which belongs to another group of the same name: stop the replicas \
              of the one that you don't want, and erase them"
         ));
     }
@@ -238,7 +240,7 @@ impl MessageBus {
         self.identify(source, response);
     }
 
-    /// Passes an answer on to the caller that wants to add its sender, if there is one.
+    /// Passes a discovery response on to the caller that wants to add its sender, if there is one.
     fn identify(&self, source: &Source, response: DiscoveryResponse) {
         let newcomer = Newcomer {
             id: source.id,
@@ -283,10 +285,10 @@ impl MessageBus {
             let members = self.local_member.locate(status.membership.members());
             self.shared.status.edit(|status| status.members = members);
         }
-        if now >= self.ask_at {
+        if now >= self.discover_at {
             let has_leader = status.leader.is_some() && !self.is_fenced();
-            for (address, member) in self.local_member.whom_to_ask(has_leader) {
-                self.ask_at = now + self.shared.config.heartbeat_interval;
+            for (address, member) in self.local_member.discovery_targets(has_leader) {
+                self.discover_at = now + self.shared.config.heartbeat_interval;
                 self.send_to(
                     &address,
                     member,
@@ -310,8 +312,8 @@ impl MessageBus {
         self.store_meta();
     }
 
-    /// Makes any change of the seat durable, and acts on an end. If the disk fails, it stops the
-    /// replica and returns false.
+    /// Makes any change of the metadata durable, and begins to stop if we are now fenced. If the
+    /// disk fails, it stops the replica and returns false.
     pub(super) fn store_meta(&mut self) -> bool {
         let Some(member_meta) = self.local_member.take_change() else {
             return !self.shared.has_failed();

@@ -1,4 +1,4 @@
-//! Keeps our vitals and our election timeout up to date, and remembers what our peers have said
+//! Keeps our stats and our election timeout up to date, and remembers what our peers have said
 //! about themselves and about the group.
 
 use super::io_timers::LogWrite;
@@ -24,9 +24,9 @@ pub(super) struct Monitor {
     /// Our latest write as of the previous status.
     write: Option<LogWrite>,
     has_written_since_check: bool,
-    /// Our [reach](PeerStats::max_rtt), and when we last measured it.
+    /// Our [longest round trip](PeerStats::max_rtt), and when we last measured it.
     max_rtt: Option<(Duration, Instant)>,
-    /// Whether some member was not ready in the latest overview, whichever leader that came from.
+    /// Whether some member was not ready in the latest health report, whichever leader sent it.
     pub(super) has_laggard: bool,
     /// A busy replica runs thousands of iterations a second, but only checks its health twice per
     /// heartbeat. `None` if it should do so at once.
@@ -55,7 +55,7 @@ impl Monitor {
         if id == self.shared.mailbox.id { Some(self.own) } else { self.peers.get(id) }
     }
 
-    /// Call this with each hint from the network.
+    /// Forgets a peer that is down, and counts one that is streaming as alive.
     pub(super) fn on_hint(&mut self, hint: Hint, now: Instant) {
         match hint {
             Hint::Down(id) if self.peers.get(id).is_some() => {
@@ -67,20 +67,20 @@ impl Monitor {
         }
     }
 
-    /// Call this with each overview of our leader, even if that is us.
+    /// Publishes a health report from the current leader, which may be us.
     pub(super) fn on_group_health(&mut self, group_health: GroupHealth) {
         self.has_laggard = !group_health.members.iter().all(MemberHealth::is_ready);
         self.shared.status.edit(|status| status.group_health = Some(group_health));
     }
 
-    /// An overview says nothing once its leader is gone.
+    /// Discards the previous leader's health report.
     pub(super) fn on_new_leadership(&mut self) {
         self.shared.status.edit(|status| status.group_health = None);
         self.check_at = None;
     }
 
-    /// Call this at the end of each iteration. Returns the hints that the core must get before its
-    /// next tick.
+    /// Adapts the election timeout to the latest writes. Returns the hints that the core must get
+    /// before its next tick.
     pub(super) fn adapt_timeouts(&mut self, status: &Status, now: Instant) -> Vec<Hint> {
         let write = self.shared.timers.latest_write();
         let has_written = replace(&mut self.write, write) != write;
@@ -110,7 +110,7 @@ impl Monitor {
         [self.timeouts.hint()].into_iter().chain(status.leader.map(Hint::Streaming)).collect()
     }
 
-    /// Updates our vitals if that is due, and returns whether it was.
+    /// Updates our stats if that is due, and returns whether it was.
     pub(super) fn check(&mut self, status: &Status, now: Instant) -> bool {
         if self.check_at.is_some_and(|at| now < at) {
             return false;
@@ -126,7 +126,7 @@ impl Monitor {
         true
     }
 
-    /// While we lead, call this with the round trip to the furthest voter.
+    /// Records the round trip to the furthest voter, which we measure while we lead.
     pub(super) fn on_max_rtt(&mut self, time: Duration, now: Instant) {
         self.max_rtt = Some((time, now));
     }

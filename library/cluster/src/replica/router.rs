@@ -76,7 +76,8 @@ impl Router {
         }
     }
 
-    /// Sends a message from the core. A snapshot goes its own way.
+    /// Sends a message from the core, except that the snapshot sender takes over any
+    /// `InstallSnapshot`.
     pub(super) fn send_message(&mut self, message: RaftMessage) {
         let message = match &mut self.leader {
             Some(leader) => {
@@ -90,7 +91,7 @@ impl Router {
         }
     }
 
-    /// Sends an envelope that may get lost.
+    /// Sends a message to the leader, if we know one. It may get lost.
     pub(super) fn send_to_leader(&mut self, message: PeerMessage) {
         let Some(Leadership { leader, .. }) = self.leadership else { return };
         let mut output = Output::default();
@@ -99,7 +100,7 @@ impl Router {
     }
 
     pub(super) fn take_hints(&mut self) -> Vec<Hint> {
-        // The network's come last, so that ours cannot undo the news that the leader is down.
+        // The network's hints come last, so that ours cannot cancel a `Hint::Down` for the leader.
         let mut hints = take(&mut self.hints);
         hints.extend(self.bus.take_hints());
         for hint in &hints {
@@ -108,8 +109,8 @@ impl Router {
         hints
     }
 
-    /// Handles all envelopes that have arrived, and returns the messages for the core. If the
-    /// applier is full, `full_at` is the last entry that it has got.
+    /// Handles all messages that have arrived, and returns those for the core. If the apply queue
+    /// is full, `full_at` is the last entry in it.
     pub(super) fn receive(&mut self, full_at: Option<LogId>) -> Vec<RaftMessage> {
         self.full_at = full_at;
         let mut output = Output::default();
@@ -202,7 +203,7 @@ impl Router {
         self.flush(output);
     }
 
-    /// Sends envelopes, and wakes callers. An envelope for ourselves is handled on the spot.
+    /// Sends messages, and wakes callers. A message to ourselves is handled on the spot.
     pub(super) fn flush(&mut self, mut output: Output) {
         let id = self.shared.mailbox.id;
         while !output.messages.is_empty() {
@@ -372,7 +373,7 @@ impl Router {
     }
 
     /// If we lead, makes sure that the core comes back for our proposals and reads. Proposals
-    /// wait while our applier `is_full`.
+    /// wait while the apply queue `is_full`.
     pub(super) fn schedule_work(&mut self, now: Instant, is_full: bool) {
         let Some(leader) = &mut self.leader else { return };
         if !is_full {

@@ -1,4 +1,4 @@
-//! What a replica's thread shares with its callers and with the clock.
+//! What a replica's thread shares with its callers and with the ticker.
 
 use super::apply::mode::ApplyMode;
 use super::io_timers::IoTimers;
@@ -36,7 +36,7 @@ pub(crate) struct Shared {
     pub(crate) seeds: BTreeSet<Address>,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) host: HostLoad,
-    /// Our folder, unless we are in memory.
+    /// Our directory, unless we are in memory.
     pub(crate) dir: Option<PathBuf>,
     pub(crate) timers: IoTimers,
     pub(crate) state: StateLock,
@@ -100,7 +100,7 @@ impl Shared {
                 log::Level::Error
             }
         };
-        log::log!(level, "{} has ended: {reason}", self.mailbox.logger.name());
+        log::log!(level, "{} is fenced: {reason}", self.mailbox.logger.name());
         self.enter(Stage::Fenced(reason));
     }
 

@@ -38,7 +38,7 @@ type Stored = LogUpdate<Transition, SnapshotData>;
 pub(crate) struct Resources {
     pub(crate) sender: PacketSender,
     pub(crate) storage: ReplicaStorage,
-    /// As `storage` has it.
+    /// The metadata that is in `storage`.
     pub(crate) meta: ReplicaMeta,
     pub(crate) host: HostLoad,
 }
@@ -122,7 +122,8 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     let local_member =
         LocalMember::new(member_meta, &shared.config, shared.seeds.clone(), applied_record.marks);
     let bus = MessageBus::new(shared.clone(), sender, local_member, storage);
-    // A comparison that was under way at our stop must not keep an idle replica from being read.
+    // A consistency check that was under way at our stop must not keep an idle replica from being
+    // read.
     let shown = stored.as_ref().map(last_entry_before_checks).unwrap_or_default();
     let crash_marker = dir.and_then(|dir| {
         open_crash_marker(shared, dir, applied_record.survived.saturating_add(1)..=shown.index)
@@ -151,7 +152,7 @@ fn open_crash_marker(
     CrashMarker::open(dir, watched)
 }
 
-/// Returns the entry after which the store can go on without an import.
+/// Returns the entry after which the store can go on without restoring a snapshot.
 fn resume_point(
     shared: &Shared, owner: Owner, stored: Option<&Stored>,
 ) -> io::Result<Option<LogId>> {
@@ -163,7 +164,8 @@ fn resume_point(
         let text = "was given the store of another group: start it with its own, or with a new one";
         return refuse(ErrorKind::InvalidInput, text);
     }
-    // The store of a replica that we replace may be the very reason for that.
+    // We don't trust the store of a replica that we replace, because damage to it may be why it was
+    // replaced.
     let position = position.filter(|it| it.owner == owner);
     if position.is_some_and(|it| it.last > stored.map(last_entry).unwrap_or_default()) {
         let text = "has a log that is older than its store: put the current directory back, or \
@@ -183,7 +185,7 @@ fn resume_point(
 fn run_core(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Result<()> {
     // The core never locks both of its mutexes at once, so they can be the same.
     let driver = Arc::new(Mutex::new(driver));
-    // The driver holds our folder, so it has to outlive the storage, which belongs to the core.
+    // The driver holds our directory, so it has to outlive the storage, which belongs to the core.
     let core = Replica::new(
         shared.mailbox.id,
         Vec::new(),
@@ -194,7 +196,7 @@ fn run_core(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Resu
         shared.config.election_timeout_range,
     );
     let core = core.with_name(shared.mailbox.logger.name()).with_storage(log_storage);
-    // The members always come from the log, even the founders.
+    // The members always come from the log, even the initial ones.
     let mut core = core.joining();
     core.start(shared.mailbox.recv_msg.clone(), shared.recv_transition.clone())?;
     match simulator() {
@@ -205,7 +207,7 @@ fn run_core(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Resu
 
 /// The storage as the core gets it. We had to load it before the core starts, to check it against
 /// the store and to replay it, so `load` hands over that copy instead of reading the disk again.
-/// `persist` times each write, and mirrors it for followers that are catching up.
+/// `persist` times each write, and copies it to the log cache for followers that are catching up.
 struct Preloaded {
     log_storage: AnyStorage,
     stored: Option<Stored>,

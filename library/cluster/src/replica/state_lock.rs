@@ -54,8 +54,8 @@ impl StateLock {
         }
     }
 
-    /// Call this before the store changes for this entry or snapshot. Whoever sees that change has
-    /// taken a lock since.
+    /// Records that the store is about to change for this entry or snapshot. `Relaxed` is enough,
+    /// because whoever sees that change has taken a lock since.
     pub(super) fn begin(&self, index: Index) {
         self.begun.store(index, Relaxed);
     }
@@ -67,7 +67,7 @@ impl StateLock {
 
     /// Locks the store for a user's thread.
     pub(crate) fn read(&self, deadline: Instant) -> Result<ReadGuard<'_>, Error> {
-        // An import holds the lock for long, and there is no point in waiting for that.
+        // A restore holds the lock for a long time, and there is no point in waiting for it.
         self.check_current()?;
         self.admit(self.store.try_read_until(deadline).ok_or(Error::Timeout)?)
     }
@@ -113,8 +113,8 @@ impl StateLock {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// Call this between two changes. A writer with a backlog would otherwise have the lock again
-    /// before any task that it has woken gets to run.
+    /// Gives the waiting tasks a turn between two changes. A writer with a backlog would otherwise
+    /// have the lock again before any task that it has woken gets to run.
     pub(super) fn let_tasks_read(&self) {
         let mut tasks = self.tasks.lock();
         if tasks.woken > 0 {
@@ -123,7 +123,7 @@ impl StateLock {
         }
     }
 
-    /// Reads the store for the replica's own use, whatever its condition.
+    /// Reads the store for the replica's own use, even if users may not.
     pub(super) fn inspect<R>(&self, read: impl FnOnce(&dyn DynStore) -> R) -> R {
         read(self.store.read().as_deref().expect("the store outlives the replica's threads"))
     }
@@ -164,7 +164,7 @@ impl StateLock {
     }
 
     /// Drops the store now, so that its files can be opened again, even if a pending read or the
-    /// clock still refers to us. We cannot if a reader's closure is running, which may be our own
+    /// ticker still refers to us. We cannot if a reader's closure is running, which may be our own
     /// caller.
     pub(crate) fn release(&self) {
         let store = self.wait_for_readers(|| true).and_then(|mut store| store.take());

@@ -2,7 +2,7 @@
 //! a snapshot at just the wrong moment.
 //!
 //! We apply the test's commands again, first in their order and then at random, to three stores of
-//! our own. Two only ever apply commands. The third is loaded from an export before each one.
+//! our own. Two only ever apply commands. The third is loaded from a snapshot before each one.
 //! Nothing here involves Raft, so each difference has few possible causes, and we can name them.
 
 use crate::api::dyn_store::DynStore;
@@ -60,8 +60,8 @@ pub(super) struct Audit<'a> {
     live: Box<dyn DynStore>,
     twin: Box<dyn DynStore>,
     loaded: Box<dyn DynStore>,
-    /// Whether equal data gives equal exports, apart from their order. If a store copies its files,
-    /// that may not be so, and we only have its digest and the view.
+    /// Whether equal data gives equal snapshots, apart from their order. If a store copies its
+    /// files, that may not be so, and we only have its digest and the view.
     compares_snapshots: bool,
 }
 
@@ -147,7 +147,7 @@ impl<'a> Audit<'a> {
         let after = self.expected()?;
         let after_loading = self.look(&*self.loaded)?;
 
-        // Going back shows whether an import removes what the export does not have.
+        // Going back shows whether a restore removes the data that the snapshot does not have.
         restore(&mut *self.loaded, &before.saved)?;
         self.expect(&before, &self.look(&*self.loaded)?, Mistake::OldData)?;
         restore(&mut *self.loaded, &write(frozen)?)?;
@@ -201,7 +201,7 @@ impl<'a> Audit<'a> {
         Err(format!("{symptom} ({evidence}). The likely cause is {cause}").into())
     }
 
-    /// A new store has no old data, so only a quirk of the exports can make it look different.
+    /// A new store has no old data, so only a quirk of its snapshots can make it look different.
     fn trusts_snapshots(&mut self, live: &Expected) -> StoreResult<bool> {
         if self.compares_snapshots && !self.live.is_value() {
             let mut new = self.stores.new_store()?;
@@ -237,12 +237,12 @@ impl Mistake {
             ),
             Mistake::Incomplete => (
                 LOADED,
-                "data that the export leaves out, or a cache or a digest that `restore` does not \
+                "data that the snapshot leaves out, or a cache or a digest that `restore` does not \
                  rebuild",
             ),
             Mistake::OldData => (
-                "what an import leaves depends on what the store had before",
-                "an `restore` that does not remove the old data first, or leaves a cache as it was",
+                "what a restore leaves depends on what the store had before",
+                "a `restore` that does not remove the old data first, or leaves a cache as it was",
             ),
             Mistake::Late if is_value => (
                 "a clone has changed along with its original, so a snapshot would have commands \
@@ -251,9 +251,9 @@ impl Mistake {
                  implement `Store`",
             ),
             Mistake::Late => (
-                "an export has a command that was applied after `snapshot` had returned",
-                "an export that is taken late: freeze a view before you call `SnapshotWriter::new`, and \
-                 keep its closure away from the live data",
+                "a snapshot has a command that was applied after `snapshot` had returned",
+                "a snapshot that is taken late: freeze a view before you call \
+                 `SnapshotWriter::new`, and keep its closure away from the live data",
             ),
             Mistake::NotDurable => (
                 "a store that was opened again has kept its position, but not its data",
@@ -279,7 +279,7 @@ fn restore(store: &mut dyn DynStore, saved: &SnapshotData) -> StoreResult<()> {
     Ok(store.commit(Position::NOWHERE, false)?)
 }
 
-/// Fails if the export cannot be written, or if a state would come back changed.
+/// Fails if the snapshot cannot be written, or if a state would come back changed.
 fn write(writer: SnapshotWriter) -> StoreResult<SnapshotData> {
     let meter = Meters::default().start(SnapshotTask::Writing, None);
     let reason = match write_to_memory(writer, Encoder::Buffered, meter) {

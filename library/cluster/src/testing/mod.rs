@@ -1,4 +1,10 @@
-//! A whole cluster in one process.
+//! A whole cluster in one process, for testing your state or your store.
+//!
+//! A [`TestCluster`] needs no ports or directories. It lets you crash and partition its replicas,
+//! and it checks that your commands are deterministic and your snapshots complete.
+
+// This file has the typed API. `harness` runs the replicas, and `audit` looks for mistakes in the
+// user's store.
 
 mod audit;
 mod harness;
@@ -32,9 +38,9 @@ use std::thread;
 /// snapshot before each. It panics, and names the likely cause, if it finds
 ///
 /// * an `apply` that is not deterministic;
-/// * clones that share their data, or an export that is taken late;
+/// * clones that share their data, or a snapshot that is taken late;
 /// * a loaded copy that comes back changed or behaves differently, as with a skipped field;
-/// * an import that leaves old data, or whose data is gone when the store is opened again.
+/// * a restore that leaves old data, or whose data is gone when the store is opened again.
 ///
 /// It can only find what your commands reach, so let them add, change and remove things. It
 /// compares the stored data and your view, but not the outcomes. It stops after about two seconds.
@@ -58,7 +64,7 @@ impl<S: State> TestCluster<S> {
         TestCluster::start(Config::for_tests(voters), initial_state)
     }
 
-    /// Starts a replica for each of the [seeds](Config::seeds), as a group that is founded already.
+    /// Starts a replica for each of the [seeds](Config::seeds), as an already bootstrapped group.
     ///
     /// # Panics
     /// If there are no seeds, or one is not a number.

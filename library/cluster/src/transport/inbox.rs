@@ -10,8 +10,8 @@ use little_raft_system::Limit;
 /// which Raft allows. It is twice what a sender queues, so that a burst from the leader fits.
 const MAX_UNREAD_BYTES: Limit = Limit::new("unread bytes", 16 << 20, 1024);
 
-/// Packets and notices are always taken together. Otherwise the news `Down` could overtake the last
-/// packet from the dead replica, and that packet would then make it look alive again.
+/// Packets and peer events are always taken together. Otherwise a `Down` event could overtake the
+/// last packet from the dead replica, and that packet would then make it look alive again.
 #[derive(Default)]
 pub(crate) struct Inbox {
     pub(super) packets: Vec<Received>,

@@ -62,8 +62,8 @@ impl Mailbox {
         take(&mut self.inbox.lock())
     }
 
-    /// Tells the replica to stop at the end of its current iteration, and cuts its exports and
-    /// imports short.
+    /// Tells the replica to stop at the end of its current iteration, and cancels any snapshot that
+    /// it is writing or restoring.
     pub(crate) fn halt(&self) {
         self.should_halt.store(true, Ordering::Relaxed);
         self.meters.cancel();

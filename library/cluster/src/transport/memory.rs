@@ -106,7 +106,7 @@ impl Links {
         !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one))
     }
 
-    /// Sends news about one replica to all the others that are connected to it.
+    /// Sends an event about one replica to all the others that are connected to it.
     fn announce(&self, about: ReplicaID, kind: PeerEventKind) {
         for (id, mailbox) in &self.replicas {
             if *id != about && self.is_connected(*id, about) {

@@ -1,13 +1,20 @@
-//! How packets get from one replica to another.
+//! How replicas reach each other.
 //!
-//! ```text
-//!     mailbox 1 ──► PacketSender ──► network ──► Inbox ──► PacketSender ──► mailbox 2
-//! ```
-//!
-//! A network only ever sees bytes. It may lose, repeat and reorder packets, but it must not change
-//! them.
-//!
-//! Read `inbox`, `mailbox` and `sender` first. `memory` and `tcp` are the two networks.
+//! A [`Host`](crate::Host) uses plain TCP by default. Give it a [`Transport`] to add TLS, to listen
+//! at another address, or to carry its traffic over a [`Stream`] of your own. [`ChannelNetwork`]
+//! connects replicas within one process, for tests. If you write a whole network yourself,
+//! [`split_message`] keeps the core's messages small.
+
+//     replica 1 ──► PacketSender ──► network ──► Mailbox ──► PacketSender ──► replica 2
+//
+// A network only ever sees bytes. It may lose, repeat and reorder packets, but it must not change
+// them.
+//
+// * `inbox`: the packets and peer events that wait for a replica.
+// * `mailbox`: holds the inbox, and lets other threads wake or halt the replica.
+// * `sender`: the replica's own end, which sends packets and empties the inbox.
+// * `split`: cuts long messages into short ones.
+// * `memory`, `tcp`: the two networks.
 
 pub(crate) mod inbox;
 pub(crate) mod mailbox;

@@ -22,7 +22,7 @@ pub(crate) struct Dropped;
 pub(crate) struct PacketSender {
     pub(crate) mailbox: Arc<Mailbox>,
     attachment: Box<dyn Attachment>,
-    /// What came with the packets that we have received.
+    /// The peer events that we took from the inbox along with the packets.
     events: Vec<PeerEvent>,
     /// For each peer for which we have dropped entries, the last one of them.
     missed: BTreeMap<ReplicaID, LogId>,

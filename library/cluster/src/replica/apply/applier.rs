@@ -1,10 +1,10 @@
-//! Calls the user's store: it applies the log, imports snapshots, and begins exports and digests.
+//! Calls the user's store: it applies the log, takes and restores snapshots, and computes digests.
 //! It also keeps track of the store's [`Stage`], and gives callers their results.
 //!
-//! Each export gets a thread of its own, so that a large or stuck group does not keep the others
-//! from compacting their logs. For a `State`, that thread also makes the clone, which we have to
-//! wait for. Allocators keep memory by thread, so this lets each copy reuse the memory of the one
-//! before.
+//! Each snapshot is written on a thread of its own, so that a large or stuck group does not keep
+//! the others from compacting their logs. For a `State`, that thread also makes the clone, which we
+//! have to wait for. Allocators keep memory by thread, so this lets each copy reuse the memory of
+//! the one before.
 
 use super::mode::ApplyMode;
 use super::snapshot_policy::Taken;
@@ -33,9 +33,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// What the machine tells the replica's thread, in the order in which it happened.
+/// What the applier tells the replica's thread, in the order in which it happened.
 pub(crate) enum Event {
-    /// The store keeps its own position, so it needs no exports to compact the log.
+    /// The store keeps its own position, so a checkpoint is enough to compact the log.
     Durable,
     /// The result of [`Applier::snapshot`].
     Snapshot(Taken),
@@ -55,15 +55,15 @@ pub(crate) struct Applier {
     events: Sender<Event>,
     /// The last entry that we have applied or skipped.
     applied: LogId,
-    /// The last entry that we may have shown before our start. We have
-    /// caught up once we have applied this entry, or one of a later term.
+    /// The last entry that readers may have seen before our start. We have caught up once we have
+    /// applied this entry, or one of a later term.
     last_at_start: LogId,
     /// How many commands of the next entry we have begun.
     commands_begun: usize,
     crash_marker: Option<CrashMarker>,
     /// The outcomes of the commands that we have applied since we last settled our calls.
     outcomes: Vec<(StreamID, AnyOutcome)>,
-    /// The round that the current entry begins.
+    /// The round of the consistency check that the current entry begins.
     round: Option<RoundID>,
     snapshot_thread: Option<JoinHandle>,
     follower_thread: Option<JoinHandle>,
@@ -271,7 +271,7 @@ impl Applier {
         Ok(committed.is_some())
     }
 
-    /// Takes a snapshot for the core. Call this between entries.
+    /// Takes a snapshot for the core. We must be between two entries.
     pub(crate) fn snapshot(&mut self, encoder: Encoder) {
         let last = self.applied;
         if !self.is_applying() {
@@ -299,7 +299,8 @@ impl Applier {
         }
     }
 
-    /// Exports the store for a follower. Call this between entries, with the membership there.
+    /// Takes a snapshot for a follower. We must be between two entries, where `membership` is in
+    /// effect.
     pub(crate) fn snapshot_for_follower(&mut self, membership: Arc<Membership>) {
         let last = self.applied;
         if !self.is_applying() {
@@ -308,7 +309,7 @@ impl Applier {
         let files = self.files.clone();
         join(self.follower_thread.take());
         self.follower_thread = self.snapshot_in_background(
-            "raft export",
+            "raft catch-up",
             move |shared, writer| {
                 let meter = shared.mailbox.meters.start(SnapshotTask::Writing, None);
                 let written = match files {
@@ -358,8 +359,9 @@ impl Applier {
         );
     }
 
-    /// Lets a new thread export the store and use the result. Returns once that thread has locked
-    /// the store, so that we cannot change it too early. Whatever happens, one event follows.
+    /// Lets a new thread take a snapshot of the store, and pass it to `job`. Returns once that
+    /// thread has locked the store, so that we cannot change it too early. Whatever happens, one
+    /// event follows.
     fn snapshot_in_background<R>(
         &mut self, name: &str,
         job: impl FnOnce(&Shared, SnapshotWriter) -> io::Result<R> + Send + 'static,
@@ -381,7 +383,7 @@ impl Applier {
                 };
                 let result = catch_unwind(AssertUnwindSafe(take_and_use));
                 let result =
-                    result.unwrap_or_else(|_| Err(io::Error::other("the export panicked")));
+                    result.unwrap_or_else(|_| Err(io::Error::other("the snapshot panicked")));
                 let _ = events.send(to_event(result));
                 shared.mailbox.wake();
             }
@@ -400,7 +402,7 @@ impl Applier {
         }
     }
 
-    /// Whether we have begun an export since the previous call.
+    /// Whether we have begun a snapshot since the previous call.
     pub(crate) fn take_has_begun_snapshot(&mut self) -> bool {
         take(&mut self.has_begun_snapshot)
     }
@@ -444,7 +446,7 @@ fn join(thread: Option<JoinHandle>) {
     }
 }
 
-/// If we are stopping, that has cut the export short, which is not worth an error.
+/// A snapshot that was cancelled because we are stopping is not worth an error.
 fn failure(shared: &Shared, error: io::Error) -> Taken {
     if shared.mailbox.should_halt() { Taken::Skipped } else { Taken::Failed(error) }
 }

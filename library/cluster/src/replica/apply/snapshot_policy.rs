@@ -1,11 +1,11 @@
 //! Decides when to take a snapshot, and so when the log is compacted (§7).
 //!
-//! If each snapshot is an export, the next one is due when the log has grown by the size of the
-//! last, which keeps the cost of snapshots proportional to the cost of the log.
+//! If a snapshot has to write out all data, the next one is due when the log has grown by the size
+//! of the last, which keeps the cost of snapshots proportional to the cost of the log.
 //!
 //! A store that keeps its own position only needs a checkpoint, which is cheap, so its log stays
-//! short however large the store is. It is only exported when a follower needs that. Such an export
-//! is none of the core's business, and checkpoints go on while it is being written.
+//! short however large the store is. Its data is only written out when a follower needs it. The
+//! core never sees such a snapshot, and checkpoints go on while it is being written.
 
 use super::mode::ApplyMode;
 use crate::api::error::Error;
@@ -23,8 +23,8 @@ use std::time::Instant;
 /// The least interval between snapshots while a follower catches up. It has to reach the start of
 /// the log before that moves on, so this covers a round trip of 100 ms at 40 MB/s.
 const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
-/// Each attempt at an export may fill the disk that the log needs too, so we double the pause after
-/// a failure, up to this many times.
+/// Each attempt at a snapshot for a follower may fill the disk that the log needs too, so we double
+/// the pause after a failure, up to this many times.
 const MAX_DOUBLINGS: u32 = 6;
 
 pub(crate) struct SnapshotPolicy {
@@ -38,16 +38,16 @@ pub(crate) struct SnapshotPolicy {
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
     is_durable: bool,
-    /// The frugal one, until it turns out that it cannot write this state.
+    /// `Streaming`, until that turns out to be unable to write this state.
     encoder: Encoder,
     is_taking: bool,
     is_taking_for_follower: bool,
-    /// How many exports for a follower have failed in a row, and when we may try the next.
+    /// How many snapshots for a follower have failed in a row, and when we may try the next.
     failures: u32,
     retry_at: Option<Instant>,
 }
 
-/// What has become of a snapshot or an export.
+/// The result of an attempt to take a snapshot.
 pub(crate) enum Taken {
     Done(Snapshot<SnapshotData>),
     /// The store is of no use at the moment.
@@ -88,7 +88,7 @@ impl SnapshotPolicy {
         self.is_durable
     }
 
-    /// Call this with the snapshot that we start from, and with those from the leader.
+    /// Counts the log from the snapshot that we start with, or from one that the leader has sent.
     pub(crate) fn on_restored(&mut self, snapshot: &Snapshot<SnapshotData>) {
         self.set_latest(snapshot);
         self.log_bytes = 0;
@@ -179,20 +179,20 @@ impl SnapshotPolicy {
         None
     }
 
-    /// Whether the frugal encoder has failed on the state itself. A full disk is no reason to use
-    /// more memory for all later snapshots.
+    /// Whether the streaming encoder has failed on the state itself. A full disk is no reason to
+    /// use more memory for all later snapshots.
     fn needs_buffered_encoder(&self, error: &io::Error) -> bool {
         self.shared.apply_mode == ApplyMode::Inline
             && self.encoder == Encoder::Streaming
             && error.kind() == ErrorKind::Unsupported
     }
 
-    /// Whether an export is not to be expected, because the last two failed.
+    /// Whether followers are unlikely to get a snapshot from us, because the last two failed.
     pub(crate) fn cannot_serve_followers(&self) -> bool {
         self.failures > 1
     }
 
-    /// Call this while a follower needs an export. Returns whether to begin one.
+    /// Returns whether to begin the snapshot that a follower is waiting for.
     pub(crate) fn begin_for_follower(&mut self, now: Instant) -> bool {
         let is_pausing = self.retry_at.is_some_and(|at| now < at);
         if self.is_taking_for_follower || is_pausing || !self.shared.status.stage().is_applying() {
@@ -214,7 +214,7 @@ impl SnapshotPolicy {
             }
             Taken::Skipped => {}
             Taken::Failed(error) => {
-                self.record_failure(format!("cannot export its store for a follower: {error}"));
+                self.record_failure(format!("cannot take a snapshot for a follower: {error}"));
                 let pause = self.shared.config.longest_election_timeout() * (1 << self.failures);
                 self.retry_at = now.checked_add(pause);
                 self.failures = MAX_DOUBLINGS.min(self.failures + 1);

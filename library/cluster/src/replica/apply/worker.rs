@@ -1,11 +1,11 @@
 //! Hands committed entries to the [`Applier`].
 //!
-//! A `Store` may block for seconds, so its machine runs on a thread of its own, behind a queue. For
+//! A `Store` may block for seconds, so its applier runs on a thread of its own, behind a queue. For
 //! the core, "applied" then only means "queued". A `State` is quick, and a host may have hundreds
-//! of them, so its machine runs on the replica's thread, where the core pauses it for heartbeats.
+//! of them, so its applier runs on the replica's thread, where the core pauses it for heartbeats.
 //!
 //! A large state is not quick, because nothing can be applied while it is being cloned. So if it is
-//! still locked a while after a clone has begun, its machine moves to a thread too, for good.
+//! still locked a while after a clone has begun, its applier moves to a thread too, for good.
 
 use super::applier::Applier;
 use super::mode::ApplyMode;
@@ -32,9 +32,9 @@ const CLONE_FRACTION: u32 = 4;
 
 pub(crate) struct ApplyWorker {
     shared: Arc<Shared>,
-    /// `None` while the machine runs on the replica's thread.
+    /// `None` while the applier runs on the replica's thread.
     background: Option<Background>,
-    /// A worker keeps this locked.
+    /// The background thread keeps this locked for as long as it runs.
     applier: Arc<Mutex<Applier>>,
 }
 
@@ -102,7 +102,8 @@ impl ApplyWorker {
         }
     }
 
-    /// If the core is in the middle of an entry, this must be an import, which overtakes it.
+    /// If the core is in the middle of an entry, `work` must be a restore, which supersedes that
+    /// entry.
     pub(crate) fn push(&mut self, work: Work) {
         match &mut self.background {
             None => self.run_inline(|applier| work.run(applier)),
@@ -113,7 +114,7 @@ impl ApplyWorker {
         }
     }
 
-    /// Runs work that leaves the machine between two entries, and may have begun a clone.
+    /// Runs work that leaves the applier between two entries, and may have begun a clone.
     fn run_inline(&mut self, work: impl FnOnce(&mut Applier)) {
         let mut applier = self.applier.lock();
         work(&mut applier);
@@ -142,7 +143,7 @@ impl ApplyWorker {
 fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
     shared.catch_panic(|| {
         while let Some(work) = queue.pop() {
-            // An import may take as long as it likes, and shows its progress instead.
+            // A restore may take as long as it likes, so we show its progress rather than time it.
             match work {
                 Work::Restore(_) => work.run(applier),
                 _ => shared.timers.time_store(|| work.run(applier)),

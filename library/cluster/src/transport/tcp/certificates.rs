@@ -158,7 +158,7 @@ fn lifetime_of(certificate: &CertificateDer<'_>) -> Option<Range<SystemTime>> {
     Some(start..end)
 }
 
-/// Says in plain words what is wrong with a certificate. Those of rustls also contain the current
+/// Says in plain words what is wrong with a certificate. The messages of rustls contain the current
 /// time, so the logger would not recognize that they repeat.
 pub(super) fn explain(error: rustls::Error) -> String {
     use CertificateError::{BadSignature, ExpiredContext, UnknownIssuer};

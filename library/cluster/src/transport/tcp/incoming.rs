@@ -55,12 +55,12 @@ struct Accepted {
 }
 
 impl Listener {
-    pub(super) fn start(socket: Box<dyn Port>, incoming: Arc<Acceptor>) -> io::Result<Listener> {
+    pub(super) fn start(socket: Box<dyn Port>, acceptor: Arc<Acceptor>) -> io::Result<Listener> {
         let address = socket.local_addr()?;
         let is_closing = Arc::new(AtomicBool::new(false));
         let should_close = is_closing.clone();
         let thread =
-            thread::spawn("raft listener", move || listen(&*socket, &incoming, &should_close))?;
+            thread::spawn("raft listener", move || listen(&*socket, &acceptor, &should_close))?;
         Ok(Listener { address, is_closing, thread: Some(thread) })
     }
 }
@@ -84,13 +84,13 @@ impl Drop for Listener {
     }
 }
 
-fn listen(port: &dyn Port, incoming: &Acceptor, should_close: &AtomicBool) {
+fn listen(port: &dyn Port, acceptor: &Acceptor, should_close: &AtomicBool) {
     while !should_close.load(Ordering::Acquire) {
-        let added = port.accept().and_then(|(socket, from)| incoming.add(socket, Some(from.ip())));
+        let added = port.accept().and_then(|(socket, from)| acceptor.add(socket, Some(from.ip())));
         if let Err(error) = added {
             // We have probably run out of file descriptors or threads. The peer will dial again.
             let text = format!("cannot accept a connection at the moment: {error}");
-            incoming.peers.logger.warn(&text);
+            acceptor.peers.logger.warn(&text);
             thread::sleep(ACCEPT_RETRY_DELAY);
         }
     }

@@ -163,7 +163,7 @@ impl LinkState {
 
     /// Arranges to tell the peer that a group is not running here.
     pub(super) fn report_not_running(&mut self, group: &str) {
-        // A heartbeat that came after the news would make the group look alive again.
+        // A heartbeat that came after the `NotRunning` frame would make the group look alive again.
         self.queues.remove(group);
         if self.not_running.len() < MAX_ABSENT_GROUPS.get() {
             self.not_running.insert(group.into());

@@ -16,8 +16,14 @@
 //! write. So each side reports twice a second whether it has received anything, and a connection
 //! that the reports stop confirming is replaced.
 //!
-//! Read `frame`, `certificates`, `tls`, `transport`, `link`, `peers`, `outgoing` and `incoming`,
-//! and then the rest of this file.
+//! This file has the [`Multiplexer`], which ties these parts together:
+//!
+//! * `frame`: the wire format.
+//! * `transport`: where connections come from.
+//! * `tls`, `certificates`: mutual TLS, and the files for it.
+//! * `link`: the queues for one peer.
+//! * `peers`: the tables of peers and groups that all threads share.
+//! * `outgoing`, `incoming`: the threads that write and read.
 
 #[cfg(feature = "tls")]
 mod certificates;
@@ -52,7 +58,7 @@ use transport::Transport;
 /// clones are dropped, along with the senders that they have handed out.
 #[derive(Clone)]
 pub(crate) struct Multiplexer {
-    port: Arc<Port>,
+    sockets: Arc<Sockets>,
 }
 
 /// How much a host has exchanged with one peer, for all groups together, and before encryption.
@@ -65,7 +71,7 @@ pub struct Traffic {
     pub received_bytes: u64,
 }
 
-struct Port {
+struct Sockets {
     incoming: Arc<Acceptor>,
     peers: Arc<Peers>,
     /// `None` if the program supplies the streams.
@@ -93,11 +99,11 @@ impl Multiplexer {
         if let Some(listener) = &listener {
             log::info!("{} is listening at {}", peers.logger.name(), listener.address);
         }
-        Ok(Multiplexer { port: Arc::new(Port { incoming, peers, listener }) })
+        Ok(Multiplexer { sockets: Arc::new(Sockets { incoming, peers, listener }) })
     }
 
     pub(crate) fn own_address(&self) -> &Address {
-        &self.port.peers.own
+        &self.sockets.peers.own
     }
 
     pub(crate) fn traffic(&self) -> BTreeMap<String, Traffic> {
@@ -105,17 +111,17 @@ impl Multiplexer {
             sent_bytes: link.sent_bytes.load(Ordering::Relaxed),
             received_bytes: link.received_bytes.load(Ordering::Relaxed),
         };
-        self.port.peers.links().iter().map(|(to, link)| (to.to_string(), count(link))).collect()
+        self.sockets.peers.links().iter().map(|(to, link)| (to.to_string(), count(link))).collect()
     }
 
     /// Takes over a connection that the program has accepted.
     pub(crate) fn accept(&self, stream: impl Stream + 'static) -> io::Result<()> {
-        self.port.incoming.add(Arc::new(stream), None)
+        self.sockets.incoming.add(Arc::new(stream), None)
     }
 
     pub(crate) fn attach(&self, group: &str, id: ReplicaID) -> io::Result<PacketSender> {
         check_group_name(group)?;
-        let mut groups = self.port.peers.groups.write();
+        let mut groups = self.sockets.peers.groups.write();
         if groups.contains_key(group) {
             let text = format!("the group {group} is already running: stop it first");
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
@@ -144,7 +150,7 @@ fn with_real_port(address: &str, bound: SocketAddr) -> String {
 
 impl Attachment for TcpAttachment {
     fn send(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {
-        let peers = &self.network.port.peers;
+        let peers = &self.network.sockets.peers;
         let link = peers.link(to);
         ensure_dialer(peers, to, &link);
         let is_queued = link.update(|state| state.push(&self.group, packet));
@@ -159,7 +165,7 @@ impl Attachment for TcpAttachment {
 
 impl Drop for TcpAttachment {
     fn drop(&mut self) {
-        let peers = &self.network.port.peers;
+        let peers = &self.network.sockets.peers;
         peers.groups.write().remove(&self.group.name);
         // If this replica was the leader, the others need not wait for their election timeout.
         for (_, link) in peers.links() {
@@ -168,7 +174,7 @@ impl Drop for TcpAttachment {
     }
 }
 
-impl Drop for Port {
+impl Drop for Sockets {
     fn drop(&mut self) {
         // The peers dial us when our connections close, and must find the port closed by then.
         self.listener = None;

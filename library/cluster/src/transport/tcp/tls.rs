@@ -33,7 +33,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// use little_raft_cluster::Host;
 /// use little_raft_cluster::transport::{Tls, Transport};
 ///
-/// let tls = Tls::open("ca.pem", "mailbox.pem", "mailbox.key")?;
+/// let tls = Tls::open("ca.pem", "node.pem", "node.key")?;
 /// let host = Host::open_with("data", "shop", "10.0.0.1:7000", Transport::tcp().with_tls(tls))?;
 /// # Ok::<(), std::io::Error>(())
 /// ```
@@ -90,9 +90,9 @@ impl Tls {
         let content = paths.read()?;
         let current = Arc::new(Mutex::new(paths.verify(&content, rule)?));
         let logger = Logger::new(format!("the certificate {}", paths.certificate.display()));
-        let watcher = Watcher { paths, rule, content, logger, days_left: None };
+        let reloader = Reloader { paths, rule, content, logger, days_left: None };
         let watched = Arc::downgrade(&current);
-        thread::spawn("raft certificates", move || watcher.run(&watched))?;
+        thread::spawn("raft certificates", move || reloader.run(&watched))?;
         Ok(Tls { current, rule })
     }
 
@@ -138,7 +138,7 @@ fn explain_handshake(error: io::Error) -> io::Error {
     }
 }
 
-struct Watcher {
+struct Reloader {
     paths: Paths,
     rule: Rule,
     /// What the current credentials were made from. We compare that rather than the files' times,
@@ -149,7 +149,7 @@ struct Watcher {
     days_left: Option<u64>,
 }
 
-impl Watcher {
+impl Reloader {
     /// Runs until the last clone of the [`Tls`] is dropped.
     fn run(mut self, watched: &Weak<Mutex<Credentials>>) {
         while let Some(current) = watched.upgrade() {
