@@ -222,7 +222,7 @@ fn a_correct_store_passes_even_if_its_exports_vary() {
 }
 
 #[test]
-#[should_panic = "an export that is taken late"]
+#[should_panic = "a snapshot that is taken late"]
 fn an_export_that_is_taken_late() {
     test_store(Quirk::LateExport, |_| ());
 }
