@@ -61,9 +61,9 @@ enum Command {
     MakeLeader { address: String },
     /// Writes the state of a group to a file on this machine
     Backup { file: PathBuf },
-    /// Prepares an empty directory, so that its next start founds the group from a backup
+    /// Prepares an empty directory, so that its next start bootstraps the group from a backup
     ///
-    /// Do this for every founder, with the same backup, and keep the old replicas off.
+    /// Do this for every initial member, with the same backup, and keep the old replicas off.
     Restore { file: PathBuf },
     /// Writes a backup from the directories of stopped replicas
     ///

@@ -6,7 +6,7 @@ use little_raft_cluster::health::{Health, MemberHealth, SnapshotProgress, Snapsh
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// The result of a command that has got as far as having one, for people and for programs.
+/// The result of a command, as text for people and as JSON for programs.
 pub(crate) struct Report {
     pub(crate) text: String,
     pub(crate) json: Value,
@@ -19,7 +19,8 @@ impl Report {
     }
 }
 
-/// A progress bar on stderr. It is hidden unless that is a terminal, and cleared when it is dropped.
+/// A progress bar on stderr. It is hidden unless that is a terminal, and cleared when it is
+/// dropped.
 pub(crate) struct Bar {
     pub(crate) inner: ProgressBar,
 }
@@ -59,7 +60,7 @@ pub(crate) fn name_of(task: SnapshotTask) -> &'static str {
         SnapshotTask::Sending(_) => "sending a snapshot",
         SnapshotTask::Receiving => "receiving a snapshot",
         SnapshotTask::Verifying => "verifying a snapshot",
-        SnapshotTask::Restoring => "importing a snapshot",
+        SnapshotTask::Restoring => "restoring a snapshot",
         SnapshotTask::BackingUp => "writing a backup",
         _ => "working",
     }

@@ -2,12 +2,13 @@
 #![cfg_attr(not(unix), doc = "This package is empty, because it needs Unix.")]
 #![cfg(unix)]
 
-// `folder` and `protocol` are what the two sides share. `server` and `gauges` run in the program.
-// `cli` parses a command, `online` and `offline` carry it out, and `display` prints the result.
+// `admin_dir` and `protocol` are what the two sides share. `server` and `gauges` run in the
+// program. `cli` parses a command, `online` and `offline` carry it out, and `display` prints the
+// result.
 
+mod admin_dir;
 mod cli;
 mod display;
-mod folder;
 mod gauges;
 mod offline;
 mod online;

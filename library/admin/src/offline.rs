@@ -1,7 +1,7 @@
 //! The commands that work on files.
 
+use crate::admin_dir::{AdminDir, has_data};
 use crate::display::{Bar, Report, describe_inspection};
-use crate::folder::{Folder, has_data};
 use little_raft_cluster::backup::{self, Recovery, list_groups};
 use little_raft_cluster::{Store, StoreResult};
 use rustix::process::geteuid;
@@ -18,14 +18,15 @@ pub(crate) fn restore(dir: &Path, group: &str, backup: &Path) -> StoreResult<Rep
     backup::verify(backup)?;
     let original = File::open(backup)?;
     bar.show("copying the backup".into(), Some((0, Some(original.metadata()?.len()))));
-    let stage = || Folder::create(dir)?.stage_backup(group, bar.inner.wrap_read(original));
+    let stage = || AdminDir::create(dir)?.stage_backup(group, bar.inner.wrap_read(original));
     stage().map_err(|error| format!("cannot copy the backup into {}: {error}", dir.display()))?;
     Ok(Report::done(format!("the next start in {} restores {group}", dir.display())))
 }
 
 fn check_restorable(dir: &Path, group: &str) -> StoreResult<()> {
-    // It has already looked for a backup, and may found the group without ours at any moment.
-    if Folder::open(dir).is_ok_and(|folder| folder.has_listener()) {
+    // A running program has already looked for a backup, and may bootstrap the group without ours
+    // at any moment.
+    if AdminDir::open(dir).is_ok_and(|admin_dir| admin_dir.has_listener()) {
         return Err("is in use: stop its program first".into());
     }
     let owned = fs::metadata(dir.join("admin")).or_else(|_| fs::metadata(dir));

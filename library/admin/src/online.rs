@@ -1,8 +1,8 @@
 //! The commands that need the running program.
 
+use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline, name_of};
-use crate::folder::Folder;
-use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
+use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::health::{Health, MemberHealth, Phase, SnapshotTask};
 use serde::Serialize;
@@ -34,19 +34,20 @@ pub(crate) struct Client<'a> {
 /// If the program cannot be reached, or the handler fails.
 pub fn ask(dir: impl AsRef<Path>, request: &impl Serialize) -> StoreResult<String> {
     let client = Client { dir: dir.as_ref(), group: None };
-    match client.request(&Request::Custom(serde_json::to_value(request)?))? {
-        Response::Answer(answer) => Ok(answer),
-        Response::Failed(error) => Err(error.into()),
+    match client.request(&AdminRequest::Custom(serde_json::to_value(request)?))? {
+        AdminResponse::Answer(answer) => Ok(answer),
+        AdminResponse::Failed(error) => Err(error.into()),
         other => Err(format!("the program has answered {other:?}").into()),
     }
 }
 
 impl Client<'_> {
-    fn request(&self, request: &Request) -> io::Result<Response> {
+    fn request(&self, request: &AdminRequest) -> io::Result<AdminResponse> {
         let exchange = || {
-            let stream = UnixStream::connect(Folder::open(self.dir)?.socket())?;
-            stream
-                .set_read_timeout(matches!(request, Request::Health).then_some(HEALTH_TIMEOUT))?;
+            let stream = UnixStream::connect(AdminDir::open(self.dir)?.socket())?;
+            stream.set_read_timeout(
+                matches!(request, AdminRequest::Health).then_some(HEALTH_TIMEOUT),
+            )?;
             send(&stream, request)?;
             receive(&stream)
         };
@@ -64,8 +65,8 @@ impl Client<'_> {
     }
 
     fn all_healths(&self) -> StoreResult<Healths> {
-        match self.request(&Request::Health)? {
-            Response::Health(healths) => Ok(healths),
+        match self.request(&AdminRequest::Health)? {
+            AdminResponse::Health(healths) => Ok(healths),
             other => Err(format!("the program has answered {other:?}").into()),
         }
     }
@@ -129,11 +130,12 @@ impl Client<'_> {
         }
     }
 
-    /// A health is a moment old, and says nothing about a disk that has hung while it was idle.
+    /// A health report is a moment old, and says nothing about a disk that has hung while it was
+    /// idle.
     fn pass_probes(&self, healths: &Healths) -> bool {
         healths.keys().all(|group| {
-            let request = Request::Act { group: group.clone(), action: Action::Probe };
-            matches!(self.request(&request), Ok(Response::Done))
+            let request = AdminRequest::Act { group: group.clone(), action: Action::Probe };
+            matches!(self.request(&request), Ok(AdminResponse::Done))
         })
     }
 
@@ -192,7 +194,7 @@ impl Client<'_> {
     /// repeat ours for as long as that is getting anywhere.
     fn act(&self, group: &str, action: &Action, address: Option<&str>) -> StoreResult<()> {
         let bar = Bar::new(format!("{group}: waiting"));
-        let request = Request::Act { group: group.into(), action: action.clone() };
+        let request = AdminRequest::Act { group: group.into(), action: action.clone() };
         let look = || {
             let health = self.healths().ok()?.remove(group)?;
             show_progress(&bar, group, &health, address);
@@ -201,10 +203,10 @@ impl Client<'_> {
         let mut reached = None;
         loop {
             let reason = match while_polling(|| self.request(&request), || _ = look())? {
-                Response::Done => return Ok(()),
-                Response::Unfinished(reason) => reason,
-                Response::Failed(reason) => return Err(reason.into()),
-                Response::Health(_) | Response::Answer(_) => {
+                AdminResponse::Done => return Ok(()),
+                AdminResponse::Unfinished(reason) => reason,
+                AdminResponse::Failed(reason) => return Err(reason.into()),
+                AdminResponse::Health(_) | AdminResponse::Answer(_) => {
                     return Err("the program has misunderstood us".into());
                 }
             };

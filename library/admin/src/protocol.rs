@@ -10,14 +10,14 @@ use std::path::PathBuf;
 /// Keeps a faulty peer from using up our memory. It allows for the health of thousands of groups.
 const MAX_LINE_BYTES: u64 = 64 << 20;
 
-/// The reason in the health of a group that has a folder, but no replica.
+/// The reason in the health of a group that has a directory, but no running replica.
 pub(crate) const NOT_RUNNING: &str = "the program is still starting it, or has dropped it";
 
 /// By the name of the group.
 pub(crate) type Healths = BTreeMap<String, Health>;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
+pub(crate) enum AdminRequest {
     Health,
     Act {
         group: String,
@@ -40,7 +40,7 @@ pub(crate) enum Action {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Response {
+pub(crate) enum AdminResponse {
     Health(Healths),
     Done,
     /// The program's answer to a custom request.

@@ -1,8 +1,8 @@
 //! The program's side: one thread accepts commands, and another keeps an eye on the replicas.
 
-use crate::folder::{Folder, has_data};
+use crate::admin_dir::{AdminDir, has_data};
 use crate::gauges::Gauges;
-use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
+use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
 use little_raft_cluster::backup::{self, inspect, list_groups};
 use little_raft_cluster::config::Bootstrap;
 use little_raft_cluster::health::{Health, Phase};
@@ -33,17 +33,17 @@ const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// front page has an example.
 pub struct Admin {
     host: Host,
-    shared: Arc<Shared>,
+    server: Arc<Server>,
     listener: Option<JoinHandle<()>>,
     watcher: Option<JoinHandle<()>>,
 }
 
-struct Shared {
+struct Server {
     dir: PathBuf,
     address: String,
-    folder: Folder,
+    admin_dir: AdminDir,
     /// They are weak, so that the program can stop a replica by dropping its handle.
-    groups: Mutex<BTreeMap<String, Weak<dyn Replica>>>,
+    groups: Mutex<BTreeMap<String, Weak<dyn DynHandle>>>,
     /// The groups that were started from a backup, and have not served yet.
     restoring: Mutex<BTreeSet<String>>,
     /// Held during a backup, because two for the same file must not overlap.
@@ -56,27 +56,28 @@ struct Shared {
 type Handler = Arc<dyn Fn(Value) -> StoreResult<String> + Send + Sync>;
 type BootstrapCheck = Arc<dyn Fn(&str, Option<&Path>) -> StoreResult<()> + Send + Sync>;
 
-/// A [`Handle`] whose store we don't know.
-trait Replica: Send + Sync {
+/// A [`Handle`] with the type of its store erased.
+trait DynHandle: Send + Sync {
     fn health(&self) -> Health;
 
-    fn act(&self, action: Action) -> Response;
+    fn act(&self, action: Action) -> AdminResponse;
 }
 
 impl Admin {
-    /// Creates the folder `admin` in the host's directory, and listens at a socket there.
+    /// Creates the directory `admin` in the host's data directory, and listens at a socket there.
     ///
     /// # Errors
-    /// If the folder, the socket or a thread cannot be created, or the host has an `Admin` already.
+    /// If the directory, the socket or a thread cannot be created, or the host has an `Admin`
+    /// already.
     pub fn open(host: Host) -> io::Result<Admin> {
-        let (folder, listener) = listen(&host).map_err(|error| {
+        let (admin_dir, listener) = listen(&host).map_err(|error| {
             let dir = host.dir().display();
             io::Error::new(error.kind(), format!("cannot take commands in {dir}/admin: {error}"))
         })?;
-        let shared = Arc::new(Shared {
+        let server = Arc::new(Server {
             dir: host.dir().into(),
             address: host.address().into(),
-            folder,
+            admin_dir,
             groups: Mutex::default(),
             restoring: Mutex::default(),
             backup: Mutex::default(),
@@ -84,10 +85,10 @@ impl Admin {
             bootstrap_check: Mutex::default(),
             is_closing: AtomicBool::new(false),
         });
-        let mut admin = Admin { host, shared: shared.clone(), listener: None, watcher: None };
-        let for_listener = shared.clone();
+        let mut admin = Admin { host, server: server.clone(), listener: None, watcher: None };
+        let for_listener = server.clone();
         admin.listener = Some(spawn("raft admin", move || for_listener.accept(&listener))?);
-        admin.watcher = Some(spawn("raft metrics", move || shared.watch())?);
+        admin.watcher = Some(spawn("raft metrics", move || server.watch())?);
         Ok(admin)
     }
 
@@ -102,7 +103,7 @@ impl Admin {
         &self, handle: impl Fn(R) -> StoreResult<String> + Send + Sync + 'static,
     ) {
         let handler = move |request| handle(serde_json::from_value(request)?);
-        *lock(&self.shared.handler) = Some(Arc::new(handler));
+        *lock(&self.server.handler) = Some(Arc::new(handler));
     }
 
     /// From now on, the command `bootstrap` first calls `check` with the name of the group and the
@@ -110,30 +111,31 @@ impl Admin {
     pub fn before_bootstrap(
         &self, check: impl Fn(&str, Option<&Path>) -> StoreResult<()> + Send + Sync + 'static,
     ) {
-        *lock(&self.shared.bootstrap_check) = Some(Arc::new(check));
+        *lock(&self.server.bootstrap_check) = Some(Arc::new(check));
     }
 
     /// Like [`Host::start`], but the replica also takes commands and reports metrics. If the
     /// operator has run `restore`, we load that backup into `store` and
-    /// [found](Config::restoring) the group with it. The backup is deleted once the group serves.
+    /// [bootstrap](Config::restoring) the group from it. The backup is deleted once the group
+    /// serves.
     ///
     /// We use the handle now and then, so call [`Handle::stop`] if the replica has to be gone by a
     /// certain point. Until you erase it, a group that is not running makes `wait` fail, and so do
     /// the commands that would change all groups.
     ///
     /// # Errors
-    /// As for [`Host::start`] and [`backup::restore`]. It also fails if it would found this group
-    /// without a backup while another one waits to be restored, because the operator has then most
-    /// likely mistyped its name, or forgotten it.
+    /// As for [`Host::start`] and [`backup::restore`]. It also fails if it would bootstrap this
+    /// group without a backup while another one waits to be restored, because the operator has then
+    /// most likely mistyped its name, or forgotten it.
     pub fn start<S: Store>(
         &self, group: &str, mut config: Config, mut store: S,
     ) -> io::Result<Arc<Handle<S>>> {
-        let backup = self.shared.folder.backup(group);
+        let backup = self.server.admin_dir.backup(group);
         let is_restoring = backup.try_exists()?;
         if is_restoring {
             match backup::restore(&backup, &mut store) {
                 Ok(()) => config = config.restoring(),
-                // We may have been stopped just after the founding.
+                // We may have been stopped just after the bootstrap.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     inspect(self.host.dir(), group).ok().flatten().ok_or(error)?;
                 }
@@ -147,27 +149,27 @@ impl Admin {
                 }
             }
         } else if config.bootstrap != Bootstrap::Never {
-            self.shared.check_not_forgotten(group)?;
+            self.server.check_not_forgotten(group)?;
         }
         let replica = Arc::new(self.host.start(group, config, store)?);
         let weak = Arc::downgrade(&replica);
-        lock(&self.shared.groups).insert(group.into(), weak);
+        lock(&self.server.groups).insert(group.into(), weak);
         if is_restoring {
-            lock(&self.shared.restoring).insert(group.into());
+            lock(&self.server.restoring).insert(group.into());
         }
         Ok(replica)
     }
 }
 
-fn listen(host: &Host) -> io::Result<(Folder, UnixListener)> {
-    let folder = Folder::create(host.dir())?;
-    if folder.has_listener() {
+fn listen(host: &Host) -> io::Result<(AdminDir, UnixListener)> {
+    let admin_dir = AdminDir::create(host.dir())?;
+    if admin_dir.has_listener() {
         return Err(ErrorKind::AddrInUse.into());
     }
     // The host has locked its directory, so this is left over from an earlier run.
-    let _ = fs::remove_file(folder.socket());
-    let listener = UnixListener::bind(folder.socket())?;
-    Ok((folder, listener))
+    let _ = fs::remove_file(admin_dir.socket());
+    let listener = UnixListener::bind(admin_dir.socket())?;
+    Ok((admin_dir, listener))
 }
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
@@ -180,9 +182,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Drop for Admin {
     fn drop(&mut self) {
-        self.shared.is_closing.store(true, SeqCst);
+        self.server.is_closing.store(true, SeqCst);
         // The only way to wake a thread from `accept` is to connect to it.
-        let socket = self.shared.folder.socket();
+        let socket = self.server.admin_dir.socket();
         if let (Ok(_), Some(listener)) = (UnixStream::connect(&socket), self.listener.take()) {
             let _ = listener.join();
         }
@@ -200,13 +202,13 @@ impl fmt::Debug for Admin {
     }
 }
 
-impl Shared {
+impl Server {
     fn accept(self: &Arc<Self>, listener: &UnixListener) {
         while !self.is_closing.load(SeqCst) {
-            let shared = self.clone();
+            let server = self.clone();
             let started = listener.accept().and_then(|(stream, _)| {
                 // If this fails, the client has gone away, or is not one of ours.
-                spawn("raft command", move || _ = shared.serve(&stream))
+                spawn("raft command", move || _ = server.serve(&stream))
             });
             if let Err(error) = started {
                 log::warn!("cannot take an operator's command at the moment: {error}");
@@ -219,33 +221,34 @@ impl Shared {
         stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
         let response = match receive(stream) {
-            Ok(Request::Health) => Response::Health(self.healths()),
-            Ok(Request::Act { group, action }) => self.act(&group, action),
-            Ok(Request::Custom(request)) => self.answer(request),
-            Err(error) => Response::Failed(format!(
+            Ok(AdminRequest::Health) => AdminResponse::Health(self.healths()),
+            Ok(AdminRequest::Act { group, action }) => self.act(&group, action),
+            Ok(AdminRequest::Custom(request)) => self.answer(request),
+            Err(error) => AdminResponse::Failed(format!(
                 "the program cannot read this command ({error}): use the release that is running"
             )),
         };
         send(stream, &response)
     }
 
-    fn answer(&self, request: Value) -> Response {
+    fn answer(&self, request: Value) -> AdminResponse {
         let Some(handler) = lock(&self.handler).clone() else {
-            return Response::Failed(
+            return AdminResponse::Failed(
                 "the program has no such command, or is still starting".into(),
             );
         };
-        handler(request).map_or_else(|error| Response::Failed(error.to_string()), Response::Answer)
+        handler(request)
+            .map_or_else(|error| AdminResponse::Failed(error.to_string()), AdminResponse::Answer)
     }
 
-    fn act(&self, group: &str, action: Action) -> Response {
+    fn act(&self, group: &str, action: Action) -> AdminResponse {
         let Some(replica) = lock(&self.groups).get(group).and_then(Weak::upgrade) else {
-            return Response::Failed(format!("the group {group} is not running here"));
+            return AdminResponse::Failed(format!("the group {group} is not running here"));
         };
         if let Action::Bootstrap(backup) = &action
             && let Err(error) = self.check_bootstrap(group, backup.as_deref())
         {
-            return Response::Failed(error.to_string());
+            return AdminResponse::Failed(error.to_string());
         }
         let _backup = matches!(action, Action::Backup(_)).then(|| lock(&self.backup));
         replica.act(action)
@@ -290,12 +293,12 @@ impl Shared {
         }
     }
 
-    /// If we kept a backup, it would found its group once more after the replica was erased.
+    /// If we kept a backup, it would be restored once more after the replica was erased.
     fn finish_restores(&self, healths: &Healths) {
         let is_serving = |it: &String| healths.get(it).is_some_and(|it| it.phase == Phase::Serving);
         for group in lock(&self.restoring).extract_if(.., is_serving) {
-            let backup = self.folder.backup(&group);
-            if let Err(error) = fs::remove_file(&backup).and_then(|()| self.folder.sync()) {
+            let backup = self.admin_dir.backup(&group);
+            if let Err(error) = fs::remove_file(&backup).and_then(|()| self.admin_dir.sync()) {
                 log::warn!("cannot delete {}, which has been restored: {error}", backup.display());
             }
         }
@@ -306,12 +309,12 @@ impl Shared {
         if !lock(&self.restoring).is_empty() {
             self.finish_restores(&self.healths());
         }
-        let Some(other) = self.folder.groups_with_backups()?.pop() else { return Ok(()) };
+        let Some(other) = self.admin_dir.groups_with_backups()?.pop() else { return Ok(()) };
         if !has_data(&self.dir, group)? {
             let text = format!(
                 "{} is waiting to be restored, but {group} has no backup, and would start empty: \
                  restore {group} too, and delete that file if its name is a mistake",
-                self.folder.backup(&other).display()
+                self.admin_dir.backup(&other).display()
             );
             return Err(io::Error::other(text));
         }
@@ -321,33 +324,35 @@ impl Shared {
 
 /// Waits until a new group serves. A large backup takes long to reach the other members, so we
 /// only give up once nobody has worked on a snapshot for a while.
-fn finish_bootstrap(replica: &dyn Replica, result: Result<(), Error>) -> Response {
+fn finish_bootstrap(replica: &dyn DynHandle, result: Result<(), Error>) -> AdminResponse {
     if let Err(error) = result {
         let outcome = if error.is_definite() { "nothing was done" } else { "see `status`" };
-        return Response::Failed(format!("{error} ({outcome})"));
+        return AdminResponse::Failed(format!("{error} ({outcome})"));
     }
     let mut active_at = Instant::now();
     loop {
         let Health { phase, reason, progress, members, .. } = replica.health();
         if phase == Phase::Serving {
-            return Response::Done;
+            return AdminResponse::Done;
         }
         if !progress.is_empty() || members.iter().any(|member| member.progress.is_some()) {
             active_at = Instant::now();
         }
         if phase == Phase::Stopped || active_at.elapsed() > SERVING_TIMEOUT {
-            return Response::Failed(format!("the group exists now, but does not serve: {reason}"));
+            return AdminResponse::Failed(format!(
+                "the group exists now, but does not serve: {reason}"
+            ));
         }
         thread::sleep(SERVING_POLL_INTERVAL);
     }
 }
 
-impl<S: Store> Replica for Handle<S> {
+impl<S: Store> DynHandle for Handle<S> {
     fn health(&self) -> Health {
         Handle::health(self)
     }
 
-    fn act(&self, action: Action) -> Response {
+    fn act(&self, action: Action) -> AdminResponse {
         let call = match action {
             Action::AddVoter(address) => self.add_voter(&address),
             Action::AddLearner(address) => self.add_learner(&address),
@@ -359,14 +364,14 @@ impl<S: Store> Replica for Handle<S> {
                 return finish_bootstrap(self, self.bootstrap_from(file));
             }
             Action::Backup(file) => {
-                let failed = |error: io::Error| Response::Failed(error.to_string());
-                return self.write_backup(file).map_or_else(failed, |()| Response::Done);
+                let failed = |error: io::Error| AdminResponse::Failed(error.to_string());
+                return self.write_backup(file).map_or_else(failed, |()| AdminResponse::Done);
             }
         };
         match call.wait() {
-            Ok(()) => Response::Done,
-            Err(error @ Error::OutcomeUnknown) => Response::Unfinished(error.to_string()),
-            Err(error) => Response::Failed(error.to_string()),
+            Ok(()) => AdminResponse::Done,
+            Err(error @ Error::OutcomeUnknown) => AdminResponse::Unfinished(error.to_string()),
+            Err(error) => AdminResponse::Failed(error.to_string()),
         }
     }
 }

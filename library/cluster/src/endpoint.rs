@@ -71,9 +71,9 @@ struct EndpointHeader {
 /// ```
 ///
 /// The network connects and reconnects in the background, resolves host names again on every
-/// attempt, and gives its replicas [`Hint`]s about their peers. It learns the address of any replica
-/// that writes to it. So you only have to tell a new member where all the others are, and they can
-/// keep their old arguments.
+/// attempt, and gives its replicas [`Hint`]s about their peers. It learns the address of any
+/// replica that writes to it. So you only have to tell a new member where all the others are, and
+/// they can keep their old arguments.
 ///
 /// We close a connection with a warning if it delivers a corrupt frame, or comes from another
 /// cluster. **Without TLS, anybody who can reach the port and knows the cluster ID can pose as a

@@ -45,7 +45,8 @@ use std::{fmt, io};
 ///
 /// let host = Host::open(&dir, "example", "127.0.0.1:0")?;
 /// // `Sum` is the `State` from the front page.
-/// let replica = host.start("main", Config::new([host.address()]).bootstrapping(), Sum::default())?;
+/// let config = Config::new([host.address()]).bootstrapping();
+/// let replica = host.start("main", config, Sum::default())?;
 /// assert_eq!(replica.submit(42).wait()?, 42);
 /// assert_eq!(replica.read(|sum| sum.value).wait()?, 42);
 /// replica.stop()?;
@@ -101,7 +102,8 @@ impl<S: Store> Handle<S> {
     /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter
     /// than an election timeout. The replica cannot apply anything meanwhile, and for a
     /// [`State`](crate::State), that holds up its heartbeats. If a command is being applied when
-    /// `read` is due, we wait for it for up to another [`Config::call_timeout`](crate::Config::call_timeout).
+    /// `read` is due, we wait for it for up to another
+    /// [`Config::call_timeout`](crate::Config::call_timeout).
     ///
     /// # Errors
     /// A read is always safe to repeat.
@@ -135,8 +137,8 @@ impl<S: Store> Handle<S> {
     }
 
     /// Reads the local state once that has got as far as `index`, without asking anybody. If a
-    /// client remembers the [`applied_index`](Self::applied_index) after each of its calls, it always sees its own
-    /// writes and never an older state, whichever replica it turns to.
+    /// client remembers the [`applied_index`](Self::applied_index) after each of its calls, it
+    /// always sees its own writes and never an older state, whichever replica it turns to.
     ///
     /// # Errors
     /// As for [`read`](Self::read).
@@ -193,7 +195,8 @@ impl<S: Store> Handle<S> {
     }
 
     /// Like [`bootstrap`](Self::bootstrap), but the group starts with the data of a backup, which
-    /// only this replica needs. As with [`Config::restoring`], keep the earlier group's members off.
+    /// only this replica needs. As with [`Config::restoring`], keep the earlier group's members
+    /// off.
     ///
     /// We verify the file first, and only [load](Store::restore_backup) it once all seeds have
     /// agreed. If the store then fails, we [restore](Store::restore) what it had before. If a crash
@@ -206,8 +209,8 @@ impl<S: Store> Handle<S> {
         bootstrap::call(&self.shared, Some(backup.as_ref()))
     }
 
-    /// Makes the replica at `address` a voter. Start it first, because we ask it who it is. It joins
-    /// as a learner, and gets its vote only once it has caught up (thesis §4.2.1).
+    /// Makes the replica at `address` a voter. Start it first, because we ask it who it is. It
+    /// joins as a learner, and gets its vote only once it has caught up (thesis §4.2.1).
     ///
     /// It then replaces the member that had the same address, and the one whose directory it has.
     /// So this is also how you repair a lost disk, and how you move a member with its data.
@@ -235,8 +238,8 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left, or
-    /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe to
-    /// repeat.
+    /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe
+    /// to repeat.
     pub fn remove_member(&self, address: &str) -> Pending<()> {
         self.shared.change(parse(address).map(Change::Remove))
     }
@@ -352,8 +355,9 @@ impl<S: Store> Handle<S> {
         self.shared.mailbox.address.as_str()
     }
 
-    /// The address of each voter and learner in the latest [`Status`]. It is empty until this replica
-    /// has received the log. While a member is being replaced, two IDs can have the same address.
+    /// The address of each voter and learner in the latest [`Status`]. It is empty until this
+    /// replica has received the log. While a member is being replaced, two IDs can have the same
+    /// address.
     pub fn members(&self) -> BTreeMap<ReplicaID, String> {
         self.shared.members()
     }
@@ -398,7 +402,7 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 /// The parts of a handle's methods that don't depend on the type of its store. Here, they are
 /// compiled only once.
 impl Shared {
-    fn submit(&self, encoded: Result<Bytes, little_raft_codec::Error>) -> Pending<()> {
+    fn submit(&self, encoded: Result<Bytes, little_raft_codec::CodecError>) -> Pending<()> {
         let command = match encoded {
             Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
                 return Pending::failed(Error::TooLarge);

@@ -69,9 +69,9 @@ impl Host {
     /// don't talk to each other, so give production and staging one each.
     ///
     /// `address` is the `host:port` at which the others reach this process, and it is part of its
-    /// replicas' identity. A DNS name is best, because the IP behind it may change. Case and a final
-    /// dot make no difference. Port 0 stands for a free port, so it gives you a new address each
-    /// time.
+    /// replicas' identity. A DNS name is best, because the IP behind it may change. Case and a
+    /// final dot make no difference. Port 0 stands for a free port, so it gives you a new address
+    /// each time.
     ///
     /// # Errors
     /// If the directory is in use, has other files or belongs to another cluster, or if the address
@@ -158,7 +158,8 @@ impl Host {
         GroupDir::reserve(&self.data_dir, group)
     }
 
-    /// The address by which the others know this host. If you asked for port 0, it has the real one.
+    /// The address by which the others know this host. If you asked for port 0, it has the real
+    /// one.
     pub fn address(&self) -> &str {
         self.network.own_address().as_str()
     }

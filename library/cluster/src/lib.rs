@@ -68,7 +68,7 @@ pub mod store {
     pub use crate::api::store::outdated;
     pub use crate::storage::files::{create_dir, sync_dir};
     pub use bytes::Bytes;
-    pub use little_raft_codec::Error as CodecError;
+    pub use little_raft_codec::CodecError;
 }
 
 // Not part of the public API. Our tests need the first two to give a handle a storage that fails or

@@ -1,11 +1,11 @@
 //! Lists what a value contains, in a form that two versions of a program can compare.
 //!
-//! A *place* is a field or a variant, together with the fields and variants on the way to it, such as
-//! `users → address → street`. All users' streets are in the same place. For each place, the
+//! A *place* is a field or a variant, together with the fields and variants on the way to it, such
+//! as `users → address → street`. All users' streets are in the same place. For each place, the
 //! inventory says how often it occurs, and has the sum of the hashes of everything that is directly
 //! in it. A sum does not care about order, and the hash of a number does not care about its width.
-//! So if another version has read the value without loss, its inventory has the same counts and sums
-//! in the same places, whatever places it has added.
+//! So if another version has read the value without loss, its inventory has the same counts and
+//! sums in the same places, whatever places it has added.
 //!
 //! We take the inventory with a serializer that writes nothing.
 
@@ -355,8 +355,8 @@ impl<'a> Serializer for Context<'a> {
     }
 }
 
-/// An enum with `#[serde(tag)]` is presented as a struct whose first field names the variant. Returns
-/// that name, if `value` looks like one.
+/// An enum with `#[serde(tag)]` is presented as a struct whose first field names the variant.
+/// Returns that name, if `value` looks like one.
 fn as_tag<V: Serialize + ?Sized>(value: &V) -> Option<String> {
     let is_adjacent_tag = type_name::<V>().ends_with("::AdjacentlyTaggedEnumVariant");
     let text = (type_name::<V>() == "str" || is_adjacent_tag).then(|| as_text(value))??;

@@ -34,7 +34,7 @@ const USUAL_PLACE_BYTES: usize = 32;
 /// Why a value cannot be encoded or decoded. The text is the reason, such as "it is nested too
 /// deeply".
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Error(String);
+pub struct CodecError(String);
 
 #[derive(Serialize, Deserialize)]
 struct Footer<'a> {
@@ -78,9 +78,9 @@ enum Fidelity {
 ///
 /// # Errors
 /// If the value cannot be serialized or deserialized, or is nested more than 128 levels deep. Each
-/// struct, tuple, enum, collection and `Some` counts as a level. Also if it has a `Some(None)`, which
-/// needs RON, along with something that RON cannot hold.
-pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Error> {
+/// struct, tuple, enum, collection and `Some` counts as a level. Also if it has a `Some(None)`,
+/// which needs RON, along with something that RON cannot hold.
+pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
     encode_with(value, Fidelity::Readable)
 }
 
@@ -90,13 +90,13 @@ pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Err
 /// # Errors
 /// As for [`encode`], or if the value comes back as another variant of an `untagged` enum, for
 /// example.
-pub fn encode_command<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Error> {
+pub fn encode_command<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
     encode_with(value, Fidelity::SameShape)
 }
 
 fn encode_with<V: Serialize + DeserializeOwned>(
     value: &V, required: Fidelity,
-) -> Result<Vec<u8>, Error> {
+) -> Result<Vec<u8>, CodecError> {
     let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
     let inventory = inventory_of(value)?;
     let mut best: Option<(Fidelity, Vec<u8>, Inventory)> = None;
@@ -125,10 +125,12 @@ fn encode_with<V: Serialize + DeserializeOwned>(
     let (fidelity, bytes, read_back) = best.ok_or_else(|| first_error.unwrap_or_default())?;
     // Here it would be our formats that lose something, rather than the user's type.
     if original.has_nested_none && fidelity < Fidelity::SameShape {
-        return Err(Error("no format keeps both its `Some(None)` and the rest of it".into()));
+        return Err(CodecError("no format keeps both its `Some(None)` and the rest of it".into()));
     }
     if fidelity < required {
-        return Err(Error("it would come back as another variant, or with other fields".into()));
+        return Err(CodecError(
+            "it would come back as another variant, or with other fields".into(),
+        ));
     }
     Ok(Footer::new(original.digest, &inventory, &read_back).append_to(bytes))
 }
@@ -137,8 +139,9 @@ fn encode_with<V: Serialize + DeserializeOwned>(
 /// on, and is dropped before the check, which saves memory.
 ///
 /// # Errors
-/// If the file fails, and otherwise as for [`encode`]. It also fails if the value does not come back
-/// unchanged, because there is no value left with which to try another format. Use [`encode`] then.
+/// If the file fails, and otherwise as for [`encode`]. It also fails if the value does not come
+/// back unchanged, because there is no value left with which to try another format. Use [`encode`]
+/// then.
 pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
     value: V, file: &mut (impl Read + Write + Seek),
 ) -> io::Result<()> {
@@ -167,7 +170,7 @@ pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
 ///
 /// # Errors
 /// If the value cannot be serialized, or is nested too deeply.
-pub fn digest(value: &impl Serialize) -> Result<u64, Error> {
+pub fn digest(value: &impl Serialize) -> Result<u64, CodecError> {
     Ok(structure_of(value, Between::Versions, MAX_DEPTH)?.digest)
 }
 
@@ -175,7 +178,7 @@ pub fn digest(value: &impl Serialize) -> Result<u64, Error> {
 ///
 /// # Errors
 /// As for [`digest`].
-pub fn digest_exactly(value: &impl Serialize) -> Result<u64, Error> {
+pub fn digest_exactly(value: &impl Serialize) -> Result<u64, CodecError> {
     Ok(structure_of(value, Between::SameProgram, MAX_DEPTH)?.digest)
 }
 
@@ -184,7 +187,7 @@ pub fn digest_exactly(value: &impl Serialize) -> Result<u64, Error> {
 ///
 /// # Errors
 /// As for [`digest`].
-pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, Error> {
+pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, CodecError> {
     Ok(digest_of(value)?)
 }
 
@@ -193,7 +196,7 @@ pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, Error> {
 ///
 /// # Errors
 /// If the value cannot be written to MessagePack and read back.
-pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(value: V) -> Result<u64, Error> {
+pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(value: V) -> Result<u64, CodecError> {
     // This also makes sure that it is not nested too deeply to be written.
     digest_of(&value)?;
     let written = write_value(&value, Format::MessagePack, BytesMode::Normal)?;
@@ -211,27 +214,27 @@ pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(value: V) -> Resul
 /// If the bytes are not a value of this type, or have a field or a variant that it lacks.
 pub fn decode<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str],
-) -> Result<V, Error> {
+) -> Result<V, CodecError> {
     decode_and_check(bytes, unchecked, Check::Names)
 }
 
 /// Like [`decode`], but also fails if the content of a field has changed, apart from its order.
 ///
-/// This is for tests and warnings. It also objects to harmless changes, such as a "-0.00" that comes
-/// back as "0.00".
+/// This is for tests and warnings. It also objects to harmless changes, such as a "-0.00" that
+/// comes back as "0.00".
 ///
 /// # Errors
 /// As for [`decode`], or with the name of the field that has changed.
 pub fn decode_exactly<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str],
-) -> Result<V, Error> {
+) -> Result<V, CodecError> {
     decode_and_check(bytes, unchecked, Check::NamesAndValues)
 }
 
 fn decode_and_check<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str], check: Check,
-) -> Result<V, Error> {
-    let malformed = || Error("it is not an encoded value".into());
+) -> Result<V, CodecError> {
+    let malformed = || CodecError("it is not an encoded value".into());
     let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
     let value: V = read(written)?;
     if postcard::from_bytes(footer) != Ok(digest_of(&value)?) {
@@ -361,17 +364,17 @@ fn read_message_pack<'de, V: DeserializeOwned>(
     V::deserialize(Lenient(&mut from)).map_err(message)
 }
 
-impl From<String> for Error {
-    fn from(reason: String) -> Error {
-        Error(reason)
+impl From<String> for CodecError {
+    fn from(reason: String) -> CodecError {
+        CodecError(reason)
     }
 }
 
-impl fmt::Display for Error {
+impl fmt::Display for CodecError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Error(reason) = self;
+        let CodecError(reason) = self;
         f.write_str(reason)
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for CodecError {}

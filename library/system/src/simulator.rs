@@ -31,7 +31,7 @@ pub fn simulator() -> Option<&'static dyn Simulator> {
 
 /// What passes between a replica's core and the outside. This package does not know its types.
 #[derive(Clone, Copy, Debug)]
-pub enum Traffic<'a> {
+pub enum Observation<'a> {
     /// The core is about to get this message.
     Delivering(&'a dyn Any),
     /// This message is going to the network, whether the core or the library has made it.
@@ -44,9 +44,9 @@ pub enum Traffic<'a> {
 
 /// Shows the simulator what the caller's replica is doing. Does nothing in a real process.
 #[inline]
-pub fn observe(traffic: Traffic<'_>) {
+pub fn observe(observation: Observation<'_>) {
     if let Some(simulator) = simulator() {
-        simulator.observe(traffic);
+        simulator.observe(observation);
     }
 }
 
@@ -74,7 +74,7 @@ pub trait Simulator {
     fn descriptors(&self) -> Option<Descriptors>;
 
     /// Takes note of what the caller's replica is doing.
-    fn observe(&self, traffic: Traffic<'_>);
+    fn observe(&self, observation: Observation<'_>);
 
     /// Starts a thread in the caller's process.
     ///

@@ -6,7 +6,9 @@ use crate::scenario::{is_stormy, scenario};
 use crate::{replica_loop, traffic};
 use little_raft_system::Descriptors;
 use little_raft_system::files::FileSystem;
-use little_raft_system::simulator::{self, LoadedReplica, Simulator, Static, Traffic, simulator};
+use little_raft_system::simulator::{
+    self, LoadedReplica, Observation, Simulator, Static, simulator,
+};
 use little_raft_system::streams::Network;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -64,7 +66,7 @@ impl Simulator for System {
         Some(Descriptors { open: LIMIT - 1, limit: LIMIT })
     }
 
-    fn observe(&self, observed: Traffic<'_>) {
+    fn observe(&self, observed: Observation<'_>) {
         traffic::on_traffic(observed);
     }
 

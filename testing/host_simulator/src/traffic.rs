@@ -6,7 +6,7 @@ use crate::logs::Raft;
 use crate::os::scheduler::{self, ThreadID, is_alive};
 use little_raft::{Index, LogId, LogUpdate, Message, ReplicaID, Role, Term};
 use little_raft_cluster::{SnapshotData, Transition};
-use little_raft_system::simulator::Traffic;
+use little_raft_system::simulator::Observation;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -70,15 +70,17 @@ pub(crate) fn on_core(raft: &Raft, event: Option<Event>) {
     });
 }
 
-pub(crate) fn on_traffic(traffic: Traffic<'_>) {
+pub(crate) fn on_traffic(traffic: Observation<'_>) {
     const TYPES: &str = "only a Handle starts replicas here";
     RECORDER.with_borrow_mut(|recorder| {
         let Some(recorder) = recorder else { return };
         recorder.add(match traffic {
-            Traffic::Delivering(it) => Event::Received(it.downcast_ref().cloned().expect(TYPES)),
-            Traffic::Sending(it) => Event::Sent(it.downcast_ref().cloned().expect(TYPES)),
-            Traffic::Writing(it) => Event::Writing(it.downcast_ref().cloned().expect(TYPES)),
-            Traffic::Written => Event::Written,
+            Observation::Delivering(it) => {
+                Event::Received(it.downcast_ref().cloned().expect(TYPES))
+            }
+            Observation::Sending(it) => Event::Sent(it.downcast_ref().cloned().expect(TYPES)),
+            Observation::Writing(it) => Event::Writing(it.downcast_ref().cloned().expect(TYPES)),
+            Observation::Written => Event::Written,
         });
     });
 }

@@ -1,7 +1,7 @@
 //! How a command becomes the bytes in the log.
 
 use bytes::Bytes;
-use little_raft_codec::Error;
+use little_raft_codec::CodecError;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// A command of a [`Store`](crate::Store). Any type with serde's two traits is one already, and is
@@ -26,20 +26,20 @@ use serde::{Serialize, de::DeserializeOwned};
 pub trait Encode: Sized {
     /// Returns bytes that [`decode`](Self::decode) accepts. You can make an error from a `String`,
     /// and the caller gets it as [`Error::Unserializable`](crate::Error::Unserializable).
-    fn encode(self) -> Result<Bytes, Error>;
+    fn encode(self) -> Result<Bytes, CodecError>;
 
     /// Reads a command from the log. `unchecked` is
     /// [`Store::UNCHECKED_FIELDS`](crate::Store::UNCHECKED_FIELDS). An error makes this replica
     /// [outdated](crate::Error::Outdated).
-    fn decode(bytes: &Bytes, unchecked: &[&str]) -> Result<Self, Error>;
+    fn decode(bytes: &Bytes, unchecked: &[&str]) -> Result<Self, CodecError>;
 }
 
 impl<C: Serialize + DeserializeOwned> Encode for C {
-    fn encode(self) -> Result<Bytes, Error> {
+    fn encode(self) -> Result<Bytes, CodecError> {
         little_raft_codec::encode_command(&self).map(Bytes::from)
     }
 
-    fn decode(bytes: &Bytes, unchecked: &[&str]) -> Result<C, Error> {
+    fn decode(bytes: &Bytes, unchecked: &[&str]) -> Result<C, CodecError> {
         little_raft_codec::decode(bytes, unchecked)
     }
 }

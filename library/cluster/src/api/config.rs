@@ -15,7 +15,9 @@ const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// use little_raft_cluster::Config;
 /// use std::time::Duration;
 ///
-/// // These three bootstrap the group. Any other host with these settings asks them to add it. let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).bootstrapping().joining(); config.call_timeout = Duration::from_secs(5);
+/// // These three bootstrap the group. Any other host with these settings asks them to add it.
+/// let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).bootstrapping().joining();
+/// config.call_timeout = Duration::from_secs(5);
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -87,7 +89,7 @@ pub enum Bootstrap {
 ///
 /// This lets an operator create or restore a group with a command to just one of its hosts, which
 /// calls [`Handle::bootstrap`](crate::Handle::bootstrap).
-/// It still takes all founders, without data.
+/// All initial members must still be running and empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consent {
@@ -155,8 +157,9 @@ impl Config {
         Config { bootstrap: Bootstrap::Restore, ..self }
     }
 
-    /// Asks to be made a voter whenever this replica is not one yet, unless it would have to replace
-    /// a member. So a replica that has lost its disk, or has moved, still waits for an operator.
+    /// Asks to be made a voter whenever this replica is not one yet, unless it would have to
+    /// replace a member. So a replica that has lost its disk, or has moved, still waits for an
+    /// operator.
     #[must_use]
     pub fn joining(self) -> Config {
         Config { joining: Joining::AsNewMember, ..self }
@@ -170,10 +173,10 @@ impl Config {
         Config { joining: Joining::Replacing, ..self }
     }
 
-    /// Settings for a [`TestCluster`](crate::testing::TestCluster) with the replicas 1 to `voters`, whose
-    /// addresses are "1", "2" and so on. Elections are quick, and a snapshot is taken every few
-    /// commands, so that even a short test exercises snapshots. Calls get 30 s, in case the machine
-    /// is busy.
+    /// Settings for a [`TestCluster`](crate::testing::TestCluster) with the replicas 1 to `voters`,
+    /// whose addresses are "1", "2" and so on. Elections are quick, and a snapshot is taken every
+    /// few commands, so that even a short test exercises snapshots. Calls get 30 s, in case the
+    /// machine is busy.
     pub fn for_tests(voters: usize) -> Config {
         Config {
             heartbeat_interval: Duration::from_millis(20),

@@ -69,7 +69,7 @@ impl<S: Store> DynStore for S {
     }
 }
 
-fn undecodable(reason: little_raft_codec::Error) -> io::Error {
+fn undecodable(reason: little_raft_codec::CodecError) -> io::Error {
     to_io(outdated(reason))
 }
 

@@ -37,12 +37,12 @@ pub enum Error {
     NotCurrent,
     /// The log has a command or a snapshot that this version of the program cannot read, for this
     /// reason. See [`State`](crate::State#changing-your-types).
-    Outdated(little_raft_codec::Error),
+    Outdated(little_raft_codec::CodecError),
     /// The replica has stopped. [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped)
     /// says why.
     Stopped,
     /// The command cannot be serialized and read back, for this reason.
-    Unserializable(little_raft_codec::Error),
+    Unserializable(little_raft_codec::CodecError),
     /// The command has 1 GiB or more, or the note has more than 4 KiB.
     TooLarge,
     /// The snapshot could not be taken or written. The reason was logged.
@@ -111,7 +111,8 @@ pub enum NotMemberReason {
     /// `member`.
     EarlierGroup { member: String },
     /// We would bootstrap the group, but our host or our store has had it before, and its directory
-    /// is missing. A crash in [`bootstrap_from`](crate::Handle::bootstrap_from) has the same effect.
+    /// is missing. A crash in [`bootstrap_from`](crate::Handle::bootstrap_from) has the same
+    /// effect.
     Lost,
     /// Our data is that of the member at another address.
     Moved { from: String },
@@ -208,10 +209,10 @@ impl fmt::Display for Error {
             Error::UnknownAddress => "no member has this address: check its spelling",
             Error::NoAnswer => {
                 "no replica answers at this address: start it first, and if its log says that it \
-                 has ended, erase it"
+                 is fenced, erase it"
             }
             Error::OtherGroup => {
-                "the replica at this address belongs to another founding of the group: check the \
+                "the replica at this address belongs to another group of the same name: check the \
                  address, or erase that replica and start it without `Config::bootstrapping`"
             }
             Error::NotVoter => "the leadership can only be transferred to a voter",
@@ -247,7 +248,7 @@ impl fmt::Display for BootstrapRefusal {
 impl fmt::Display for NotMemberReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NotMemberReason::Bootstrapping => f.write_str("the group is about to be founded"),
+            NotMemberReason::Bootstrapping => f.write_str("the group is about to be bootstrapped"),
             NotMemberReason::Joining => {
                 f.write_str("it has asked to be added: check that the group has a leader")
             }
@@ -258,7 +259,7 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::NoOffer { addresses } => write!(
                 f,
-                "there is no offer to found the group from {}: see the log and the \
+                "there is no offer to bootstrap the group from {}: see the log and the \
                  `Config::consent` there, and erase any data that a restore is meant to replace",
                 addresses.join(", ")
             ),
@@ -268,14 +269,14 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::OtherInitialMembers { address, initial_members } => write!(
                 f,
-                "{address} has another list of founders ({}): restart the one that is wrong with \
-                 the right list",
+                "{address} has another list of initial members ({}): restart the one that is \
+                 wrong with the right list",
                 initial_members.join(", ")
             ),
             NotMemberReason::OtherState { address } => write!(
                 f,
-                "{address} has another initial state: give all founders the same backup and the \
-                 same release, and keep times and random numbers out of that state"
+                "{address} has another initial state: give all initial members the same backup \
+                 and the same release, and keep times and random numbers out of that state"
             ),
             NotMemberReason::NotAdded { member } => write!(
                 f,
@@ -289,11 +290,12 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::EarlierGroup { member } => write!(
                 f,
-                "{member} has had this group: restart the replicas with the right volumes. To found \
-                 a new one anyway, erase the old one everywhere, and then restart this replica"
+                "{member} has had this group: restart the replicas with the right volumes. To \
+                 bootstrap a new one anyway, erase the old one everywhere, and then restart this \
+                 replica"
             ),
             NotMemberReason::Lost => f.write_str(
-                "the group's folder is missing from its directory: put it back and restart, or call \
+                "the group's directory is missing on this host: put it back and restart, or call \
                  `add_voter` at another member. If a restore was interrupted, repeat it. To \
                  bootstrap an empty group, call `Host::erase` first, and use a new store",
             ),
@@ -321,10 +323,10 @@ impl fmt::Display for FenceReason {
                  another member"
             }
             FenceReason::Superseded => {
-                "this replica founded a new group, but an earlier one still has a member at its \
-                 address: stop any replicas that have joined it. Then put its old directory back, or \
-                 erase it and call `add_voter` in the earlier group. To keep the new group \
-                 instead, start it once with `Config::restoring`"
+                "this replica bootstrapped a new group, but an earlier one still has a member at \
+                 its address: stop any replicas that have joined it. Then put its old directory \
+                 back, or erase it and call `add_voter` in the earlier group. To keep the new \
+                 group instead, start it once with `Config::restoring`"
             }
             FenceReason::Diverged => {
                 "this replica's state differs from that of a quorum, although they have applied \

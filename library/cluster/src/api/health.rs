@@ -32,9 +32,9 @@ pub struct Health {
     /// The voters and learners as the leader saw them a moment ago, in the order of their
     /// addresses. Without a leader, their phase is [`Unknown`](Phase::Unknown).
     pub members: Vec<MemberHealth>,
-    /// Whether any one voter may go down, because the [ready](MemberHealth::is_ready) ones would still be
-    /// a quorum. It is false during a membership change, and with fewer than three voters. For
-    /// an idle group, see also [`Handle::probe_voters`](crate::Handle::probe_voters).
+    /// Whether any one voter may go down, because the [ready](MemberHealth::is_ready) ones would
+    /// still be a quorum. It is false during a membership change, and with fewer than three voters.
+    /// For an idle group, see also [`Handle::probe_voters`](crate::Handle::probe_voters).
     pub can_spare_a_voter: bool,
     /// The snapshots and backups that this replica is working on.
     pub progress: Vec<SnapshotProgress>,

@@ -11,8 +11,8 @@ use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 /// Stores read and write a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
-/// What [`Store::snapshot`](crate::Store::snapshot) returns: a view of the data that no longer changes,
-/// and the code that writes it.
+/// What [`Store::snapshot`](crate::Store::snapshot) returns: a view of the data that no longer
+/// changes, and the code that writes it.
 ///
 /// ```
 /// # let rows = std::sync::Arc::new(vec![String::new()]);
@@ -48,7 +48,7 @@ pub(crate) trait Medium: Read + Write + Seek {}
 impl<T: Read + Write + Seek> Medium for T {}
 
 /// Names what a state would lose by being loaded again, although it can be written.
-pub(crate) type Loss = little_raft_codec::Error;
+pub(crate) type Loss = little_raft_codec::CodecError;
 
 impl SnapshotWriter {
     /// `write` is called at most once, on another thread. Its writer is buffered, and fails if the

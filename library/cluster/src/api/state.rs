@@ -6,8 +6,8 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// All your data must be inside the value, and its clones must not share any that changes. For an
 /// object with files, channels or skipped fields, implement [`Store`](crate::Store) instead.
-/// Replicas [compare](crate::Config::consistency_check_interval) their states, and one that differs from a
-/// quorum is fenced.
+/// Replicas [compare](crate::Config::consistency_check_interval) their states, and one that differs
+/// from a quorum is fenced.
 ///
 /// A snapshot begins with a clone of the value, and the replica cannot apply anything until that
 /// is done. If it takes too long, keep the large parts in a persistent collection, such as
@@ -18,14 +18,14 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// # Changing your types
 ///
-/// Commands and states are stored with the names of their fields and variants, and a replica refuses
-/// a name that it does not know. Across a restart and in a rolling upgrade, you can reorder those,
-/// add a variant, widen a number up to 64 bits, and add a field that is an `Option` or has
+/// Commands and states are stored with the names of their fields and variants, and a replica
+/// refuses a name that it does not know. Across a restart and in a rolling upgrade, you can reorder
+/// those, add a variant, widen a number up to 64 bits, and add a field that is an `Option` or has
 /// `#[serde(default)]`. That default must be the same at every replica.
 ///
-/// Give a new field `#[serde(skip_serializing_if)]` too. Then it is only stored once you use it, and
-/// until then, old replicas carry on, and you can roll back. You can also add that attribute to an
-/// existing field that has always had a default, unless it holds a struct or an enum.
+/// Give a new field `#[serde(skip_serializing_if)]` too. Then it is only stored once you use it,
+/// and until then, old replicas carry on, and you can roll back. You can also add that attribute to
+/// an existing field that has always had a default, unless it holds a struct or an enum.
 ///
 /// To rename something, keep its stored name with `#[serde(rename)]`. To remove a field, first
 /// release a version in which it has a default, and then list it in
@@ -38,8 +38,8 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// Replicas that run different releases are not compared, so they don't notice if a new one reads
 /// the same names but other values, for example after an upgrade of a dependency. Test that with
-/// [`backup::read_exactly`](crate::backup::read_exactly). Even that misses swapped parts of a tuple,
-/// and a change of order, as when a list becomes a set.
+/// [`backup::read_exactly`](crate::backup::read_exactly). Even that misses swapped parts of a
+/// tuple, and a change of order, as when a list becomes a set.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.

@@ -94,8 +94,8 @@ pub trait Store: Send + Sync + 'static {
     /// outcome, and only fail for a local problem, such as a disk error.
     ///
     /// `term` is that of the leader that appended the command, and is the same at every replica. A
-    /// task that runs at the leader can put [its own term](crate::health::Update::term) into its commands,
-    /// so that you can ignore them if it has been deposed in the meantime.
+    /// task that runs at the leader can put [its own term](crate::health::Update::term) into its
+    /// commands, so that you can ignore them if it has been deposed in the meantime.
     fn apply(&mut self, command: Self::Command, term: Term) -> StoreResult<Self::Outcome>;
 
     /// Freezes a view of all data, for example by beginning a read transaction. Another thread then
@@ -113,8 +113,8 @@ pub trait Store: Send + Sync + 'static {
 
     /// Like [`restore`](Self::restore), but for [`backup::restore`](crate::backup::restore) and
     /// [`Handle::bootstrap_from`](crate::Handle::bootstrap_from). Override
-    /// it if a new group needs more than the old data, such as a higher revision. All founders have
-    /// to arrive at the same result.
+    /// it if a new group needs more than the old data, such as a higher revision. All initial
+    /// members have to arrive at the same result.
     fn restore_backup(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         self.restore(from)
     }

@@ -93,8 +93,8 @@ pub fn verify(file: impl AsRef<Path>) -> io::Result<()> {
     read_verified(file.as_ref(), |_| Ok(()))
 }
 
-/// Verifies a backup, and then streams it into a new store with [`Store::restore_backup`]. Do that for
-/// every founder, and start each with [`Config::restoring`](crate::Config::restoring).
+/// Verifies a backup, and then streams it into a new store with [`Store::restore_backup`]. Do that
+/// for every initial member, and start each with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, and [`ErrorKind::AlreadyExists`] if the store
@@ -115,8 +115,8 @@ fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
     store.commit(Position::NOWHERE, true)
 }
 
-/// Reads what [`write`] has written. To restore it, give it to every founder as the initial
-/// state, along with [`Config::restoring`](crate::Config::restoring).
+/// Reads what [`write()`] has written. To restore it, give it to every initial member as the
+/// initial state, along with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
@@ -127,11 +127,11 @@ pub fn read<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 /// Like [`read`], but also checks that each field has the content that was written. Use it in
 /// a test, on a backup of your previous release, to see whether this one reads it the same way.
 ///
-/// Replicas only check names. So they would not notice that a number has become less precise, or that
-/// a new version of a dependency gives its stored form another meaning.
+/// Replicas only check names. So they would not notice that a number has become less precise, or
+/// that a new version of a dependency gives its stored form another meaning.
 ///
-/// This ignores the order within collections, the [unchecked fields](State::UNCHECKED_FIELDS), and a
-/// field that only one of the two releases leaves out with `skip_serializing_if`.
+/// This ignores the order within collections, the [unchecked fields](State::UNCHECKED_FIELDS), and
+/// a field that only one of the two releases leaves out with `skip_serializing_if`.
 ///
 /// # Errors
 /// As for [`read`], or [`ErrorKind::InvalidData`] with the name of a field that has changed.
@@ -163,7 +163,7 @@ pub(crate) fn open(path: &Path) -> io::Result<SnapshotData> {
     })
 }
 
-type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::Error>;
+type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::CodecError>;
 
 fn read_state<S: State>(path: &Path, decode: Decode<S>) -> io::Result<S> {
     let bytes = read_bytes(path)?;
@@ -177,7 +177,7 @@ fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(super) fn unreadable(reason: &little_raft_codec::Error, path: &Path) -> io::Error {
+pub(super) fn unreadable(reason: &little_raft_codec::CodecError, path: &Path) -> io::Error {
     let path = path.display();
     let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
     io::Error::new(ErrorKind::InvalidData, text)

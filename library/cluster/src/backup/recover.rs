@@ -57,9 +57,10 @@ impl Recovery {
         Recovery { needs_quorum: false, ..Recovery::from_quorum() }
     }
 
-    /// Leaves out a [command that kills every replica](crate::backup::Inspection::fatal_command), along
-    /// with all later ones. If no replica has ever got past it, none of those was acknowledged. We
-    /// refuse if a directory shows that its replica may have, so pass all that there are.
+    /// Leaves out a [command that kills every replica](crate::backup::Inspection::fatal_command),
+    /// along with all later ones. If no replica has ever got past it, none of those was
+    /// acknowledged. We refuse if a directory shows that its replica may have, so pass all that
+    /// there are.
     #[must_use]
     pub fn before_fatal_command(self) -> Recovery {
         Recovery { stops_at_fatal_command: true, ..self }
@@ -84,15 +85,15 @@ pub(super) struct Survivor {
 /// Copies will do, but only if their replicas have not run since. The logs are not changed.
 ///
 /// `open` gets the directory with the most up-to-date log, and returns the store that goes with it.
-/// For a [`State`](crate::State), any value will do. **We apply the rest of the log to that store,**
-/// so if it keeps a position, its old replica can no longer use it. Give us a copy if you may want
-/// to go back.
+/// For a [`State`](crate::State), any value will do. **We apply the rest of the log to that
+/// store,** so if it keeps a position, its old replica can no longer use it. Give us a copy if you
+/// may want to go back.
 ///
 /// With a quorum, the state has every write that was ever acknowledged, provided that the old group
 /// never runs again. It may also have some whose callers were told that they had failed, because we
-/// cannot know which of the last entries were committed. To go on with it, [erase](crate::Host::erase) the group
-/// everywhere, and give the state to each initial member along with
-/// [`Config::restoring`](crate::Config::restoring).
+/// cannot know which of the last entries were committed. To go on with it,
+/// [erase](crate::Host::erase) the group everywhere, and give the state to each initial member
+/// along with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// * [`ErrorKind::InvalidInput`] if the directories don't meet the demands of `recovery`, belong to

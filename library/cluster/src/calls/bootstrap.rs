@@ -25,7 +25,7 @@ pub(crate) enum Effect {
     None,
     /// An initial member with the same offer has seen ours, and may create the group at any time.
     BackedAnother,
-    /// We are storing the meta of the new group.
+    /// We are storing the metadata of the new group.
     Created,
 }
 

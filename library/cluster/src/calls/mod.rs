@@ -1,19 +1,23 @@
 //! Decides what happens to each call. There are no threads, clocks or sockets in here.
 //!
 //! Most calls have two sides. The replica at which a call was made keeps it in [`Calls`] until it
-//! is done, and the leader does its part. The two sides only talk through *envelopes*, even if they
+//! is done, and the leader does its part. The two sides only talk through messages, even if they
 //! are the same replica. So a call at the leader and a call at a follower take the same path, and
-//! neither cares whether envelopes get lost or repeated.
+//! neither cares whether messages get lost or repeated.
 //!
-//! Read `message`, then this table row by row, and then the rest of this file.
+//! Read `protocol::message`, then this table row by row, and then the rest of this file.
 //!
 //! | call                             | the caller's side | the leader's side |
 //! | -------------------------------- | ----------------- | ----------------- |
 //! | a write                          | `writes`          | `proposals`       |
 //! | a read                           | `reads`           | the core          |
-//! | a change of members or of leader | `changes`         | `reconfigurer`           |
+//! | a change of members or of leader | `changes`         | `reconfigure`     |
 //! | a bootstrap                      | `bootstrap`       | none              |
 //! | a snapshot                       | `snapshots`       | none              |
+//!
+//! Two more files make writes fast at the leader. `batcher` decides when to propose the next entry,
+//! and `commit_notifier` tells a follower at once that its commands are committed. `tests` runs the
+//! two sides against each other.
 
 pub(crate) mod batcher;
 pub(crate) mod bootstrap;

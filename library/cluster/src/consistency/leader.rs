@@ -7,7 +7,7 @@
 //! Not even a learner gets our state during a dispute, because it would soon be a voter.
 
 use crate::protocol::entry::{CheckResult, Digest, RoundID, Transition};
-use crate::protocol::message::Report;
+use crate::protocol::message::DigestReport;
 use crate::protocol::meta::ORIGIN;
 use little_raft::{Index, Membership, ReplicaID};
 use little_raft_system as system;
@@ -92,7 +92,7 @@ impl ConsistencyCheck {
         }
     }
 
-    pub(crate) fn on_report(&mut self, from: ReplicaID, report: Report, now: Instant) {
+    pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport, now: Instant) {
         let Some(round) = self.round.as_mut().filter(|round| round.id == report.round) else {
             return;
         };
@@ -243,7 +243,7 @@ mod tests {
                 let digest = Some(Digest { release: 0, state: *state });
                 self.check.on_report(
                     from,
-                    Report { round, digest, cost: Duration::ZERO },
+                    DigestReport { round, digest, cost: Duration::ZERO },
                     self.now,
                 );
             }
@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(leader.run_round(&[5]), None);
         let round = leader.check.round.as_ref().unwrap().id;
         let digest = Some(Digest { release: 0, state: 6 });
-        leader.check.on_report(2, Report { round, digest, cost: Duration::ZERO }, leader.now);
+        leader.check.on_report(2, DigestReport { round, digest, cost: Duration::ZERO }, leader.now);
         assert!(matches!(leader.poll(), Some(Transition::VerifyHash(CheckResult::Disputed))));
     }
 

@@ -20,7 +20,7 @@
 //! This file has every replica's part, and `leader` has the leader's.
 
 use crate::protocol::entry::{CheckResult, Digest, RoundID};
-use crate::protocol::message::Report;
+use crate::protocol::message::DigestReport;
 use std::time::{Duration, Instant};
 
 /// Asks for rounds while our state has changes that were never compared, and checks our digests
@@ -71,7 +71,9 @@ impl DigestVerifier {
         is_due
     }
 
-    pub(crate) fn on_own_report(&mut self, Report { round, digest, .. }: Report, now: Instant) {
+    pub(crate) fn on_own_report(
+        &mut self, DigestReport { round, digest, .. }: DigestReport, now: Instant,
+    ) {
         match digest {
             Some(digest) => {
                 self.own = Some((round, digest));

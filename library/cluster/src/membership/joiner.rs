@@ -1,14 +1,14 @@
-//! A replica that is not a member yet. It keeps asking its seeds who is there, until one of two
-//! things happens:
+//! A replica that is not a member yet. It keeps sending discovery requests to its seeds, until one
+//! of two things happens:
 //!
-//! * **An answer has a view with our ID,** because we are a founder or were added. We bind to that
-//!   group.
-//! * **All founders are blank, and make the same offer,** or consent to it. Of those that make it,
-//!   the one with the lowest address then draws the group's ID, and stores its initial state. The
-//!   others find their IDs in its answers, and get that state as followers.
+//! * **A response has a committed membership with our ID,** because we are an initial member or
+//!   were added. We join that group.
+//! * **All initial members are empty, and make the same offer to bootstrap,** or consent to it. Of
+//!   those that make it, the one with the lowest address then draws the group's ID, and stores its
+//!   initial state. The others find their IDs in its responses, and get that state as followers.
 //!
-//! Founding has to be unanimous. If a majority were enough, two wiped disks would start a second
-//! group while the third one has the data. An offer is never stored, so a founder with the wrong
+//! A bootstrap has to be unanimous. If a majority were enough, two wiped disks would start a second
+//! group while the third one has the data. An offer is never stored, so a replica with the wrong
 //! list or state only has to be restarted with the right one.
 
 use crate::api::address::Address;
@@ -38,19 +38,20 @@ pub(crate) struct Joiner {
     is_lost: bool,
     wants_to_join: bool,
     nonce: u64,
-    /// An existing group, or a founder with another list, gets until then to reach us.
+    /// We don't bootstrap before this time, so that an existing group, or a replica with another
+    /// list of initial members, can reach us first.
     listens_until: Instant,
-    /// How long we rely on the answer of another applicant.
-    answer_lifetime: Duration,
+    /// How long we rely on the response of another joiner.
+    response_lifetime: Duration,
     heard: BTreeMap<Address, Heard>,
     /// The groups of our name that we have heard of, each with the address of a member. We keep one
-    /// even if all its members turn blank, because that is just what a rollout looks like that
+    /// even if all its members come back empty, because that is just what a rollout looks like that
     /// mounts the wrong volumes.
     existing: BTreeMap<GroupID, Address>,
     /// The exception: the groups that our host has left, and that have not shown us a leader. Each
     /// comes with the time at which we last heard from it.
     presumed_deleted: BTreeMap<GroupID, Instant>,
-    /// How the offer of somebody who counts us as a founder differed from ours, and when.
+    /// How the offer of a replica that lists us as an initial member differed from ours, and when.
     dissent: Option<(NotMemberReason, Instant)>,
     /// Whether another initial member may bootstrap the group on the strength of our offer.
     has_backed_another: bool,
@@ -66,12 +67,12 @@ enum Heard {
 pub(crate) enum Decision {
     Wait(NotMemberReason),
     Join(MemberMeta),
-    /// Bind, once the log holds the initial state.
+    /// Become a member of a new group, once the log holds the initial state.
     Bootstrap(MemberMeta),
 }
 
 impl Joiner {
-    /// `offer` is set if we are blank, and `config` makes us a founder.
+    /// `offer` is set if we are empty, and `config` or a call asks us to bootstrap.
     pub(crate) fn new(
         id: ReplicaID, address: Address, previous: Option<MemberMeta>, config: &Config,
         seeds: BTreeSet<Address>, offer: Option<BootstrapOffer>, is_lost: bool,
@@ -96,7 +97,7 @@ impl Joiner {
             wants_to_join: config.joining != Joining::Never && !is_restore,
             nonce: system::random(),
             listens_until: system::now() + shortest,
-            answer_lifetime: longest,
+            response_lifetime: longest,
             heard: BTreeMap::new(),
             existing: BTreeMap::new(),
             presumed_deleted: BTreeMap::new(),
@@ -131,7 +132,7 @@ impl Joiner {
 
     /// Our seeds, and whoever has reached out to us. A copy never calls the members in its log,
     /// because they may be those of production, while it was meant for staging.
-    pub(crate) fn whom_to_ask(&self) -> BTreeSet<&Address> {
+    pub(crate) fn discovery_targets(&self) -> BTreeSet<&Address> {
         let known = self.seeds.iter().chain(self.heard.keys()).chain(self.existing.values());
         known.filter(|address| **address != self.own.address).collect()
     }
@@ -145,7 +146,7 @@ impl Joiner {
     /// hear from one, it may just be electing a leader, so we must not bootstrap beside it.
     pub(crate) fn forget_deleted_groups(&mut self, now: Instant) {
         let is_gone = |group: &GroupID| {
-            self.presumed_deleted.get(group).is_some_and(|at| now - *at >= self.answer_lifetime)
+            self.presumed_deleted.get(group).is_some_and(|at| now - *at >= self.response_lifetime)
         };
         self.existing.retain(|group, _| !is_gone(group));
         self.heard.retain(|_, it| !matches!(it, Heard::Member { group, .. } if is_gone(group)));
@@ -163,7 +164,7 @@ impl Joiner {
             .offer
             .as_ref()
             .filter(|offer| offer.initial_members.contains(&self.own.address));
-        // The offers of our own founders are in their answers.
+        // For the initial members that we list ourselves, we compare the offers in their responses.
         if let Some((own, other)) = self.offer.as_ref().zip(other)
             && !own.initial_members.contains(from)
             && let Err(difference) = compare(own, other, from.to_string())
@@ -235,7 +236,7 @@ impl Joiner {
             .memberships()
             .find(|(_, _, committed)| committed.members.contains_key(&self.own.id))
         {
-            return Decision::Join(self.bind(group, committed.clone()));
+            return Decision::Join(self.meta_for(group, committed.clone()));
         }
         let newest = self.memberships().max_by_key(|(_, _, committed)| committed.index);
         if let Some((address, _, committed)) = newest {
@@ -249,14 +250,15 @@ impl Joiner {
             Ok(initial_members) => {
                 let bootstrapped_alone = initial_members.len() == 1 && !self.is_restore;
                 let member_meta =
-                    self.bind(GroupID::draw(), CommittedMembership::initial(initial_members));
+                    self.meta_for(GroupID::draw(), CommittedMembership::initial(initial_members));
                 Decision::Bootstrap(MemberMeta { bootstrapped_alone, ..member_meta })
             }
             Err(reason) => Decision::Wait(reason),
         }
     }
 
-    /// The views of the groups to which we could bind, each with the address that it came from.
+    /// The committed memberships of the groups that we could join, each with the address that it
+    /// came from.
     fn memberships(&self) -> impl Iterator<Item = (&Address, GroupID, &CommittedMembership)> {
         self.heard.iter().filter_map(|(address, heard)| {
             let Heard::Member { group, committed } = heard else { return None };
@@ -265,7 +267,7 @@ impl Joiner {
         })
     }
 
-    fn bind(&self, group: GroupID, committed: CommittedMembership) -> MemberMeta {
+    fn meta_for(&self, group: GroupID, committed: CommittedMembership) -> MemberMeta {
         let mut member_meta =
             MemberMeta::new(group, self.own.id, self.own.address.clone(), committed);
         member_meta.former_ids = self.own.former_ids.clone();
@@ -293,7 +295,7 @@ impl Joiner {
 
     fn reason_without_offer(&self) -> NotMemberReason {
         let silent = self
-            .whom_to_ask()
+            .discovery_targets()
             .into_iter()
             .filter(|address| !matches!(self.heard.get(address), Some(Heard::Joiner { .. })));
         let addresses = Vec::from_iter(silent.map(Address::to_string));
@@ -304,7 +306,7 @@ impl Joiner {
         }
     }
 
-    /// Why we must not found the group yet, whatever the other founders say.
+    /// Why we must not bootstrap the group yet, whatever the other initial members say.
     fn objection(&self, now: Instant) -> Option<NotMemberReason> {
         if self.is_lost && !self.is_restore {
             return Some(NotMemberReason::Lost);
@@ -317,7 +319,7 @@ impl Joiner {
         (now < self.listens_until).then_some(NotMemberReason::Bootstrapping)
     }
 
-    /// Returns all founders, if they agree and it is up to us to go ahead.
+    /// Returns all initial members, if they agree and it is up to us to go ahead.
     fn collect_initial_members(
         &self, own: &BootstrapOffer, now: Instant,
     ) -> Result<Addresses, NotMemberReason> {
@@ -325,7 +327,7 @@ impl Joiner {
             return Err(objection);
         }
         if let Some((difference, at)) = &self.dissent
-            && now - *at < self.answer_lifetime
+            && now - *at < self.response_lifetime
         {
             return Err(difference.clone());
         }
@@ -336,7 +338,7 @@ impl Joiner {
         for address in own.initial_members.iter().filter(|address| **address != self.own.address) {
             let name = address.to_string();
             match self.heard.get(address) {
-                Some(Heard::Joiner { id, offer, at }) if now - *at < self.answer_lifetime => {
+                Some(Heard::Joiner { id, offer, at }) if now - *at < self.response_lifetime => {
                     let Some(offer) = offer else {
                         unwilling.push(name);
                         continue;
@@ -345,7 +347,7 @@ impl Joiner {
                     initial_members.insert(*id, address.clone());
                     is_first &= self.own.address < *address;
                 }
-                Some(Heard::Consenting { id, at }) if now - *at < self.answer_lifetime => {
+                Some(Heard::Consenting { id, at }) if now - *at < self.response_lifetime => {
                     initial_members.insert(*id, address.clone());
                 }
                 _ => silent.push(name),
@@ -363,7 +365,7 @@ impl Joiner {
     }
 }
 
-/// Names the difference between our offer and that of the founder at `address`.
+/// Names the difference between our offer and that of the replica at `address`.
 fn compare(
     own: &BootstrapOffer, other: &BootstrapOffer, address: String,
 ) -> Result<(), NotMemberReason> {

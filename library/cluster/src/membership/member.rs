@@ -170,8 +170,8 @@ impl LocalMember {
                 self.committed_source = Some(status.membership.clone());
             }
         }
-        // `committed` is never older than our admission. If our log goes beyond it, we may have been
-        // added again, so we wait for a newer one.
+        // `committed` is never older than our admission. If our log goes beyond it, we may have
+        // been added again, so we wait for a newer one.
         let is_conclusive =
             LogId { term: self.committed.term, index: self.committed.index } >= last;
         if is_conclusive && !self.committed.members.contains_key(&self.member_meta.id) {

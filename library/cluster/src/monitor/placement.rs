@@ -37,8 +37,8 @@ const NOTICEABLE_FRACTION: u32 = 10;
 /// timeout. By default, that is 5 ms.
 const FAR_FRACTION: u32 = 100;
 /// How many cool-downs we remember a write for. If we forgot it sooner, a slow disk with sparse
-/// writes would keep getting its leadership back. If we never did, one slow write could keep an idle
-/// group unbalanced for good.
+/// writes would keep getting its leadership back. If we never did, one slow write could keep an
+/// idle group unbalanced for good.
 const MEMORY_IN_COOL_DOWNS: u32 = 3;
 /// How many cool-downs we remember a `max_rtt` for. It takes two moves to find out whether a link
 /// has recovered, so we rarely try. By default, this is ten minutes.

@@ -49,7 +49,7 @@ pub(crate) enum PeerMessage {
     /// Asks the leader to start a consistency check.
     CheckRequest,
     /// The sender's digest for a consistency check.
-    Report(Report),
+    DigestReport(DigestReport),
     /// The sender's latest note.
     Note(NoteUpdate),
     /// How the members are doing, according to the leader of `term`.
@@ -183,7 +183,7 @@ impl PeerMessage {
 
 /// A replica's answer to a `ComputeHash`. It has no digest if it cannot take part right now.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Report {
+pub(crate) struct DigestReport {
     pub(crate) round: RoundID,
     pub(crate) digest: Option<Digest>,
     /// How long the digest took to compute. A leader only uses its own cost, so this is not sent.

@@ -17,8 +17,8 @@ const ID_MASK: u64 = (1 << 48) - 1;
 /// it, and index 1, because a replica with an empty log would otherwise seem to have it already.
 pub(crate) const ORIGIN: LogId = LogId { term: 0, index: 1 };
 
-/// Drawn when a group is founded, and never 0. It begins with the time in milliseconds, so of two
-/// foundings, the later one has the greater ID if the clocks were about right.
+/// Drawn when a group is bootstrapped, and never 0. It begins with the time in milliseconds, so of
+/// two groups, the later one has the greater ID if the clocks were about right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GroupID(pub(crate) u64);
 

@@ -1,11 +1,11 @@
 //! The steps of a bootstrap that involve the caller or the store. `join` runs the protocol.
 //!
 //! ```text
-//!     verify the backup ──► offer ──► load the backup ──► begin the log ──► store the meta
+//!     verify the backup ──► offer ──► load the backup ──► begin the log ──► store the metadata
 //! ```
 //!
-//! The group exists once its meta is stored, and a call that fails earlier must leave no trace. An
-//! offer is only in memory, so we make it before we touch the store. If a later step fails, an
+//! The group exists once its metadata is stored, and a call that fails earlier must leave no trace.
+//! An offer is only in memory, so we make it before we touch the store. If a later step fails, an
 //! [`Undo`] gives the store its initial state back.
 
 use super::lifecycle::Stage;

@@ -1,8 +1,8 @@
 //! Implements the core's two traits, and so connects the core to all features.
 //!
 //! In each iteration of its loop, the core asks us for messages and proposals, writes its log, and
-//! gives us the committed entries. Then it reports its status, and we run [`Driver::end_iteration`].
-//! That is the main loop of this library, so begin there.
+//! gives us the committed entries. Then it reports its status, and we run
+//! [`Driver::end_iteration`]. That is the main loop of this library, so begin there.
 
 use super::apply::applier::{Applier, Event};
 use super::apply::snapshot_policy::SnapshotPolicy;
@@ -29,7 +29,7 @@ use little_raft::TransitionAbandonedReason::NotLeader;
 use little_raft::{Cluster, Hint, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
 use little_raft::{Request, Snapshot, StateMachine, Status, TransitionState};
 use little_raft_system as system;
-use little_raft_system::simulator::{Traffic, observe, simulator};
+use little_raft_system::simulator::{Observation, observe, simulator};
 use std::io;
 use std::mem::{replace, take};
 use std::sync::Arc;
@@ -242,11 +242,11 @@ impl Driver {
         }
     }
 
-    /// Archives what the core has compacted. If we lead, also sends old entries or a snapshot to the
-    /// followers that are too far behind for the log.
+    /// Archives what the core has compacted. If we lead, also sends old entries or a snapshot to
+    /// the followers that are too far behind for the log.
     fn catch_up_followers(&mut self, status: &Status, now: Instant) {
-        // A store that keeps its own position may be too large to send to a follower that has merely
-        // been restarted, so for such a store, we keep entries before anybody asks for them.
+        // A store that keeps its own position may be too large to send to a follower that has
+        // merely been restarted, so for such a store, we keep entries before anybody asks for them.
         let is_durable = self.snapshot_policy.is_durable();
         let Some(leader) = &mut self.router.leader else {
             return self.archive_as_follower(is_durable);
@@ -300,9 +300,9 @@ impl Driver {
                         );
                     }
                 }
-                Event::Report(report) => {
+                Event::DigestReport(report) => {
                     self.verifier.on_own_report(report, now);
-                    self.router.send_to_leader(PeerMessage::Report(report));
+                    self.router.send_to_leader(PeerMessage::DigestReport(report));
                 }
                 Event::CheckResult(result) => self.on_check_result(result, now),
                 Event::NoDigest => self.verifier.abstain(),
@@ -399,7 +399,7 @@ impl Cluster<Transition, SnapshotData> for Driver {
         let is_full = self.worker.is_full();
         let messages = self.router.receive(is_full.then_some(self.queued));
         self.router.schedule_work(system::now(), is_full);
-        messages.iter().for_each(|message| observe(Traffic::Delivering(message)));
+        messages.iter().for_each(|message| observe(Observation::Delivering(message)));
         messages
     }
 

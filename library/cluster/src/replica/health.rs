@@ -61,8 +61,8 @@ impl Shared {
         let group_health = leader.and_then(|_| published.group_health.clone());
         let group_health = group_health
             .unwrap_or_else(|| group_health_without_leader(&published.members, status.as_ref()));
-        // The replica's own thread loads a backup, writes the initial snapshot, and usually restores
-        // a `State`.
+        // The replica's own thread loads a backup, writes the initial snapshot, and usually
+        // restores a `State`.
         let is_bootstrapping = status.as_ref().is_some_and(|status| status.commit == 0);
         let is_excused = progress.iter().any(|progress| match progress.task {
             SnapshotTask::Verifying | SnapshotTask::Restoring | SnapshotTask::Writing

@@ -1,9 +1,9 @@
-//! What a replica's thread does until it is a member: it runs an [`Joiner`]. The core is not
-//! started yet, and the log is not even opened, so nothing that arrives can change our data.
+//! What a replica's thread does until it is a member: it runs a [`Joiner`]. The core is not started
+//! yet, and the log is not even opened, so nothing that arrives can change our data.
 //!
-//! A call to bootstrap gets a joiner of its own, which makes the offer. To our peers that looks like
-//! a restart with another `Config`, so the protocol needs no rules for it. If the call fails, we
-//! withdraw the offer by going back to the previous joiner.
+//! A call to bootstrap gets a joiner of its own, which makes the offer. To our peers that looks
+//! like a restart with another `Config`, so the protocol needs no rules for it. If the call fails,
+//! we withdraw the offer by going back to the previous joiner.
 
 use super::apply::applier::write_snapshot;
 use super::bootstrap::{self, Undo};
@@ -31,11 +31,11 @@ use std::io;
 use std::mem::replace;
 use std::time::{Duration, Instant};
 
-/// How often an applicant looks into its inbox. It is arbitrary, and short enough that founding
+/// How often a joiner looks into its inbox. It is arbitrary, and short enough that a bootstrap
 /// hardly takes longer than the first election.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A binding and its log. The binding is stored along with our first incarnation.
+/// A member's metadata and its log. The caller stores the metadata, along with our new incarnation.
 pub(super) struct Joined {
     pub(super) member_meta: MemberMeta,
     pub(super) log: OpenLog,
@@ -63,7 +63,8 @@ pub(super) fn join_group(
     let offer = standing_offer(shared, &meta)?;
     let joiner = new_joiner(shared, storage, previous, offer)?;
     let group_id = previous.map(|member_meta| member_meta.group);
-    Join { shared, sender, storage, previous, joiner, call: None, group_id, ask_at: None }.run()
+    Join { shared, sender, storage, previous, joiner, call: None, group_id, discover_at: None }
+        .run()
 }
 
 fn new_joiner(
@@ -85,7 +86,7 @@ fn new_joiner(
     Ok(joiner)
 }
 
-/// A restore never replaces data. It is also how the operator decides for a superseded group.
+/// A restore never replaces data. It is also how the operator chooses to keep a superseded group.
 fn keep_instead_of_restoring(shared: &Shared, member_meta: &mut MemberMeta) {
     shared.mailbox.logger.warn(
         "has data, and keeps it: switch `restoring` off if the restore is done, and only erase \
@@ -113,8 +114,8 @@ struct Join<'a> {
     joiner: Joiner,
     call: Option<Call>,
     group_id: Option<GroupID>,
-    /// When we ask next. `None` before the first time.
-    ask_at: Option<Instant>,
+    /// When we send the next discovery requests. `None` before the first time.
+    discover_at: Option<Instant>,
 }
 
 /// A call to bootstrap whose offer is open.
@@ -157,9 +158,9 @@ impl Join<'_> {
                     }
                 }
             }
-            if self.ask_at.is_none_or(|at| now >= at) {
-                self.ask_at = Some(now + self.shared.config.heartbeat_interval);
-                for address in self.joiner.whom_to_ask() {
+            if self.discover_at.is_none_or(|at| now >= at) {
+                self.discover_at = Some(now + self.shared.config.heartbeat_interval);
+                for address in self.joiner.discovery_targets() {
                     self.send(address, PeerMessage::DiscoveryRequest(self.joiner.request()));
                 }
             }
@@ -262,7 +263,7 @@ impl Join<'_> {
             let write = || write_snapshot(shared, files, ORIGIN, writer, Encoder::Buffered);
             Ok(with_large_stack(write)??.data)
         });
-        // Stopping cuts the snapshot short. We have not stored the meta, so there is no group.
+        // Stopping cuts the snapshot short. We have not stored the metadata, so there is no group.
         if shared.mailbox.should_halt() {
             return Ok(None);
         }
@@ -299,7 +300,7 @@ impl Join<'_> {
     }
 
     fn send(&self, to: &Address, message: PeerMessage) {
-        // We repeat our questions, and so does everybody else.
+        // Discovery requests are repeated, so a lost packet does no harm.
         if let Ok(packet) = message.into_packet(self.group_id, &self.joiner.header()) {
             let _ = self.sender.send_packet(to, packet);
         }

@@ -32,7 +32,7 @@ pub(crate) enum Stage {
     Current,
     /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
     /// that it can read. The core does not notice, and goes on storing, voting and leading.
-    Outdated(little_raft_codec::Error),
+    Outdated(little_raft_codec::CodecError),
     /// A change of the store has failed, panicked or been cut short, and the replica is stopping.
     Broken,
     /// This one is final.
@@ -81,8 +81,8 @@ impl Lifecycle {
         }
     }
 
-    /// Fails unless we accept changes of members or of the leader. If we may become a member without
-    /// an operator's help, calls are queued until then.
+    /// Fails unless we accept changes of members or of the leader. If we may become a member
+    /// without an operator's help, calls are queued until then.
     pub(crate) fn admit_change(&self) -> Result<(), Error> {
         self.check_running()?;
         match &self.stage {

@@ -19,7 +19,7 @@ use crate::transport::mailbox::Mailbox;
 use crate::transport::sender::{Dropped, PacketSender};
 use little_raft::{Body, Hint, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
-use little_raft_system::simulator::{Traffic, observe};
+use little_raft_system::simulator::{Observation, observe};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
@@ -101,7 +101,7 @@ impl MessageBus {
         local_member.on_sending(&message.body);
         let Some(address) = local_member.addresses().get(&message.to_id) else { return };
         sender.send_message(address, message, entry_size, |part| {
-            observe(Traffic::Sending(&part));
+            observe(Observation::Sending(&part));
             let header = local_member.header(Some(part.to_id), members_in(&part), *stats);
             pack(shared, group_id, &header, PeerMessage::Raft(part))
         });

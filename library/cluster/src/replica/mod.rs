@@ -27,9 +27,15 @@
 //! notification too many only costs an iteration. A missing one may leave the work lying until the
 //! next message or call, because the core's timers alone don't make it ask.
 //!
-//! Begin with `driver` and `router`. `start` puts the parts together, once `join` has made the
-//! replica a member. Other threads only see `shared`, with its `status`, `lifecycle`, `state_lock`
-//! and `io_timers`. Only the simulator needs `simulated`.
+//! Begin with `driver` and `router`.
+//!
+//! * `driver`, `router`, `message_bus`, `monitor`, `leader`, `apply`: the parts in the tree above.
+//! * `join`, `bootstrap`: what the thread does until the replica is a member.
+//! * `start`: starts the thread, loads the storage, and puts the parts together.
+//! * `shared`: all that other threads see, with its `status`, `lifecycle`, `state_lock` and
+//!   `io_timers`.
+//! * `health`, `subscription`: what a handle derives from that status.
+//! * `simulated`: lets the simulator run the core's loop.
 
 mod apply;
 pub(crate) mod bootstrap;

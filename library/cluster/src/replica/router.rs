@@ -265,7 +265,7 @@ impl Router {
                     check.on_request();
                 }
             }
-            PeerMessage::Report(report) => {
+            PeerMessage::DigestReport(report) => {
                 if let Some(check) = self.consistency_check() {
                     check.on_report(from, report, system::now());
                 }

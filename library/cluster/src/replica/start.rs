@@ -25,7 +25,7 @@ use crate::util::stack::STACK_BYTES;
 use crate::util::ticker::{self, Timed};
 use little_raft::{Index, LogId, LogUpdate, Replica, Storage};
 use little_raft_system as system;
-use little_raft_system::simulator::{Traffic, observe, simulator};
+use little_raft_system::simulator::{Observation, observe, simulator};
 use little_raft_system::thread;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
@@ -235,9 +235,9 @@ impl Storage<Transition, SnapshotData> for Preloaded {
     fn persist(&mut self, update: Stored) -> io::Result<()> {
         let new_snapshot = snapshot_end(&update);
         let cached = with_snapshot(update.clone(), None);
-        observe(Traffic::Writing(&update));
+        observe(Observation::Writing(&update));
         self.shared.timers.time_write(|| self.log_storage.persist(update))?;
-        observe(Traffic::Written);
+        observe(Observation::Written);
         if let Some(observer) = &mut *self.shared.write_observer.lock()
             && let Some(write) = self.shared.timers.latest_write()
         {

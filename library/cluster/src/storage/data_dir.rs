@@ -27,7 +27,7 @@ pub(crate) struct DataDir {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) cluster: String,
-    /// The groups that have data here, so that we can tell a lost folder from a new one.
+    /// The groups that have data here, so that we can tell a lost directory from a new one.
     pub(crate) groups: BTreeSet<String>,
     /// The groups that this host has left on purpose, because its replica was removed or erased.
     /// We presume that such a group was deleted, unless it shows that it has a leader. A member

@@ -6,7 +6,7 @@ use super::wal::{create_beside, identity};
 use crate::protocol::identity::Identity;
 use bytes::Bytes;
 use little_raft::{Entry, LogUpdate, Snapshot, Storage};
-use little_raft_codec::{Error, decode, encode};
+use little_raft_codec::{CodecError, decode, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind};
@@ -119,9 +119,9 @@ where
 
 /// Converts the transitions and the snapshot of an update.
 fn convert<T, D, NewT, NewD>(
-    update: LogUpdate<T, D>, transition: impl Fn(&T) -> Result<NewT, Error>,
-    state: impl Fn(&D) -> Result<NewD, Error>,
-) -> Result<LogUpdate<NewT, NewD>, Error> {
+    update: LogUpdate<T, D>, transition: impl Fn(&T) -> Result<NewT, CodecError>,
+    state: impl Fn(&D) -> Result<NewD, CodecError>,
+) -> Result<LogUpdate<NewT, NewD>, CodecError> {
     let LogUpdate { term, voted_for, base, membership, first, entries, snapshot } = update;
     let mut converted = Vec::new();
     for Entry { term, transitions, membership } in entries {

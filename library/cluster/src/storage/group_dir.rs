@@ -125,7 +125,7 @@ impl GroupDir {
         LogDir::new(self.path.clone(), member_meta)
     }
 
-    /// Deletes the folder, whatever state it is in.
+    /// Deletes the directory, whatever state it is in.
     pub(crate) fn erase(&self) -> io::Result<()> {
         let Reservation { data_dir, name } = &self.reservation;
         data_dir.write(|| settle(&self.path))?;
@@ -138,7 +138,7 @@ impl GroupDir {
         self.store(&ReplicaMeta::uninitialized())?;
         self.set_has_had_data(false)?;
         data_dir.write(|| self.delete_log())?;
-        // What is left is as good as no folder, so it does not matter if this fails.
+        // What is left is as good as no directory, so it does not matter if this fails.
         let _ = files().remove_file(&self.path.join(META));
         let _ = files().remove_dir(&self.path);
         Ok(())

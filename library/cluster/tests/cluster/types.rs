@@ -2,7 +2,7 @@
 
 use crate::support::is_default;
 use little_raft_cluster::store::Encode;
-use little_raft_codec::{Error, decode, decode_exactly, encode, encode_and_drop};
+use little_raft_codec::{CodecError, decode, decode_exactly, encode, encode_and_drop};
 use rust_decimal::Decimal;
 use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct;
@@ -14,18 +14,18 @@ use std::time::{Duration, SystemTime};
 
 fn read_as<V: Serialize + DeserializeOwned>(
     value: &(impl Serialize + DeserializeOwned),
-) -> Result<V, Error> {
+) -> Result<V, CodecError> {
     decode(&encode(value).unwrap(), &[])
 }
 
 fn read_exactly_as<V: Serialize + DeserializeOwned>(
     value: &(impl Serialize + DeserializeOwned),
-) -> Result<V, Error> {
+) -> Result<V, CodecError> {
     decode_exactly(&encode(value).unwrap(), &[])
 }
 
 #[track_caller]
-fn assert_names<V>(result: Result<V, Error>, name: &str) {
+fn assert_names<V>(result: Result<V, CodecError>, name: &str) {
     let error = result.err().expect("it is refused").to_string();
     assert!(error.contains(&format!("`{name}`")), "{error}");
 }

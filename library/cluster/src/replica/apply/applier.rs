@@ -14,7 +14,7 @@ use crate::api::progress::SnapshotTask;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::store::{Owner, Position};
 use crate::protocol::entry::{CheckResult, Digest, RoundID, StreamID, Transition, snapshot_at};
-use crate::protocol::message::Report;
+use crate::protocol::message::DigestReport;
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use crate::replica::lifecycle::Stage;
 use crate::replica::shared::Shared;
@@ -41,7 +41,7 @@ pub(crate) enum Event {
     Snapshot(Taken),
     /// The result of [`Applier::snapshot_for_follower`].
     SnapshotForFollower(Taken, Arc<Membership>),
-    Report(Report),
+    DigestReport(DigestReport),
     CheckResult(CheckResult),
     /// The store has no digest, at least for now.
     NoDigest,
@@ -329,8 +329,9 @@ impl Applier {
 
     fn report_digest(&mut self, round: RoundID) {
         let began = system::now();
-        let report =
-            move |digest| Event::Report(Report { round, digest, cost: system::now() - began });
+        let report = move |digest| {
+            Event::DigestReport(DigestReport { round, digest, cost: system::now() - began })
+        };
         // A log that we replay has rounds that are long over.
         let is_current = self.shared.status.stage() == Stage::Current;
         let is_on = self.shared.config.consistency_check_interval.is_some();

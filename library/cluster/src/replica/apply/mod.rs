@@ -1,7 +1,8 @@
-//! Applies the log to the user's store. Only this module treats a `State` and a `Store` differently.
+//! Applies the log to the user's store. Only this module treats a `State` and a `Store`
+//! differently.
 //!
-//! The `worker` takes committed entries from the core, and passes them to the `applier`, which calls
-//! the store. `mode` says on which thread that happens, and `snapshot_policy` when to take a
+//! The `worker` takes committed entries from the core, and passes them to the `applier`, which
+//! calls the store. `mode` says on which thread that happens, and `snapshot_policy` when to take a
 //! snapshot.
 
 pub(crate) mod applier;

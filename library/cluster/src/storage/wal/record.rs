@@ -10,8 +10,8 @@
 //!
 //! `record` is the number of the record, and `remaining` counts the bytes of its content from this
 //! sector on, which is how we recognize its last sector. Each sector holds up to 484 bytes of
-//! content, padded with zeros. The [`RecordOwner`] ties the sector to one replica of one cluster, so that
-//! a file from another data directory is never taken for a part of our log.
+//! content, padded with zeros. The [`RecordOwner`] ties the sector to one replica of one cluster,
+//! so that a file from another data directory is never taken for a part of our log.
 //!
 //! Each sector has the magic number and the format version, rather than each file. That way a later
 //! release can append its records to a segment that we began, or reuse one of ours. The checksum

@@ -117,8 +117,8 @@ impl Dialer {
         }
     }
 
-    /// Tries each spelling of the peer's address, and uses the first connection that the peer accepts
-    /// for as long as it works. Fails if there is no such connection.
+    /// Tries each spelling of the peer's address, and uses the first connection that the peer
+    /// accepts for as long as it works. Fails if there is no such connection.
     fn dial_and_serve(&self) -> io::Result<()> {
         let mut last_error = io::Error::other("it has no address");
         for address in self.to.spellings() {
@@ -274,8 +274,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// A turn is counted in bytes. If it were counted in packets, a group with many small ones would
-    /// starve beside groups that are sending snapshots.
+    /// A turn is counted in bytes. If it were counted in packets, a group with many small ones
+    /// would starve beside groups that are sending snapshots.
     fn take_turn(&mut self, mut sending: Sending) -> io::Result<Option<Sending>> {
         let mut room = PIECE_BYTES.get();
         loop {

@@ -1,8 +1,9 @@
 //! What the threads of a network share: its groups, and its peers.
 //!
 //! Peers go by their addresses, so we can dial any of them as soon as we have a packet for it. We
-//! don't want to dial a peer that has left forever, though. A dialer that gets neither an answer nor
-//! a packet gives up, and we forget the peer. If it is alive after all, it connects to us again.
+//! don't want to dial a peer that has left forever, though. A dialer that gets neither an answer
+//! nor a packet gives up, and we forget the peer. If it is alive after all, it connects to us
+//! again.
 
 use super::frame::ProcessID;
 use super::link::{Group, Link};

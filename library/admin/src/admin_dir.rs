@@ -1,8 +1,8 @@
-//! The folder `admin` in a host's directory:
+//! The directory `admin` in a host's data directory:
 //!
 //! ```text
 //! admin/socket          where the running program takes commands
-//! admin/GROUP.backup    a backup from which the next start founds this group
+//! admin/GROUP.backup    a backup from which the next start bootstraps this group
 //! ```
 //!
 //! Its permissions are our only access control.
@@ -17,27 +17,28 @@ use std::path::{Path, PathBuf};
 const ONLY_OWNER: u32 = 0o700;
 
 #[derive(Debug)]
-pub(crate) struct Folder {
+pub(crate) struct AdminDir {
     path: PathBuf,
     file: File,
 }
 
-impl Folder {
-    /// Creates the folder if necessary. A volume may be open to a whole group, and Kubernetes opens
-    /// all its folders up again at each mount, so we always set the permissions.
-    pub(crate) fn create(host_dir: &Path) -> io::Result<Folder> {
+impl AdminDir {
+    /// Creates the directory if necessary. A volume may be open to a whole Unix group, and
+    /// Kubernetes opens all its directories up again at each mount, so we always set the
+    /// permissions.
+    pub(crate) fn create(host_dir: &Path) -> io::Result<AdminDir> {
         let path = host_dir.join("admin");
         DirBuilder::new().recursive(true).mode(ONLY_OWNER).create(&path)?;
         if path.is_symlink() {
             return Err(io::Error::other("it is a symbolic link, which somebody else may control"));
         }
         fs::set_permissions(&path, Permissions::from_mode(ONLY_OWNER))?;
-        Folder::open(host_dir)
+        AdminDir::open(host_dir)
     }
 
-    pub(crate) fn open(host_dir: &Path) -> io::Result<Folder> {
+    pub(crate) fn open(host_dir: &Path) -> io::Result<AdminDir> {
         let path = host_dir.join("admin");
-        Ok(Folder { file: File::open(&path)?, path })
+        Ok(AdminDir { file: File::open(&path)?, path })
     }
 
     /// The path of a socket can only have about 100 bytes. Linux lets us get around that.
@@ -73,14 +74,14 @@ impl Folder {
         UnixStream::connect(self.socket()).is_ok()
     }
 
-    /// Makes the names in the folder durable, along with its own.
+    /// Makes the names in the directory durable, along with its own.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()?;
         File::open(self.path.join(".."))?.sync_all()
     }
 }
 
-/// Damaged data counts too.
+/// Whether the host has data of this group, even if that is damaged.
 ///
 /// # Errors
 /// If this cannot be the name of a group.
