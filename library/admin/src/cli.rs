@@ -32,6 +32,12 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Creates the cluster. Run it once, at one of the seeds, while all of those are waiting
+    Bootstrap {
+        /// Starts with the data of this backup. Keep the old nodes off
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
+    },
     /// Shows what this replica and each member are doing
     Status,
     /// Fails unless this replica is serving (a readiness probe)
@@ -55,9 +61,9 @@ enum Command {
     MakeLeader { address: String },
     /// Writes the state of a group to a file on this machine
     Backup { file: PathBuf },
-    /// Prepares an empty directory, so that its next start founds the group from a backup
+    /// Prepares an empty directory, so that its next start bootstraps the group from a backup
     ///
-    /// Do this for every founder, with the same backup, and keep the old replicas off.
+    /// Do this for every initial member, with the same backup, and keep the old replicas off.
     Restore { file: PathBuf },
     /// Writes a backup from the directories of stopped replicas
     ///
@@ -134,6 +140,7 @@ fn carry_out<S: Store>(
         client()?.change(&action(address.clone()), address, outcome)
     };
     match &arguments.command {
+        Command::Bootstrap { from } => client()?.bootstrap(from.as_deref()),
         Command::Status => client()?.status(),
         Command::Health { live } => client()?.health(*live),
         Command::Wait { seconds } => client()?.wait(Duration::from_secs(*seconds)),

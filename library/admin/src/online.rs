@@ -1,8 +1,8 @@
 //! The commands that need the running program.
 
+use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline, name_of};
-use crate::folder::Folder;
-use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
+use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::health::{Health, MemberHealth, Phase, SnapshotTask};
 use serde::Serialize;
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The program answers a request for its health at once, unless it is paused as a whole.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `bootstrap` waits for a program that is still starting its groups. It is arbitrary.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The host that a command is for, and the group if the operator has named one.
 pub(crate) struct Client<'a> {
@@ -32,19 +34,20 @@ pub(crate) struct Client<'a> {
 /// If the program cannot be reached, or the handler fails.
 pub fn ask(dir: impl AsRef<Path>, request: &impl Serialize) -> StoreResult<String> {
     let client = Client { dir: dir.as_ref(), group: None };
-    match client.request(&Request::Custom(serde_json::to_value(request)?))? {
-        Response::Answer(answer) => Ok(answer),
-        Response::Failed(error) => Err(error.into()),
+    match client.request(&AdminRequest::Custom(serde_json::to_value(request)?))? {
+        AdminResponse::Answer(answer) => Ok(answer),
+        AdminResponse::Failed(error) => Err(error.into()),
         other => Err(format!("the program has answered {other:?}").into()),
     }
 }
 
 impl Client<'_> {
-    fn request(&self, request: &Request) -> io::Result<Response> {
+    fn request(&self, request: &AdminRequest) -> io::Result<AdminResponse> {
         let exchange = || {
-            let stream = UnixStream::connect(Folder::open(self.dir)?.socket())?;
-            stream
-                .set_read_timeout(matches!(request, Request::Health).then_some(HEALTH_TIMEOUT))?;
+            let stream = UnixStream::connect(AdminDir::open(self.dir)?.socket())?;
+            stream.set_read_timeout(
+                matches!(request, AdminRequest::Health).then_some(HEALTH_TIMEOUT),
+            )?;
             send(&stream, request)?;
             receive(&stream)
         };
@@ -62,8 +65,8 @@ impl Client<'_> {
     }
 
     fn all_healths(&self) -> StoreResult<Healths> {
-        match self.request(&Request::Health)? {
-            Response::Health(healths) => Ok(healths),
+        match self.request(&AdminRequest::Health)? {
+            AdminResponse::Health(healths) => Ok(healths),
             other => Err(format!("the program has answered {other:?}").into()),
         }
     }
@@ -127,11 +130,12 @@ impl Client<'_> {
         }
     }
 
-    /// A health is a moment old, and says nothing about a disk that has hung while it was idle.
+    /// A health report is a moment old, and says nothing about a disk that has hung while it was
+    /// idle.
     fn pass_probes(&self, healths: &Healths) -> bool {
         healths.keys().all(|group| {
-            let request = Request::Act { group: group.clone(), action: Action::Probe };
-            matches!(self.request(&request), Ok(Response::Done))
+            let request = AdminRequest::Act { group: group.clone(), action: Action::Probe };
+            matches!(self.request(&request), Ok(AdminResponse::Done))
         })
     }
 
@@ -145,22 +149,52 @@ impl Client<'_> {
         Ok(Report::done(format!("{address} {outcome}")))
     }
 
-    pub(crate) fn backup(&self, file: &Path) -> StoreResult<Report> {
-        let groups = Vec::from_iter(self.running_healths()?.into_keys());
-        let [group] = &groups[..] else {
-            return Err(
-                format!("a backup has one group: choose among {groups:?} with --group").into()
-            );
+    pub(crate) fn bootstrap(&self, backup: Option<&Path>) -> StoreResult<Report> {
+        let began = Instant::now();
+        let is_running = |health: &Health| health.reason != NOT_RUNNING;
+        while !self.all_healths()?.values().any(is_running) && began.elapsed() < START_TIMEOUT {
+            thread::sleep(POLL_INTERVAL);
+        }
+        let groups = match backup {
+            Some(_) => vec![self.only_group()?],
+            None => self.groups_to_bootstrap()?,
         };
-        self.act(group, &Action::Backup(absolute(file)?), None)?;
+        let action = Action::Bootstrap(backup.map(absolute).transpose()?);
+        for group in groups {
+            self.act(&group, &action, None).map_err(|error| format!("{group}: {error}"))?;
+        }
+        Ok(Report::done("the cluster is running".into()))
+    }
+
+    /// Leaves out the groups that exist, unless all do. So a command that has failed halfway can be
+    /// repeated.
+    fn groups_to_bootstrap(&self) -> StoreResult<Vec<String>> {
+        let mut healths = self.running_healths()?;
+        if healths.values().any(|health| health.phase == Phase::Waiting) {
+            healths.retain(|_, health| health.phase == Phase::Waiting);
+        }
+        Ok(healths.into_keys().collect())
+    }
+
+    pub(crate) fn backup(&self, file: &Path) -> StoreResult<Report> {
+        self.act(&self.only_group()?, &Action::Backup(absolute(file)?), None)?;
         Ok(Report::done(format!("wrote {}", file.display())))
+    }
+
+    fn only_group(&self) -> StoreResult<String> {
+        match &Vec::from_iter(self.running_healths()?.into_keys())[..] {
+            [group] => Ok(group.clone()),
+            groups => {
+                Err(format!("a backup has one group: choose among {groups:?} with --group").into())
+            }
+        }
     }
 
     /// Shows the progress meanwhile. A new member may need much longer than a call lasts, so we
     /// repeat ours for as long as that is getting anywhere.
     fn act(&self, group: &str, action: &Action, address: Option<&str>) -> StoreResult<()> {
         let bar = Bar::new(format!("{group}: waiting"));
-        let request = Request::Act { group: group.into(), action: action.clone() };
+        let request = AdminRequest::Act { group: group.into(), action: action.clone() };
         let look = || {
             let health = self.healths().ok()?.remove(group)?;
             show_progress(&bar, group, &health, address);
@@ -169,10 +203,10 @@ impl Client<'_> {
         let mut reached = None;
         loop {
             let reason = match while_polling(|| self.request(&request), || _ = look())? {
-                Response::Done => return Ok(()),
-                Response::Unfinished(reason) => reason,
-                Response::Failed(reason) => return Err(reason.into()),
-                Response::Health(_) | Response::Answer(_) => {
+                AdminResponse::Done => return Ok(()),
+                AdminResponse::Unfinished(reason) => reason,
+                AdminResponse::Failed(reason) => return Err(reason.into()),
+                AdminResponse::Health(_) | AdminResponse::Answer(_) => {
                     return Err("the program has misunderstood us".into());
                 }
             };

@@ -10,6 +10,7 @@ use crate::backup::file::write_from;
 use crate::calls::Calls;
 use crate::monitor::notes::MAX_NOTE_BYTES;
 use crate::protocol::message::Change;
+use crate::replica::bootstrap;
 use crate::replica::shared::Shared;
 use crate::replica::subscription::Subscription;
 use bytes::Bytes;
@@ -44,7 +45,8 @@ use std::{fmt, io};
 ///
 /// let host = Host::open(&dir, "example", "127.0.0.1:0")?;
 /// // `Sum` is the `State` from the front page.
-/// let replica = host.start("main", Config::new([host.address()]).bootstrapping(), Sum::default())?;
+/// let config = Config::new([host.address()]).bootstrapping();
+/// let replica = host.start("main", config, Sum::default())?;
 /// assert_eq!(replica.submit(42).wait()?, 42);
 /// assert_eq!(replica.read(|sum| sum.value).wait()?, 42);
 /// replica.stop()?;
@@ -100,7 +102,8 @@ impl<S: Store> Handle<S> {
     /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter
     /// than an election timeout. The replica cannot apply anything meanwhile, and for a
     /// [`State`](crate::State), that holds up its heartbeats. If a command is being applied when
-    /// `read` is due, we wait for it for up to another [`Config::call_timeout`](crate::Config::call_timeout).
+    /// `read` is due, we wait for it for up to another
+    /// [`Config::call_timeout`](crate::Config::call_timeout).
     ///
     /// # Errors
     /// A read is always safe to repeat.
@@ -134,8 +137,8 @@ impl<S: Store> Handle<S> {
     }
 
     /// Reads the local state once that has got as far as `index`, without asking anybody. If a
-    /// client remembers the [`applied_index`](Self::applied_index) after each of its calls, it always sees its own
-    /// writes and never an older state, whichever replica it turns to.
+    /// client remembers the [`applied_index`](Self::applied_index) after each of its calls, it
+    /// always sees its own writes and never an older state, whichever replica it turns to.
     ///
     /// # Errors
     /// As for [`read`](Self::read).
@@ -160,10 +163,10 @@ impl<S: Store> Handle<S> {
     /// being applied.
     ///
     /// # Errors
-    /// [`Error::NotCurrent`] during an import, and after a start until it has caught up, which may
-    /// take a leader;
-    /// [`Error::NotMember`], [`Error::Fenced`], [`Error::Outdated`], [`Error::Stopped`] if the
-    /// replica stopped in the middle of applying, and [`Error::Timeout`] if `apply` hangs.
+    /// [`Error::NotCurrent`] while a snapshot is being restored, and after a start until the
+    /// replica has caught up, which may take a leader; [`Error::NotMember`], [`Error::Fenced`],
+    /// [`Error::Outdated`], [`Error::Stopped`] if the replica stopped in the middle of applying,
+    /// and [`Error::Timeout`] if `apply` hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let state = self.shared.state.read(self.shared.config.deadline())?;
         Ok(read(state.downcast()))
@@ -174,8 +177,40 @@ impl<S: Store> Handle<S> {
         Subscription::new(self.shared.status.watcher())
     }
 
-    /// Makes the replica at `address` a voter. Start it first, because we ask it who it is. It joins
-    /// as a learner, and gets its vote only once it has caught up (thesis §4.2.1).
+    /// Creates the group, with the [seeds](Config::seeds) as its voters and this replica's initial
+    /// state. Call it at one of them. The others must be running without data, and either
+    /// [consent](Config::consent) or make the same offer.
+    ///
+    /// This blocks until the group exists, which is just before its first election. We listen for
+    /// an earlier group for an election timeout, and then wait for the other seeds for up to
+    /// [`Config::call_timeout`]. Storing the initial state takes as long as it needs.
+    ///
+    /// # Errors
+    /// [`Error::CannotBootstrap`], or [`Error::NotMember`] with what stands in the way. After a
+    /// [definite](Error::is_definite) error, the replica and its store are as they were, and this
+    /// call never creates a group, though [`Config::bootstrapping`] still may. After
+    /// [`Error::OutcomeUnknown`], the group may exist.
+    pub fn bootstrap(&self) -> Result<(), Error> {
+        bootstrap::call(&self.shared, None)
+    }
+
+    /// Like [`bootstrap`](Self::bootstrap), but the group starts with the data of a backup, which
+    /// only this replica needs. As with [`Config::restoring`], keep the earlier group's members
+    /// off.
+    ///
+    /// We verify the file first, and only [load](Store::restore_backup) it once all seeds have
+    /// agreed. If the store then fails, we [restore](Store::restore) what it had before. If a crash
+    /// prevents that, the replica counts as [lost](crate::error::NotMemberReason::Lost): it still
+    /// takes part in a restore, but not in a plain bootstrap.
+    ///
+    /// # Errors
+    /// As for [`bootstrap`](Self::bootstrap).
+    pub fn bootstrap_from(&self, backup: impl AsRef<Path>) -> Result<(), Error> {
+        bootstrap::call(&self.shared, Some(backup.as_ref()))
+    }
+
+    /// Makes the replica at `address` a voter. Start it first, because we ask it who it is. It
+    /// joins as a learner, and gets its vote only once it has caught up (thesis §4.2.1).
     ///
     /// It then replaces the member that had the same address, and the one whose directory it has.
     /// So this is also how you repair a lost disk, and how you move a member with its data.
@@ -198,12 +233,13 @@ impl<S: Store> Handle<S> {
     }
 
     /// Removes the voter or learner at `address`. If it is the leader, it hands over to another
-    /// voter first. It [ends](crate::error::FenceReason) as soon as it finds out, even if it is off right now.
+    /// voter first. It is [fenced](crate::error::FenceReason) as soon as it finds out, even if it
+    /// is off right now.
     ///
     /// # Errors
     /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left, or
-    /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe to
-    /// repeat.
+    /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe
+    /// to repeat.
     pub fn remove_member(&self, address: &str) -> Pending<()> {
         self.shared.change(parse(address).map(Change::Remove))
     }
@@ -269,8 +305,9 @@ impl<S: Store> Handle<S> {
     }
 
     /// Logs a problem of your own, and shows it among the [warnings](Health::warnings) for ten
-    /// seconds. Call this for as long as the problem lasts, because the same text is only logged
-    /// once in that time. It follows the name of the replica, as in "has a clock that is off".
+    /// seconds. You can repeat the call for as long as the problem lasts, because the same text is
+    /// only logged once in that time. It follows the name of the replica, as in "has a clock that
+    /// is off".
     pub fn warn(&self, text: &str) {
         self.shared.mailbox.logger.warn(text);
     }
@@ -307,8 +344,8 @@ impl<S: Store> Handle<S> {
         self.shared.mailbox.id
     }
 
-    /// The number that tells this founding of the group from any other, such as its restore. It is
-    /// `None` until this replica is a member.
+    /// The number that tells this group from any other of the same name, such as one restored from
+    /// its backup. It is `None` until this replica is a member.
     pub fn group_id(&self) -> Option<u64> {
         self.shared.status.read(|status| status.group_id)
     }
@@ -318,8 +355,9 @@ impl<S: Store> Handle<S> {
         self.shared.mailbox.address.as_str()
     }
 
-    /// The address of each voter and learner in the latest [`Status`]. It is empty until this replica
-    /// has received the log. While a member is being replaced, two IDs can have the same address.
+    /// The address of each voter and learner in the latest [`Status`]. It is empty until this
+    /// replica has received the log. While a member is being replaced, two IDs can have the same
+    /// address.
     pub fn members(&self) -> BTreeMap<ReplicaID, String> {
         self.shared.members()
     }
@@ -351,7 +389,7 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// If the replica stopped by itself, because its disk or its store failed or panicked. The same
-    /// error was logged when it happened. If it has come to an [`FenceReason`](crate::error::FenceReason), the error
+    /// error was logged when it happened. If it is [fenced](crate::error::FenceReason), the error
     /// [contains](io::Error::downcast) an [`Error::Fenced`].
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         self.shared.wait_until_stopped()
@@ -364,7 +402,7 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 /// The parts of a handle's methods that don't depend on the type of its store. Here, they are
 /// compiled only once.
 impl Shared {
-    fn submit(&self, encoded: Result<Bytes, little_raft_codec::Error>) -> Pending<()> {
+    fn submit(&self, encoded: Result<Bytes, little_raft_codec::CodecError>) -> Pending<()> {
         let command = match encoded {
             Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
                 return Pending::failed(Error::TooLarge);

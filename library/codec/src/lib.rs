@@ -1,7 +1,8 @@
 #![doc = include_str!("../README.md")]
 
 // `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make
-// sure that a reader with other types knows all names, and reads through `lenient`.
+// sure that a reader with other types knows all names, and reads through `lenient`. `byte_list`
+// speeds up the hashing of a `Vec<u8>`.
 
 mod byte_list;
 mod inventory;
@@ -12,5 +13,5 @@ mod named;
 pub mod structure;
 mod values;
 
-pub use named::{Error, decode, decode_exactly, encode, encode_and_drop, encode_command};
+pub use named::{CodecError, decode, decode_exactly, encode, encode_and_drop, encode_command};
 pub use named::{digest, digest_exactly, digest_in_any_order, digest_of_loaded_copy};

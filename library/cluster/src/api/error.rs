@@ -32,20 +32,20 @@ pub enum Error {
     NotMember(NotMemberReason),
     /// This replica has stopped for good, for this reason.
     Fenced(FenceReason),
-    /// This replica is importing a snapshot, or has just started and has yet to catch up with what
-    /// it may have shown before.
+    /// This replica is restoring a snapshot, or has just started and its state may still be older
+    /// than what readers saw before the restart.
     NotCurrent,
     /// The log has a command or a snapshot that this version of the program cannot read, for this
     /// reason. See [`State`](crate::State#changing-your-types).
-    Outdated(little_raft_codec::Error),
+    Outdated(little_raft_codec::CodecError),
     /// The replica has stopped. [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped)
     /// says why.
     Stopped,
     /// The command cannot be serialized and read back, for this reason.
-    Unserializable(little_raft_codec::Error),
+    Unserializable(little_raft_codec::CodecError),
     /// The command has 1 GiB or more, or the note has more than 4 KiB.
     TooLarge,
-    /// The snapshot could not be exported or written. The reason was logged.
+    /// The snapshot could not be taken or written. The reason was logged.
     SnapshotFailed,
     /// After the membership change, too few voters would be up to date to form a quorum.
     NoQuorum,
@@ -55,52 +55,71 @@ pub enum Error {
     UnknownAddress,
     /// No replica of the group's name has answered at the address that was supposed to be added.
     NoAnswer,
-    /// The replica that was supposed to be added has the data of another founding.
+    /// The replica that was supposed to be added belongs to another group of the same name.
     OtherGroup,
     /// The replica that was supposed to become the leader is not a voter.
     NotVoter,
     /// The other replica did not take over the leadership within an election timeout. It still may.
     TransferFailed,
+    /// This replica has refused to [bootstrap](crate::Handle::bootstrap), for this reason.
+    CannotBootstrap(BootstrapRefusal),
+}
+
+/// Why a replica cannot bootstrap its group, whatever the other initial members say.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BootstrapRefusal {
+    /// It has the data of a group, or has joined somebody else's during the call.
+    AlreadyMember,
+    /// Its address is not among its [seeds](crate::Config::seeds).
+    NotASeed,
+    /// Another call is in progress, or it was started with
+    /// [`Config::restoring`](crate::Config::restoring).
+    InProgress,
+    /// The backup is missing or damaged, or the store could not load it. This is the error's text.
+    UnusableBackup(String),
 }
 
 /// Why a replica is not a member yet. Its log says the same, under the target
 /// `little_raft_cluster::waiting`, which you can switch off if you give advice of your own.
 ///
-/// If only an operator can end the wait, calls fail at once. Otherwise they wait along, and only
+/// If only an operator can end the wait, calls fail at once. Otherwise they are queued, and only
 /// fail with this when they time out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum NotMemberReason {
-    /// Nothing stands in the way of the founding so far.
+    /// The bootstrap is in progress, and nothing has blocked it so far.
     Bootstrapping,
     /// The group exists, and we have asked to be added.
     Joining,
     /// We need an answer from these addresses.
     NoAnswer { addresses: Vec<String> },
-    /// These founders are running, but don't offer to found the group.
+    /// These initial members are running, but don't offer to bootstrap the group.
     NoOffer { addresses: Vec<String> },
-    /// None of the seeds has the group, and we are no founder.
+    /// None of the seeds has the group, and we are not bootstrapping it.
     NoGroup,
-    /// The founder at `address` has this other list of founders.
+    /// The replica at `address` has a different list of initial members.
     OtherInitialMembers { address: String, initial_members: Vec<String> },
-    /// The founder at `address` has another initial state.
+    /// The replica at `address` has a different initial state.
     OtherState { address: String },
     /// The group exists, as this member says, and nobody has added us.
     NotAdded { member: String },
     /// The group has a member at our address, but we don't have that member's data.
     Wiped,
-    /// We would be a founder, but since our start we have heard of a group of that name at `member`.
+    /// We would bootstrap the group, but since our start we have heard of a group of that name at
+    /// `member`.
     EarlierGroup { member: String },
-    /// We would be a founder, but our host or our store has had this group before, and its folder
-    /// is missing.
+    /// We would bootstrap the group, but our host or our store has had it before, and its directory
+    /// is missing. A crash in [`bootstrap_from`](crate::Handle::bootstrap_from) has the same
+    /// effect.
     Lost,
     /// Our data is that of the member at another address.
     Moved { from: String },
 }
 
-/// Why a replica has stopped for good. It keeps its data, and gives the same reason at every start
-/// until you [erase](crate::Host::erase) it.
+/// Why a replica is fenced, which means that it has stopped for good. It keeps its data, and gives
+/// the same reason at every start until you [erase](crate::Host::erase) it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FenceReason {
@@ -108,8 +127,8 @@ pub enum FenceReason {
     Removed,
     /// Its directory is an old copy. A peer remembers a start or an entry that it lacks.
     RolledBack,
-    /// It founded its group alone, and has since been reached by an earlier group of that name,
-    /// which had a member at its address. Most likely its disk was wiped. To keep the new
+    /// It bootstrapped its group alone, and has since been reached by an earlier group of that
+    /// name, which had a member at its address. Most likely its disk was wiped. To keep the new
     /// group anyway, start it once with [`Config::restoring`](crate::Config::restoring).
     Superseded,
     /// Its state differs from that of a quorum; see
@@ -161,6 +180,7 @@ impl fmt::Display for Error {
                 return write!(f, "this replica is not a member yet: {reason}");
             }
             Error::Fenced(reason) => return reason.fmt(f),
+            Error::CannotBootstrap(reason) => return reason.fmt(f),
             Error::NotCurrent => {
                 "this replica is still catching up: try again soon, or ask another one"
             }
@@ -189,10 +209,10 @@ impl fmt::Display for Error {
             Error::UnknownAddress => "no member has this address: check its spelling",
             Error::NoAnswer => {
                 "no replica answers at this address: start it first, and if its log says that it \
-                 has ended, erase it"
+                 is fenced, erase it"
             }
             Error::OtherGroup => {
-                "the replica at this address belongs to another founding of the group: check the \
+                "the replica at this address belongs to another group of the same name: check the \
                  address, or erase that replica and start it without `Config::bootstrapping`"
             }
             Error::NotVoter => "the leadership can only be transferred to a voter",
@@ -206,10 +226,29 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+impl fmt::Display for BootstrapRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            BootstrapRefusal::AlreadyMember => {
+                "this replica belongs to a group already: to replace that group, stop and erase \
+                 all of its replicas first"
+            }
+            BootstrapRefusal::NotASeed => {
+                "this replica is not among its seeds, which are the initial members: bootstrap at \
+                 one of those"
+            }
+            BootstrapRefusal::InProgress => {
+                "a bootstrap or a restore is in progress at this replica: wait for it to finish"
+            }
+            BootstrapRefusal::UnusableBackup(error) => error,
+        })
+    }
+}
+
 impl fmt::Display for NotMemberReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NotMemberReason::Bootstrapping => f.write_str("the group is about to be founded"),
+            NotMemberReason::Bootstrapping => f.write_str("the group is about to be bootstrapped"),
             NotMemberReason::Joining => {
                 f.write_str("it has asked to be added: check that the group has a leader")
             }
@@ -220,8 +259,8 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::NoOffer { addresses } => write!(
                 f,
-                "there is no offer to found the group from {}: see the log there, and erase any \
-                 data that a restore is meant to replace",
+                "there is no offer to bootstrap the group from {}: see the log and the \
+                 `Config::consent` there, and erase any data that a restore is meant to replace",
                 addresses.join(", ")
             ),
             NotMemberReason::NoGroup => f.write_str(
@@ -230,14 +269,14 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::OtherInitialMembers { address, initial_members } => write!(
                 f,
-                "{address} has another list of founders ({}): restart the one that is wrong with \
-                 the right list",
+                "{address} has another list of initial members ({}): restart the one that is \
+                 wrong with the right list",
                 initial_members.join(", ")
             ),
             NotMemberReason::OtherState { address } => write!(
                 f,
-                "{address} has another initial state: give all founders the same backup and the \
-                 same release, and keep times and random numbers out of that state"
+                "{address} has another initial state: give all initial members the same backup \
+                 and the same release, and keep times and random numbers out of that state"
             ),
             NotMemberReason::NotAdded { member } => write!(
                 f,
@@ -251,13 +290,14 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::EarlierGroup { member } => write!(
                 f,
-                "{member} has had this group: restart the replicas with the right volumes. To found \
-                 a new one anyway, erase the old one everywhere, and then restart this replica"
+                "{member} has had this group: restart the replicas with the right volumes. To \
+                 bootstrap a new one anyway, erase the old one everywhere, and then restart this \
+                 replica"
             ),
             NotMemberReason::Lost => f.write_str(
-                "the group's folder is missing from its directory: put it back and restart, or call \
-                 `add_voter` at another member. To found the group again, call `Host::erase` \
-                 first, and use a new store",
+                "the group's directory is missing on this host: put it back and restart, or call \
+                 `add_voter` at another member. If a restore was interrupted, repeat it. To \
+                 bootstrap an empty group, call `Host::erase` first, and use a new store",
             ),
             NotMemberReason::Moved { from } => write!(
                 f,
@@ -283,10 +323,10 @@ impl fmt::Display for FenceReason {
                  another member"
             }
             FenceReason::Superseded => {
-                "this replica founded a new group, but an earlier one still has a member at its \
-                 address: stop any replicas that have joined it. Then put its old directory back, or \
-                 erase it and call `add_voter` in the earlier group. To keep the new group \
-                 instead, start it once with `Config::restoring`"
+                "this replica bootstrapped a new group, but an earlier one still has a member at \
+                 its address: stop any replicas that have joined it. Then put its old directory \
+                 back, or erase it and call `add_voter` in the earlier group. To keep the new \
+                 group instead, start it once with `Config::restoring`"
             }
             FenceReason::Diverged => {
                 "this replica's state differs from that of a quorum, although they have applied \

@@ -18,6 +18,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, absolute};
 
 const MAGIC: &str = "little_raft_cluster backup";
+pub(crate) const IF_CORRUPT: &str = "use another backup";
 
 /// Writes a state or a store to a file, and blocks until that is durable. An existing backup is
 /// replaced atomically, but two calls for the same path must not overlap. For a running replica,
@@ -43,10 +44,10 @@ const MAGIC: &str = "little_raft_cluster backup";
 /// ```
 ///
 /// # Errors
-/// If the export or the disk fails, if a state cannot be serialized and read back, or if a store's
-/// position shows that its import was interrupted. Rather than fill a disk that a log may need, it
-/// fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny disk. It
-/// fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
+/// If the snapshot or the disk fails, if a state cannot be serialized and read back, or if a
+/// store's position shows that a restore was interrupted. Rather than fill a disk that a log may
+/// need, it fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny
+/// disk. It fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     let store: &dyn DynStore = store;
     store.check_complete()?;
@@ -67,7 +68,7 @@ pub(crate) fn write_from(path: &Path, writer: SnapshotWriter, meters: &Meters) -
     written.map(drop).map_err(|error| explain(error, "write", &path))
 }
 
-/// A slip in the path must not destroy a log, or anything else.
+/// A mistyped path must not destroy a log, or anything else.
 fn check_replaceable(path: &Path) -> io::Result<()> {
     let length = match files().metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -92,8 +93,8 @@ pub fn verify(file: impl AsRef<Path>) -> io::Result<()> {
     read_verified(file.as_ref(), |_| Ok(()))
 }
 
-/// Verifies a backup, and then streams it into a new store with [`Store::restore_backup`]. Do that for
-/// every founder, and start each with [`Config::restoring`](crate::Config::restoring).
+/// Verifies a backup, and then streams it into a new store with [`Store::restore_backup`]. Do that
+/// for every initial member, and start each with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, and [`ErrorKind::AlreadyExists`] if the store
@@ -114,8 +115,8 @@ fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
     store.commit(Position::NOWHERE, true)
 }
 
-/// Reads what [`write`] has written. To restore it, give it to every founder as the initial
-/// state, along with [`Config::restoring`](crate::Config::restoring).
+/// Reads what [`write()`] has written. To restore it, give it to every initial member as the
+/// initial state, along with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
@@ -126,11 +127,11 @@ pub fn read<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 /// Like [`read`], but also checks that each field has the content that was written. Use it in
 /// a test, on a backup of your previous release, to see whether this one reads it the same way.
 ///
-/// Replicas only check names. So they would not notice that a number has become less precise, or that
-/// a new version of a dependency gives its stored form another meaning.
+/// Replicas only check names. So they would not notice that a number has become less precise, or
+/// that a new version of a dependency gives its stored form another meaning.
 ///
-/// This ignores the order within collections, the [unchecked fields](State::UNCHECKED_FIELDS), and a
-/// field that only one of the two releases leaves out with `skip_serializing_if`.
+/// This ignores the order within collections, the [unchecked fields](State::UNCHECKED_FIELDS), and
+/// a field that only one of the two releases leaves out with `skip_serializing_if`.
 ///
 /// # Errors
 /// As for [`read`], or [`ErrorKind::InvalidData`] with the name of a field that has changed.
@@ -142,22 +143,27 @@ pub fn read_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 fn read_verified<R: Send>(
     path: &Path, read: impl FnOnce(&mut dyn Read) -> io::Result<R> + Send,
 ) -> io::Result<R> {
+    let data = open(path)?;
+    with_large_stack(|| data.restore(&Meters::default(), IF_CORRUPT, read))?
+}
+
+/// Opens a backup without verifying its checksum.
+pub(crate) fn open(path: &Path) -> io::Result<SnapshotData> {
     let open = || {
         let mut file = files().open(path, Access::Read)?;
         let header = read_header(&mut file)?;
         let Ok(rest) = strip_format_line(&header, MAGIC, path) else { return Ok(None) };
         SnapshotData::in_file(file, path, header.len() - rest.len())
     };
-    let data = open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
+    open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
         let path = path.display();
         let text =
             format!("{path} is damaged, or is no backup that this release knows: use another one");
         io::Error::new(ErrorKind::InvalidData, text)
-    })?;
-    with_large_stack(|| data.restore(&Meters::default(), "use another backup", read))?
+    })
 }
 
-type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::Error>;
+type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::CodecError>;
 
 fn read_state<S: State>(path: &Path, decode: Decode<S>) -> io::Result<S> {
     let bytes = read_bytes(path)?;
@@ -171,7 +177,7 @@ fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(super) fn unreadable(reason: &little_raft_codec::Error, path: &Path) -> io::Error {
+pub(super) fn unreadable(reason: &little_raft_codec::CodecError, path: &Path) -> io::Error {
     let path = path.display();
     let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
     io::Error::new(ErrorKind::InvalidData, text)

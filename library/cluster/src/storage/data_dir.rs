@@ -1,4 +1,4 @@
-//! The top of a data directory. Its *manifest* has what must outlive a group's folder.
+//! The top of a data directory. Its *manifest* has what must outlive a group's own directory.
 
 use super::files::{Lock, create_dir, lock_dir, sync_dir};
 use super::format::{read_value, write_value};
@@ -27,7 +27,7 @@ pub(crate) struct DataDir {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) cluster: String,
-    /// The groups that have data here, so that we can tell a lost folder from a new one.
+    /// The groups that have data here, so that we can tell a lost directory from a new one.
     pub(crate) groups: BTreeSet<String>,
     /// The groups that this host has left on purpose, because its replica was removed or erased.
     /// We presume that such a group was deleted, unless it shows that it has a leader. A member
@@ -35,7 +35,7 @@ pub(crate) struct Manifest {
     pub(crate) left: BTreeSet<GroupID>,
 }
 
-/// The exclusive right to one group's folder.
+/// The exclusive right to one group's directory.
 pub(crate) struct Reservation {
     pub(crate) data_dir: Arc<DataDir>,
     pub(crate) name: String,
@@ -122,7 +122,7 @@ fn create(path: &Path) -> io::Result<Lock> {
 
 /// Creates a directory if necessary, and makes its name and all names in it durable.
 ///
-/// Call this before you rely on what you find there. An earlier process may have been killed just
+/// Until then, we cannot rely on what we find there. An earlier process may have been killed just
 /// before an fsync, and a power cut could then still take away a file that we have read.
 pub(crate) fn settle(dir: &Path) -> io::Result<()> {
     create_dir(dir)?;

@@ -1,8 +1,8 @@
-//! The folder of one group.
+//! The directory of one group.
 //!
-//! Its file `meta` decides what the other files mean. While that says "blank", they mean nothing.
-//! So writing the seat is the one atomic step with which a log comes into use or goes out of it:
-//! we bind by creating the log first, and erase by deleting it afterwards.
+//! Its file `meta` decides what the other files mean. While that says `Uninitialized`, they mean
+//! nothing. So writing the metadata is the one atomic step with which a log comes into use or goes
+//! out of it: to join, we create the log first, and to erase, we delete it afterwards.
 
 use super::data_dir::{DataDir, Reservation, settle};
 use super::files::{explain, list_dir, sync_dir};
@@ -26,14 +26,14 @@ pub(crate) struct GroupDir {
     reservation: Reservation,
 }
 
-/// A folder with a log, and the identity that its files must have.
+/// A directory with a log, and the identity that its files must have.
 #[derive(Clone)]
 pub(crate) struct LogDir {
     pub(crate) path: PathBuf,
     pub(crate) identity: Identity,
 }
 
-/// The content of the file `meta`. With the two names, we notice a folder in the wrong place.
+/// The content of the file `meta`. With the two names, we notice a directory in the wrong place.
 #[derive(Serialize, Deserialize)]
 struct MetaFile {
     cluster: String,
@@ -52,7 +52,7 @@ impl GroupDir {
         Ok(GroupDir { path: group_path(&data_dir.path, name), reservation })
     }
 
-    /// Returns the seat, after creating a blank one if the folder is missing or empty.
+    /// Returns the metadata. A directory that is missing or empty becomes an uninitialized replica.
     pub(crate) fn open(&self) -> io::Result<ReplicaMeta> {
         let Reservation { data_dir, name } = &self.reservation;
         data_dir.write(|| settle(&self.path))?;
@@ -70,6 +70,14 @@ impl GroupDir {
     /// Whether this group has had data here since it was last erased.
     pub(crate) fn has_had_data(&self) -> bool {
         self.reservation.data_dir.manifest().groups.contains(&self.reservation.name)
+    }
+
+    pub(crate) fn set_has_had_data(&self, has_had_data: bool) -> io::Result<()> {
+        let Reservation { data_dir, name } = &self.reservation;
+        data_dir.edit(|manifest| match has_had_data {
+            true => _ = manifest.groups.insert(name.clone()),
+            false => _ = manifest.groups.remove(name),
+        })
     }
 
     /// As in `Manifest::left`.
@@ -98,7 +106,7 @@ impl GroupDir {
         })
     }
 
-    /// Creates an empty log. Fails if the stored seat is no longer blank.
+    /// Creates an empty log. Fails if the stored metadata is already initialized.
     pub(crate) fn create_log(&self, member_meta: &MemberMeta) -> io::Result<()> {
         if let Some(ReplicaMeta::Initialized(_)) = read_meta(&self.path, &self.reservation.name)? {
             let path = self.path.display();
@@ -117,7 +125,7 @@ impl GroupDir {
         LogDir::new(self.path.clone(), member_meta)
     }
 
-    /// Deletes the folder, whatever state it is in.
+    /// Deletes the directory, whatever state it is in.
     pub(crate) fn erase(&self) -> io::Result<()> {
         let Reservation { data_dir, name } = &self.reservation;
         data_dir.write(|| settle(&self.path))?;
@@ -128,9 +136,9 @@ impl GroupDir {
             data_dir.edit(|manifest| _ = manifest.left.insert(member_meta.group))?;
         }
         self.store(&ReplicaMeta::uninitialized())?;
-        data_dir.edit(|manifest| _ = manifest.groups.remove(name))?;
+        self.set_has_had_data(false)?;
         data_dir.write(|| self.delete_log())?;
-        // What is left is as good as no folder, so it does not matter if this fails.
+        // What is left is as good as no directory, so it does not matter if this fails.
         let _ = files().remove_file(&self.path.join(META));
         let _ = files().remove_dir(&self.path);
         Ok(())
@@ -155,12 +163,12 @@ impl LogDir {
     }
 }
 
-/// A folder can be a volume of its own, which then has a `lost+found`.
+/// A group's directory can be a volume of its own, which then has a `lost+found`.
 fn belongs_to_log(name: &str) -> bool {
     !name.starts_with(META) && name != "lost+found"
 }
 
-/// Reads the seat of a folder without changing anything. `None` if the folder is missing or empty.
+/// Reads the metadata without changing anything. `None` if the directory is missing or empty.
 pub(crate) fn read_meta(group_dir: &Path, group: &str) -> io::Result<Option<ReplicaMeta>> {
     Ok(read_meta_file(group_dir, group)?.map(|file| file.meta))
 }

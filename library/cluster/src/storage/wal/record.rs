@@ -10,8 +10,8 @@
 //!
 //! `record` is the number of the record, and `remaining` counts the bytes of its content from this
 //! sector on, which is how we recognize its last sector. Each sector holds up to 484 bytes of
-//! content, padded with zeros. The [`RecordOwner`] ties the sector to one replica of one cluster, so that
-//! a file from another data directory is never taken for a part of our log.
+//! content, padded with zeros. The [`RecordOwner`] ties the sector to one replica of one cluster,
+//! so that a file from another data directory is never taken for a part of our log.
 //!
 //! Each sector has the magic number and the format version, rather than each file. That way a later
 //! release can append its records to a segment that we began, or reuse one of ours. The checksum
@@ -68,7 +68,7 @@ pub(crate) enum BadSector {
     /// The sector at this offset is corrupt, or has another owner.
     CorruptAt(usize),
     /// It is intact, but has this format version.
-    NoteVersion(u8),
+    OtherVersion(u8),
 }
 
 impl BadSector {
@@ -76,7 +76,7 @@ impl BadSector {
     pub(crate) fn in_file(self, path: &Path) -> io::Error {
         match self {
             BadSector::CorruptAt(offset) => corrupt(path, offset),
-            BadSector::NoteVersion(version) => other_version(path, version, VERSION),
+            BadSector::OtherVersion(version) => other_version(path, version, VERSION),
         }
     }
 }
@@ -154,7 +154,7 @@ fn read_sector(
         return Err(BadSector::CorruptAt(offset));
     }
     if sector[VERSION_AT] != VERSION {
-        return Err(BadSector::NoteVersion(sector[VERSION_AT]));
+        return Err(BadSector::OtherVersion(sector[VERSION_AT]));
     }
     if sector[OWNER_AT..NUMBER_AT] != owner.to_bytes() {
         return Err(BadSector::CorruptAt(offset));
