@@ -267,7 +267,8 @@ impl Survivor {
         &self, snapshot: &Snapshot<SnapshotData>, fatal: Option<CommandPlace>,
         store: &mut dyn DynStore,
     ) -> io::Result<()> {
-        let position = store.position()?;
+        // Right after a bootstrap from a backup, the store has no position in the group yet.
+        let position = store.position()?.filter(|position| position.is_in_group());
         if position.is_some_and(|it| it.owner.group != self.member_meta.owner().group) {
             let text = format!("the store of {} belongs to another group", self.host_dir.display());
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
