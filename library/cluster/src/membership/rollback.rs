@@ -112,6 +112,7 @@ impl RollbackDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::meta::{IncarnationHistory, MAX_EARLIER};
 
     fn mark(number: usize, index: Index) -> HighWaterMark {
         HighWaterMark { incarnation: Incarnation { number, nonce: 7 }, index }
