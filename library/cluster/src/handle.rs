@@ -177,26 +177,27 @@ impl<S: Store> Handle<S> {
         Subscription::new(self.shared.status.watcher())
     }
 
-    /// Creates the group, with the [seeds](Config::seeds) as its voters and this replica's initial
-    /// state. Call it at one of them. The others must be running without data, and either
-    /// [consent](Config::consent) or make the same offer.
+    /// Creates the group, with the [seeds](crate::Config::seeds) as its voters and this replica's
+    /// initial state. Call it at one of them. The others must be running without data, and either
+    /// [consent](crate::Config::consent) or make the same offer.
     ///
     /// This blocks until the group exists, which is just before its first election. We listen for
     /// an earlier group for an election timeout, and then wait for the other seeds for up to
-    /// [`Config::call_timeout`]. Storing the initial state takes as long as it needs.
+    /// [`Config::call_timeout`](crate::Config::call_timeout). Storing the initial state takes as
+    /// long as it needs.
     ///
     /// # Errors
     /// [`Error::CannotBootstrap`], or [`Error::NotMember`] with what stands in the way. After a
     /// [definite](Error::is_definite) error, the replica and its store are as they were, and this
-    /// call never creates a group, though [`Config::bootstrapping`] still may. After
-    /// [`Error::OutcomeUnknown`], the group may exist.
+    /// call never creates a group, though [`Config::bootstrapping`](crate::Config::bootstrapping)
+    /// still may. After [`Error::OutcomeUnknown`], the group may exist.
     pub fn bootstrap(&self) -> Result<(), Error> {
         bootstrap::call(&self.shared, None)
     }
 
     /// Like [`bootstrap`](Self::bootstrap), but the group starts with the data of a backup, which
-    /// only this replica needs. As with [`Config::restoring`], keep the earlier group's members
-    /// off.
+    /// only this replica needs. As with [`Config::restoring`](crate::Config::restoring), keep the
+    /// earlier group's members off.
     ///
     /// We verify the file first, and only [load](Store::restore_backup) it once all seeds have
     /// agreed. If the store then fails, we [restore](Store::restore) what it had before. If a crash
