@@ -3,15 +3,15 @@ import atexit, base64, glob, http.client, json, os, random, shutil, signal, subp
 
 KV = os.path.abspath(os.environ["BIN"]) + "/kv"
 PORT = int(os.environ.get("PORT") or 22000 + 40 * random.randrange(24))
-folder = tempfile.mkdtemp()
-config = f"{folder}/cluster"
+root_dir = tempfile.mkdtemp()
+config = f"{root_dir}/cluster"
 processes = {}
 
 
 def raft(id): return f"127.0.0.1:{PORT + id}"
 def web(id): return f"127.0.0.1:{PORT + 20 + id}"
 def b64(value): return base64.b64encode(value.encode() if isinstance(value, str) else value).decode()
-def data(id): return f"{folder}/disk{id}/node{id}"
+def data(id): return f"{root_dir}/disk{id}/node{id}"
 def store_file(id): return glob.glob(f"{data(id)}/state/*/store.redb")[0]
 
 
@@ -20,13 +20,13 @@ def configure(ids=(1, 2, 3), settings=""):
     settings += "\nelection_timeout_milliseconds: [1500, 2500]"
     nodes = "".join(f'  - {{ name: node{id}, id: {id}, raft: "{raft(id)}", http: "{web(id)}" }}\n' for id in ids)
     for id in ids:
-        os.makedirs(f"{folder}/disk{id}", exist_ok=True)
+        os.makedirs(f"{root_dir}/disk{id}", exist_ok=True)
         with open(f"{config}.{id}", "w") as file:
-            file.write(f"cluster: test\ndata_directory: {folder}/disk{id}\n{settings}\nnodes:\n{nodes}")
+            file.write(f"cluster: test\ndata_directory: {root_dir}/disk{id}\n{settings}\nnodes:\n{nodes}")
 
 
 def spawn(name, command):
-    with open(f"{folder}/log{name}", "a") as output:
+    with open(f"{root_dir}/log{name}", "a") as output:
         processes[name] = subprocess.Popen(command, stdout=output, stderr=output)
 
 
@@ -42,7 +42,7 @@ def crash(*ids, how=signal.SIGKILL):
         processes.pop(id).wait()
 
 
-def log(id, lines=1): return "\n".join(open(f"{folder}/log{id}").read().splitlines()[-lines:]).replace(folder, "")
+def log(id, lines=1): return "\n".join(open(f"{root_dir}/log{id}").read().splitlines()[-lines:]).replace(root_dir, "")
 
 
 def call(id, path, body=None, token=None, timeout=10, method="POST"):
@@ -88,7 +88,7 @@ def kv(*words, nodes=(), timeout=60):
         result = subprocess.run([KV, *words], env=environment, capture_output=True, text=True, timeout=timeout)
     except subprocess.TimeoutExpired:
         return 124, f"no end after {timeout} s"
-    return result.returncode, (result.stdout + result.stderr).strip().replace(folder, "")
+    return result.returncode, (result.stdout + result.stderr).strip().replace(root_dir, "")
 
 
 def soon(holds, seconds=20):
@@ -123,7 +123,7 @@ def verdict(is_good, what):
 @atexit.register
 def clean_up():
     crash(*list(processes))
-    shutil.rmtree(folder)
+    shutil.rmtree(root_dir)
 
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))

@@ -391,7 +391,7 @@ def new_cluster(source):
     global followers, compacted
     for follower in followers:
         follower.finish()
-    backup = f"{folder}/backup{revision}"
+    backup = f"{root_dir}/backup{revision}"
     if source == "backup":
         code, said = kv("backup", backup, nodes=[node()])
     down(*NODES)
@@ -427,7 +427,7 @@ def from_import(): new_cluster("import")
 
 
 print(f"seed {SEED}")
-spawn(E, [os.environ.get("ETCD", "etcd"), "--data-dir", f"{folder}/etcd", "--unsafe-no-fsync", "--log-level", "error",
+spawn(E, [os.environ.get("ETCD", "etcd"), "--data-dir", f"{root_dir}/etcd", "--unsafe-no-fsync", "--log-level", "error",
           "--listen-client-urls", f"http://{web(E)}", "--advertise-client-urls", f"http://{web(E)}", "--listen-peer-urls", f"http://{raft(E)}"])
 configure(settings="request_timeout_milliseconds: 20000")
 start(*NODES)

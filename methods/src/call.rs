@@ -161,7 +161,7 @@ impl<S: Service> Node<S> {
         loop {
             let changes = self.shared.summary.lock().changes;
             let run = match self.run_once(&query, index, min_time).await {
-                // A blocking query outlasts an import or a long migration.
+                // A blocking query outlasts the loading of a snapshot, or a long migration.
                 Err(Error::Timeout | Error::NotCurrent) if is_blocking => Run::Pending,
                 run => run?,
             };

@@ -60,7 +60,7 @@ pub(crate) struct Program {
 /// A migration that is waiting for the verdict of its trial.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trial {
-    /// The incarnation of the machine that runs it.
+    /// The incarnation of the service store that runs it.
     pub(crate) runner: u64,
     /// What the migration sees, both in the trial and in the real run.
     pub(crate) time: u64,
@@ -86,15 +86,15 @@ impl Header {
         }
     }
 
-    /// The header of a group that is founded from a backup with this one. Its nodes may run another
-    /// release, so its first leader decides again which methods can be called.
+    /// The header of a group that is bootstrapped from a backup with this one. Its nodes may run
+    /// another release, so its first leader decides again which methods can be called.
     pub(crate) fn restored(&self, checksum_of_backup: u32) -> Header {
         Header {
             time: self.time,
             term: self.term,
             // The terms are only ahead of the time if that has been set back.
             term_base: self.term.saturating_sub(self.time_in_terms()),
-            // Founders compare their digests, and have to notice if their backups differ.
+            // Initial members compare their digests, and have to notice if their backups differ.
             digest: checksum_of_backup.into(),
             checksum: self.checksum,
             ..Header::new(self.version)
@@ -106,7 +106,8 @@ impl Header {
         Term::try_from(self.time / 1000).unwrap_or(0)
     }
 
-    /// Whether this release could compare `digest` with that of other nodes. Founders always can.
+    /// Whether this release could compare `digest` with that of other nodes. Initial members always
+    /// can.
     pub(crate) fn has_digest_of(&self, release: u64) -> bool {
         self.enabled.is_none() || self.digested_by == Some(release)
     }

@@ -25,7 +25,7 @@ pub(crate) struct Key<'a> {
 }
 
 /// The keys that have not expired yet. Clones share the names and the results, so cloning this for
-/// an export is fairly cheap.
+/// a snapshot is fairly cheap.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Keys {
     first_calls: BTreeMap<Bytes, FirstCall>,

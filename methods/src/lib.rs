@@ -11,7 +11,7 @@
 // 1. `context`, `state`, `service` and `error` are what a user's methods see and provide.
 // 2. `header`, `keys`, `records` and `command` are what we add to the state and to the log.
 // 3. `timers`, `migration`, `clock`, `upgrade` and `views` make decisions, and do no I/O.
-// 4. `store` is the `Store`. It keeps its files in a `folder`, and reports to a `shared`.
+// 4. `service_store` is the `Store`. `state_dir` has its files, and `shared` its status.
 // 5. `maintenance` is the thread that publishes notes, and submits what the cluster does by itself.
 // 6. `replicated` starts all that, and `call` carries out the user's calls.
 // 7. `offline`, `cli` and `check` are tools.
@@ -25,7 +25,6 @@ mod clock;
 mod command;
 mod context;
 mod error;
-mod folder;
 mod header;
 mod keys;
 mod maintenance;
@@ -36,6 +35,7 @@ mod service;
 mod service_store;
 mod shared;
 mod state;
+mod state_dir;
 mod timers;
 mod upgrade;
 mod views;

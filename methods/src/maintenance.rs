@@ -1,6 +1,6 @@
 //! The thread that each node has beside its replica. It exchanges notes with the other nodes, keeps
 //! the clock, and submits what the cluster does by itself: ticks for timers, and the steps of an
-//! upgrade. It never waits for the machine, so it carries on during a long migration.
+//! upgrade. It never waits for the store, so it carries on during a long migration.
 
 use crate::clock::TOLERANCE;
 use crate::command::{Action, Command, Outcome, Stamp, encode};

@@ -120,10 +120,10 @@ impl Store for Unpacker {
     }
 
     fn apply(&mut self, _: Command, _: Term) -> StoreResult<Outcome> {
-        Err("this store can only import".into())
+        Err("this store can only load a snapshot".into())
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
-        Err("this store can only import".into())
+        Err("this store can only load a snapshot".into())
     }
 }

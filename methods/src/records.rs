@@ -1,10 +1,10 @@
 //! How we store the header and the idempotency keys beside the user's data.
 //!
-//! A checkpoint only writes what has changed, so each key is a record of its own. An export has the
-//! same records, but not the position, because each node has its own:
+//! A checkpoint only writes what has changed, so each key is a record of its own. A snapshot has
+//! the same records, but not the position, because each node has its own:
 //!
 //! ```text
-//! length of the records: u64 | the records, in postcard | the export of the user's state
+//! length of the records: u64 | the records, in postcard | the snapshot of the user's state
 //! ```
 
 use crate::command::encode;
@@ -78,14 +78,14 @@ impl Own {
         (vec![HEADER], [FORMAT, &encode(&self.header)].concat())
     }
 
-    /// Writes the beginning of an export.
+    /// Writes the beginning of a snapshot.
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         let records = encode(&self.to_records());
         to.write_all(&(records.len() as u64).to_le_bytes())?;
         to.write_all(&records)
     }
 
-    /// Reads the beginning of an export.
+    /// Reads the beginning of a snapshot.
     pub(crate) fn read(from: &mut dyn Read) -> StoreResult<Own> {
         let mut length = [0; 8];
         from.read_exact(&mut length)?;

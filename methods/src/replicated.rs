@@ -56,7 +56,7 @@ impl<S: Service> Replicated<S> {
         Replicated::start_with(config, store, |config, store| host.start(group, config, store))
     }
 
-    /// Like [`start`](Self::start), but with a machine that you have opened, and perhaps restored.
+    /// Like [`start`](Self::start), but with a store that you have opened, and perhaps restored.
     /// `start` must pass its arguments on to [`Host::start`], or to `Admin::start` of the package
     /// `little_raft_admin`.
     ///
@@ -75,7 +75,7 @@ impl<S: Service> Replicated<S> {
         let handle = start(config, store)?.into();
         let maintenance = Maintenance::new(handle.clone(), shared.clone(), wall_clock, release);
         let maintenance =
-            thread::Builder::new().name("keeper".into()).spawn(|| maintenance.run())?;
+            thread::Builder::new().name("maintenance".into()).spawn(|| maintenance.run())?;
         let node = Arc::new(Node { handle, shared, call_timeout });
         Ok(Replicated { running: Arc::new(Running { node, maintenance: Some(maintenance) }) })
     }

@@ -1,5 +1,5 @@
-//! What a machine shares with the other threads of its node. They can look at it while the machine
-//! is busy, so none of these locks is ever held for long.
+//! What a service store shares with the other threads of its node. They can look at it while the
+//! store is busy, so none of these locks is ever held for long.
 
 use crate::clock::Clock;
 use crate::header::Header;
@@ -18,17 +18,17 @@ pub(crate) struct Shared {
     pub(crate) verdict: Mutex<Option<(u64, Verdict)>>,
     pub(crate) clock: Mutex<Clock>,
     pub(crate) views: Mutex<Views>,
-    /// Why the state must no longer be used. A read can find that out too, but only the keeper can
-    /// stop the replica for it.
+    /// Why the state must no longer be used. A read can find that out too, but only the maintenance
+    /// thread can stop the replica for it.
     pub(crate) failure: OnceLock<String>,
     /// Why the replica has stopped, once it has.
     pub(crate) stop: OnceLock<Error>,
-    /// It fires after each log entry, and at each tick of the keeper. The latter lets a call notice
-    /// that its time is up, without an async runtime.
-    pub(crate) news: Event,
+    /// It fires after each log entry, and at each tick of the maintenance thread. The latter lets a
+    /// call notice that its time is up, without an async runtime.
+    pub(crate) changed: Event,
 }
 
-/// The machine as of its latest entry.
+/// The store as of its latest entry.
 #[derive(Clone)]
 pub(crate) struct Summary {
     pub(crate) header: Header,
@@ -50,7 +50,7 @@ impl Shared {
             views: Mutex::default(),
             failure: OnceLock::new(),
             stop: OnceLock::new(),
-            news: Event::new(),
+            changed: Event::new(),
         }
     }
 
@@ -65,21 +65,20 @@ impl Shared {
     }
 
     pub(crate) fn announce(&self) {
-        self.news.notify(usize::MAX);
+        self.changed.notify(usize::MAX);
     }
 
-    /// Resolves with the first `Some` that `look` returns. It is asked again after each piece of
-    /// news.
+    /// Resolves with the first `Some` that `look` returns. It runs again whenever `changed` fires.
     pub(crate) async fn wait_for<R>(&self, look: impl Fn() -> Option<R>) -> Result<R, Error> {
         loop {
-            let news = self.news.listen();
+            let changed = self.changed.listen();
             if let Some(reason) = self.stop.get() {
                 return Err(reason.clone());
             }
             if let Some(found) = look() {
                 return Ok(found);
             }
-            news.await;
+            changed.await;
         }
     }
 }

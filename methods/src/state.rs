@@ -68,7 +68,7 @@ pub trait Durable: Sized + Send + 'static {
     }
 
     /// A hash that is the same for equal states, and almost always different otherwise. If there is
-    /// none, `check` compares exports, so equal states must export the same bytes. Only tests call
+    /// none, `check` compares snapshots, so equal states must write the same bytes. Only tests call
     /// this, so it may be slow.
     fn digest(&self) -> Option<u64> {
         None
@@ -84,7 +84,7 @@ pub trait Durable: Sized + Send + 'static {
 
     /// Turns the output of [`snapshot`](Self::snapshot) into a new `file` that the store's own tools
     /// can open. This implements the `unpack` command.
-    fn unpack(_export: &mut dyn Read, _file: &Path) -> StoreResult<()> {
+    fn unpack(_snapshot: &mut dyn Read, _file: &Path) -> StoreResult<()> {
         Err(NO_PLAIN_FILES.into())
     }
 
@@ -109,7 +109,7 @@ pub trait Kind<S> {
 
     fn open(dir: &Path) -> StoreResult<S>;
 
-    /// Makes a new state from an export.
+    /// Makes a new state from a snapshot.
     fn load(dir: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S>;
 
     fn snapshot(state: &S) -> StoreResult<WriteSnapshot>;
@@ -146,7 +146,7 @@ pub trait Kind<S> {
         None
     }
 
-    fn unpack(_export: &mut dyn Read, _file: &Path) -> StoreResult<()> {
+    fn unpack(_snapshot: &mut dyn Read, _file: &Path) -> StoreResult<()> {
         Err(NO_PLAIN_FILES.into())
     }
 
@@ -240,8 +240,8 @@ impl<S: Durable> Kind<S> for OnDisk {
         S::engine()
     }
 
-    fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
-        S::unpack(export, file)
+    fn unpack(snapshot: &mut dyn Read, file: &Path) -> StoreResult<()> {
+        S::unpack(snapshot, file)
     }
 
     fn adopt(state: &mut S, file: &Path) -> StoreResult<u32> {

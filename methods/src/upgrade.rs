@@ -78,8 +78,8 @@ impl Situation<'_> {
             && self.do_all_agree()
     }
 
-    /// A new group serves nothing until a program is enabled, so it does not wait for a founder
-    /// that has gone down.
+    /// A new group serves nothing until a program is enabled, so it does not wait for an initial
+    /// member that has gone down.
     fn do_all_agree(&self) -> bool {
         self.members.iter().all(|member| match member {
             Member::Heard { has_our_program, .. } => *has_our_program,
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_group_does_not_wait_for_a_founder_that_is_down() {
+    fn a_new_group_does_not_wait_for_an_initial_member_that_is_down() {
         let header = Header::new(2);
         assert_eq!(leader(&header, Awaited).next_step(), None);
         assert_eq!(leader(&header, Silent).next_step(), Some(Step::Enable(program(2))));

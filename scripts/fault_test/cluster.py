@@ -5,7 +5,7 @@ import subprocess
 import time
 
 from .network import Machine
-from .subjects import FOUNDERS, Violation
+from .subjects import INITIAL_MEMBERS, Violation
 
 # How many seconds we wait for anything that should happen soon. It takes a few at most, unless the
 # machine is very busy.
@@ -20,11 +20,11 @@ class Cluster:
     def __init__(self, subject):
         self.subject = subject
         # The nodes that clients call. Their threads read this list, so we only ever replace it.
-        self.members = list(FOUNDERS)
-        self.machines = {node: Machine(node) for node in FOUNDERS}
+        self.members = list(INITIAL_MEMBERS)
+        self.machines = {node: Machine(node) for node in INITIAL_MEMBERS}
         # The nodes that should be running.
         self.processes = {}
-        self.latest_node = max(FOUNDERS)
+        self.latest_node = max(INITIAL_MEMBERS)
 
     def add_machine(self):
         """Returns the ID for a new node."""

@@ -251,14 +251,14 @@ class Nemesis:
         The follower has missed some writes, and the only other node that has them is cut off. If
         the wiped node voted, the follower would be elected, and those writes would be lost.
         """
-        node, witness = self.random.sample(self.others(self.follower), 2)
+        node, up_to_date = self.random.sample(self.others(self.follower), 2)
         self.log(f"node {node} is wiped")
         self.isolate(self.follower)
         self.hold()
         self.cluster.kill(node)
         self.subject.wipe(node)
         # These rules replace the earlier ones, so the follower is back, but cannot catch up.
-        self.isolate(witness)
+        self.isolate(up_to_date)
         self.cluster.start(node)
         self.hold()
         self.repair_network()

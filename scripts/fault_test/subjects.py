@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from .network import address
 
-FOUNDERS = (1, 2, 3)
+INITIAL_MEMBERS = (1, 2, 3)
 RAFT_PORT = 7000
 HTTP_PORT = 8000
 # Seconds for a request or a command of the operator, who repeats it if it fails.
@@ -171,7 +171,7 @@ class Subject:
 
 
 class Library(Subject):
-    """`little_raft_cluster` and `little_raft_disk`, with several groups in each process."""
+    """`little_raft_cluster`, with several groups in each process."""
 
     package = "flags"
     path = "/flags"
@@ -180,9 +180,9 @@ class Library(Subject):
     ballast_bytes = 8_000
 
     def command(self, node, members):
-        # The founders may all be gone by now, so a process has to find the members by itself.
-        founders = map(raft_address, FOUNDERS)
-        arguments = [self.data / str(node), http_address(node), raft_address(node), *founders]
+        # The initial members may all be gone, so a process has to find the members by itself.
+        seeds = map(raft_address, INITIAL_MEMBERS)
+        arguments = [self.data / str(node), http_address(node), raft_address(node), *seeds]
         return arguments, {"SNAPSHOT_BYTES": "20000"}
 
     def bootstrap(self):
@@ -235,8 +235,8 @@ class Sqlite(Subject):
     ballast_bytes = 50_000
 
     def command(self, node, members):
-        founders = map(raft_address, FOUNDERS)
-        return ["run", self.data / str(node), http_address(node), raft_address(node), *founders], {}
+        seeds = map(raft_address, INITIAL_MEMBERS)
+        return ["run", self.data / str(node), http_address(node), raft_address(node), *seeds], {}
 
     def bootstrap(self):
         return True
@@ -275,9 +275,9 @@ class Kv(Subject):
                 "id": peer,
                 "raft": raft_address(peer),
                 "http": http_address(peer),
-                "joining": peer not in FOUNDERS,
+                "joining": peer not in INITIAL_MEMBERS,
             }
-            for peer in sorted({*FOUNDERS, *members, node})
+            for peer in sorted({*INITIAL_MEMBERS, *members, node})
         ]
         config = self.data / f"{node}.yaml"
         settings = {"cluster": "faults", "data_directory": str(self.data), "nodes": nodes}
@@ -285,7 +285,7 @@ class Kv(Subject):
         return ["serve", "--config", config, "--name", f"node{node}"], {}
 
     def bootstrap(self):
-        return self.administer("--nodes", http_address(FOUNDERS[0]), "bootstrap")
+        return self.administer("--nodes", http_address(INITIAL_MEMBERS[0]), "bootstrap")
 
     def add(self, node, via):
         arguments = ["add", f"node{node}", "--id", str(node), "--raft", raft_address(node)]

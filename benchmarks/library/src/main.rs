@@ -2,11 +2,11 @@
 //! library has no protocol for remote clients, so its clients are threads in this process.
 //!
 //! Usage: `library DIR GROUPS STATE_BYTES plain|persistent CONTROL_ADDRESS LISTENING_ADDRESS
-//! ADDRESS FOUNDER...`
+//! ADDRESS SEED...`
 //!
 //! `served` sends one line to the control address, and gets one back:
 //!
-//! * `leader`: which founder leads the first group, counting from 1, once all groups have a state.
+//! * `leader`: which seed leads the first group, counting from 1, once all groups have a state.
 //! * `write CLIENTS IN_FLIGHT MILLISECONDS`, and the same with `read`, `order` or `vec BYTES`: the
 //!   elapsed time and the latency of each call, in microseconds.
 //! * `spread IN_FLIGHT MILLISECONDS`: how many writes succeed in the groups that this process leads.
@@ -68,13 +68,13 @@ impl State for Store {
 }
 
 fn main() -> Result<()> {
-    let [_, dir, groups, state_bytes, map, control, listening, address, founders @ ..] =
+    let [_, dir, groups, state_bytes, map, control, listening, address, seeds @ ..] =
         &Vec::from_iter(env::args())[..]
     else {
         return Err("this program is started by `served`".into());
     };
     let host = Host::open_with(dir, "benchmark", address, Transport::tcp_at(listening))?;
-    let mut config = Config::new(founders).bootstrapping();
+    let mut config = Config::new(seeds).bootstrapping();
     // The snapshot of a large state takes longer than the default.
     config.call_timeout = Duration::from_secs(100);
     let rows = state_bytes.parse::<usize>()? / VALUE_BYTES;
@@ -92,7 +92,7 @@ fn main() -> Result<()> {
     thread::scope(|scope| {
         for stream in listener.incoming().flatten() {
             scope.spawn(|| {
-                answer(stream, &replicas, founders).map_err(|error| eprintln!("library: {error}"))
+                answer(stream, &replicas, seeds).map_err(|error| eprintln!("library: {error}"))
             });
         }
     });
@@ -118,7 +118,7 @@ fn order() -> Order {
     }
 }
 
-fn answer(mut stream: TcpStream, replicas: &[Handle<Store>], founders: &[String]) -> Result<()> {
+fn answer(mut stream: TcpStream, replicas: &[Handle<Store>], seeds: &[String]) -> Result<()> {
     let mut request = String::new();
     BufReader::new(&stream).read_line(&mut request)?;
     let replica = &replicas[0];
@@ -129,7 +129,7 @@ fn answer(mut stream: TcpStream, replicas: &[Handle<Store>], founders: &[String]
             }
             let leader = replica.status().and_then(|status| status.leader);
             let address = leader.and_then(|id| replica.members().remove(&id));
-            let position = founders.iter().position(|founder| Some(founder) == address.as_ref());
+            let position = seeds.iter().position(|seed| Some(seed) == address.as_ref());
             position.map_or(0, |position| position + 1).to_string()
         }
         ["snapshot"] => replica.snapshot().wait().map(|()| String::new())?,

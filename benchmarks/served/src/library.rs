@@ -63,9 +63,9 @@ impl Setup<'_> {
             None => build(&workspace, "library")?,
         };
         // With a delay, a server's peers know it by the address of its proxy.
-        let mut founders = Vec::new();
+        let mut seeds = Vec::new();
         for address in ADDRESSES {
-            founders.push(match self.delay {
+            seeds.push(match self.delay {
                 Some(delay) => delay::proxy(address, delay)?,
                 None => address.to_string(),
             });
@@ -76,7 +76,7 @@ impl Setup<'_> {
             command.arg(dir.join((index + 1).to_string()));
             command.args([1 + self.more_groups, self.state_bytes].map(|number| number.to_string()));
             command.arg(if self.is_persistent { "persistent" } else { "plain" });
-            command.arg(control).arg(ADDRESSES[index]).arg(&founders[index]).args(&founders);
+            command.arg(control).arg(ADDRESSES[index]).arg(&seeds[index]).args(&seeds);
             command.envs(self.preload.map(|library| ("LD_PRELOAD", library)));
             processes.push(Process::spawn(command)?);
         }
@@ -237,7 +237,7 @@ fn write_during_snapshot() -> Result<Run> {
 
 fn snapshot(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
     let servers = Setup { state_bytes: 100_000_000, ..Setup::default() }.start(dir)?;
-    // We measure a group that has been running for a while, and not what its founding has left.
+    // We measure a group that has been running for a while, and not one that was just bootstrapped.
     for _ in 0..2 {
         write_during_snapshot()?;
     }

@@ -22,7 +22,7 @@ use crate::node::{self, Node};
 use crate::placement;
 use crate::scenario::{Placement, Setup};
 
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(50);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// How many commands are applied between two snapshots. A replica keeps the log back to the snapshot
 /// before the latest one, so it holds up to twice as many.
 const SNAPSHOT_DELTA: usize = RETAINED / 2;
@@ -71,7 +71,7 @@ fn start<C: Command>(parts: Parts<C, Message<Transition<C>, State>>) {
         parts.network,
         parts.machine,
         Transition::noop(),
-        HEARTBEAT_TIMEOUT,
+        HEARTBEAT_INTERVAL,
         election_timeout_range(parts.id),
     );
     let outcome = replica.with_snapshots(SNAPSHOT_DELTA).start(parts.messages, parts.transitions);
@@ -148,7 +148,7 @@ impl<C: Command> Pure<C> {
         let voters = (0..node::REPLICAS).collect();
         let noop = Transition::noop();
         Self {
-            raft: Raft::new(id, voters, noop, HEARTBEAT_TIMEOUT, least..=greatest, id as u64),
+            raft: Raft::new(id, voters, noop, HEARTBEAT_INTERVAL, least..=greatest, id as u64),
             has_input: false,
             applied_since_snapshot: 0,
         }

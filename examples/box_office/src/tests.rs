@@ -43,9 +43,9 @@ fn start_in_a_pod() -> Result<little_raft_cluster::Handle<Show>> {
 
     let address = format!("{}.office:7000", std::env::var("HOSTNAME")?);
     let host = Host::open_with("/data", "box-office", &address, Transport::tcp_at("0.0.0.0:7000"))?;
-    let founders = (0..3).map(|number| format!("office-{number}.office:7000"));
+    let seeds = (0..3).map(|number| format!("office-{number}.office:7000"));
     let replica =
-        host.start("show", Config::new(founders).bootstrapping().joining(), Show::new(80))?;
+        host.start("show", Config::new(seeds).bootstrapping().joining(), Show::new(80))?;
     Ok(replica)
 }
 

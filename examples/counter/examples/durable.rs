@@ -18,8 +18,8 @@ impl State for Counter {
 fn main() -> Result<(), Box<dyn Error>> {
     let port = env::args().nth(1).ok_or("name a port: 7001, 7002 or 7003")?;
     let host = Host::open(format!("data/{port}"), "counter", &format!("127.0.0.1:{port}"))?;
-    let founders = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
-    let replica = host.start("main", Config::new(founders).bootstrapping(), Counter::default())?;
+    let seeds = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
+    let replica = host.start("main", Config::new(seeds).bootstrapping(), Counter::default())?;
     for line in stdin().lines() {
         if let Ok(amount) = line?.parse() { println!("{:?}", replica.submit(amount).wait()); }
     }

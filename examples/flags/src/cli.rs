@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-const USAGE: &str = "usage: flags DIR HTTP_ADDRESS RAFT_ADDRESS FOUNDER...";
+const USAGE: &str = "usage: flags DIR HTTP_ADDRESS RAFT_ADDRESS SEED...";
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -30,8 +30,8 @@ pub(crate) fn main() -> ExitCode {
 /// Serves until a shard fails.
 #[tokio::main]
 async fn run(arguments: &[String]) -> Result<()> {
-    let [dir, http, address, founders @ ..] = arguments else { return Err(USAGE.into()) };
-    let mut config = Config::new(founders).bootstrapping();
+    let [dir, http, address, seeds @ ..] = arguments else { return Err(USAGE.into()) };
+    let mut config = Config::new(seeds).bootstrapping();
     config.call_timeout = Duration::from_secs(5);
     config.snapshot_bytes = setting("SNAPSHOT_BYTES", config.snapshot_bytes)?;
     let host = Host::open(dir, "flags", address)?;

@@ -27,7 +27,7 @@ impl Drop for Process {
 struct Cluster {
     running: BTreeMap<usize, Process>,
     dir: TempDir,
-    founders: [String; 3],
+    seeds: [String; 3],
     web: Web,
 }
 
@@ -36,11 +36,11 @@ struct Cluster {
 struct Web([String; 3]);
 
 impl Cluster {
-    fn found() -> Cluster {
+    fn bootstrap() -> Cluster {
         let mut cluster = Cluster {
             running: BTreeMap::new(),
             dir: tempfile::tempdir().unwrap(),
-            founders: IDS.map(|_| free_address()),
+            seeds: IDS.map(|_| free_address()),
             web: Web(IDS.map(|_| free_address())),
         };
         for id in IDS {
@@ -53,7 +53,7 @@ impl Cluster {
         self.running.remove(&id);
         let mut command = Command::new(program);
         command.arg(self.dir.path().join(id.to_string())).arg(&self.web.0[id - 1]);
-        command.arg(&self.founders[id - 1]).args(&self.founders);
+        command.arg(&self.seeds[id - 1]).args(&self.seeds);
         command.env("SNAPSHOT_BYTES", "4000").env("RUST_LOG", "error");
         self.running.insert(id, Process(command.spawn().unwrap()));
     }
@@ -141,7 +141,7 @@ impl Drop for SetOnDrop<'_> {
 
 #[test]
 fn no_write_is_lost_or_repeated_through_kills_and_a_rolling_upgrade() {
-    let mut cluster = Cluster::found();
+    let mut cluster = Cluster::bootstrap();
     let web = cluster.web.clone();
     let names = Vec::from_iter((0..8).map(|number| format!("counter-{number}")));
     for name in &names {
@@ -187,7 +187,7 @@ fn no_write_is_lost_or_repeated_through_kills_and_a_rolling_upgrade() {
 
 #[test]
 fn a_command_that_comes_too_early_only_affects_the_old_processes_until_their_upgrade() {
-    let mut cluster = Cluster::found();
+    let mut cluster = Cluster::bootstrap();
     let web = cluster.web.clone();
     web.wait_for_event(2, r#""dark":{"value":"on"}"#, || {
         drop(web.insist(3, "PUT", "/flags/dark", "on"))

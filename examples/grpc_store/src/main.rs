@@ -34,9 +34,9 @@ enum Command {
         /// Where its peers and clients reach it
         #[arg(value_name = "HOST:PORT")]
         address: String,
-        /// The addresses of all founders. A replica that is not among them waits until it is added
+        /// The addresses of all initial members. Any other replica waits until it is added
         #[arg(required = true)]
-        founders: Vec<String>,
+        seeds: Vec<String>,
     },
     /// Send a request to any member
     Ask {
@@ -77,18 +77,18 @@ async fn main() {
 
 async fn run(command: Command) -> Result<(), Box<dyn Error>> {
     match command {
-        Command::Serve { dir, address, founders } => serve(dir, &address, founders).await?,
+        Command::Serve { dir, address, seeds } => serve(dir, &address, seeds).await?,
         Command::Ask { address, request } => ask(&address, request).await?,
     }
     Ok(())
 }
 
-async fn serve(dir: PathBuf, address: &str, founders: Vec<String>) -> Result<(), Box<dyn Error>> {
+async fn serve(dir: PathBuf, address: &str, seeds: Vec<String>) -> Result<(), Box<dyn Error>> {
     let own = address.to_socket_addrs()?.next().ok_or("the host has no address")?;
     let host = Host::open_with(dir, "store", address, transport())?;
     // This blocks while the state loads, but we have nothing else to do until then.
     let replica =
-        Arc::new(host.start("main", Config::new(founders).bootstrapping(), Map::default())?);
+        Arc::new(host.start("main", Config::new(seeds).bootstrapping(), Map::default())?);
     let serving = Server::builder()
         .http2_keepalive_interval(Some(PATIENCE))
         .add_service(PeerServer::new(PeerService { host }))

@@ -18,7 +18,7 @@ impl Drop for Process {
     }
 }
 
-/// Starts the replica with this number, counting from 1. The first three are the founders.
+/// Starts the replica with this number, counting from 1. The first three are the initial members.
 fn start(dir: &Path, addresses: &[String], number: usize) -> Process {
     let mut command = Command::new(PROGRAM);
     command.arg("serve").arg(dir.join(number.to_string()));

@@ -21,7 +21,7 @@ struct Process {
 
 struct Cluster {
     dir: TempDir,
-    /// The last one is not a founder.
+    /// The last one is not an initial member.
     addresses: [String; 4],
     processes: [Mutex<Option<Process>>; 4],
     /// Their IDs, with which we can kill them in the middle of a request.
@@ -126,7 +126,7 @@ fn no_write_is_lost_or_applied_twice() {
             wait_for_writes(20);
             cluster.start(number);
         }
-        // By now, the log is compacted, so this one needs an export.
+        // By now, the log is compacted, so this one needs a snapshot.
         cluster.start(3);
         wait_for("the fourth replica", || cluster.ask(3, "get list"));
         wait_for_writes(20);

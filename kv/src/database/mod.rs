@@ -85,7 +85,7 @@ pub struct Database {
 /// The channel on which a request gets its result.
 type Reply<T> = oneshot::Sender<Result<T, Failure>>;
 
-/// This node's latest store, or `None` during an import.
+/// This node's latest store, or `None` while it loads a snapshot.
 type Stores = watch::Receiver<Option<Arc<Store>>>;
 
 /// The parts of the node's status that requests need, in a form that is cheap to read.

@@ -3,7 +3,7 @@
 //! The digest is the sum of the elements' hashes, so it does not depend on their order, and a write
 //! can update it in constant time. The store keeps one over its keys and leases. We save it in
 //! every checkpoint and export, and verify it when we load those, since that reads all keys anyway.
-//! It also goes into the outcome of every command, which the nodes compare with each other.
+//! The library's consistency check also compares it between the nodes, along with the revision.
 //!
 //! It covers each value through the checksum in its key's entry, so an update does not have to read
 //! the old value from disk. The digest protects against accidents, not attackers, and misses about

@@ -231,7 +231,7 @@ fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
         for () in requests {
             let _ = file.sync_data();
         }
-        // The database has been closed. If it has also been deleted, an import is about to need
+        // The database has been closed. If it has also been deleted, a snapshot is about to need
         // its space, but any remaining reader would keep the file alive. Truncating frees it now.
         if file.metadata().is_ok_and(|file| file.nlink() == 0) {
             let _ = file.set_len(0);

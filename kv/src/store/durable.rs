@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_that_lacks_a_key_of_its_summary_is_not_imported() {
+    fn an_export_that_lacks_a_key_of_its_summary_is_not_loaded() {
         let dir = TempDir::new().unwrap();
         let mut store = DurableStore::open(dir.path()).unwrap();
         apply(&mut store, swap(&["a", "b"]));
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_with_a_changed_value_is_not_imported() {
+    fn an_export_with_a_changed_value_is_not_loaded() {
         let dir = TempDir::new().unwrap();
         let mut export = Vec::new();
         store_with(&dir, "brown fox").store().export(&mut export).unwrap();
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_sends_the_readers_of_the_old_file_away_without_calling_it_damaged() {
+    fn loading_a_snapshot_sends_the_readers_of_the_old_file_away_without_calling_it_damaged() {
         let dirs = [(); 2].map(|()| TempDir::new().unwrap());
         let mut export = Vec::new();
         store_with(&dirs[0], "new").store().export(&mut export).unwrap();

@@ -1,9 +1,9 @@
-//! Exports and imports the whole store as a stream, for a follower's snapshot or a backup.
+//! Exports and loads the whole store as a stream, for a follower's snapshot or a backup.
 //!
 //! We do not copy the file itself, which contains garbage and free pages. The stream is a sequence
 //! of protobuf messages, each prefixed with its length: the summary, the leases, the keys as they
 //! were before the history starts, the history, and an end marker. Compacted changes are left out.
-//! Importing replays those changes, which rebuilds the index and the history together.
+//! Loading an export replays those changes, which rebuilds the index and the history together.
 
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{GrantPermissionRequest, Permission};

@@ -569,7 +569,7 @@ impl Store {
         self.history.disk().fuse.check()
     }
 
-    /// Like [`check`](Self::check), but a file that was closed for an import does not count.
+    /// Like [`check`](Self::check), but a file that was closed to load a snapshot does not count.
     pub(crate) fn damage(&self) -> Option<DiskError> {
         self.history.disk().fuse.damage()
     }

@@ -448,7 +448,7 @@ async fn etcds_data_is_never_passed_over() {
     wait_for_advice(&nodes.http[0]).await;
     nodes.kill(0);
 
-    // The founder without etcd's data does not create an empty cluster either.
+    // The initial member without etcd's data does not create an empty cluster either.
     spawn(nodes, 0, &lines[0]);
     spawn(nodes, 1, &lines[1]);
     wait_for_advice(&nodes.http[1]).await;

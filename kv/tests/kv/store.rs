@@ -40,7 +40,7 @@ impl Replica {
         Replica { durable: DurableStore::open(dir.path()).unwrap(), dir }
     }
 
-    fn imported(mut export: &[u8]) -> StoreResult<Replica> {
+    fn from_snapshot(mut export: &[u8]) -> StoreResult<Replica> {
         let mut new = Replica::new();
         new.durable.restore(&mut export)?;
         new.checkpoint();
@@ -216,7 +216,7 @@ fn the_store_behaves_like_a_map_and_remembers_each_revision() {
                 past.push(map.clone());
             }
             match random.below(20) {
-                0 => store = Replica::imported(&store.snapshot()).unwrap(),
+                0 => store = Replica::from_snapshot(&store.snapshot()).unwrap(),
                 1 | 2 => store.checkpoint(),
                 3 => {
                     store.checkpoint();
@@ -422,7 +422,7 @@ fn an_export_and_a_checkpoint_have_everything() {
     let revisions = [0, 3, 4, 5, 6].map(|revision| read(&mut store, revision));
     let bytes = store.snapshot();
     store.checkpoint();
-    for mut loaded in [Replica::imported(&bytes).unwrap().reopened(), store.reopened()] {
+    for mut loaded in [Replica::from_snapshot(&bytes).unwrap().reopened(), store.reopened()] {
         assert_eq!((loaded.snapshot(), loaded.size_with_history()), (bytes.clone(), size));
         assert_eq!([0, 3, 4, 5, 6].map(|revision| read(&mut loaded, revision)), revisions);
         assert!(read(&mut loaded, 3).unwrap_err().contains("compacted"));
@@ -435,7 +435,7 @@ fn an_export_and_a_checkpoint_have_everything() {
         assert_eq!(loaded.reopened().lease_count(), 0);
     }
     for length in [0, 5, 40, bytes.len() / 2, bytes.len() - 1] {
-        assert!(Replica::imported(&bytes[..length]).is_err(), "{length}");
+        assert!(Replica::from_snapshot(&bytes[..length]).is_err(), "{length}");
     }
 }
 
@@ -554,8 +554,10 @@ fn a_large_delete_is_whole_at_every_stage_of_being_written() {
     let (deletions, _) = history_of(&store, 3);
     let expected = |key| format!("3 a{key:05} Some(b\"{key}\") None");
     assert!(deletions.into_iter().eq((2000..16_000).map(expected)));
-    // An import replays the deletions one by one.
-    assert!(history_of(&Replica::imported(&store.snapshot()).unwrap(), 0) == history_of(&store, 0));
+    // Loading an export replays the deletions one by one.
+    assert!(
+        history_of(&Replica::from_snapshot(&store.snapshot()).unwrap(), 0) == history_of(&store, 0)
+    );
 
     // Each put writes another slice. The second one is lost in a crash, along with its slice.
     for round in 0..8 {
@@ -776,7 +778,7 @@ fn the_store_is_deterministic() {
     let retention = Retention { milliseconds: 3000, quota_bytes: 8000 };
     for seed in 0..std::env::var("KV_SEEDS").map_or(10, |seeds| seeds.parse().unwrap()) {
         let mut random = Random(seed);
-        let [mut steady, mut crashing, mut importing] = [(); 3].map(|()| Replica::new());
+        let [mut steady, mut crashing, mut restoring] = [(); 3].map(|()| Replica::new());
         let mut since_checkpoint = Vec::new();
         let mut time = second(0);
         for _ in 0..100 {
@@ -786,13 +788,13 @@ fn the_store_is_deterministic() {
                 at(time, || store.call(vec![command.clone()], retention))
             };
             let expected = call(&mut steady, time, command);
-            for other in [&mut crashing, &mut importing] {
+            for other in [&mut crashing, &mut restoring] {
                 assert_eq!(call(other, time, command), expected, "seed {seed}");
                 assert_eq!(other.durable.digest().unwrap(), steady.durable.digest().unwrap());
             }
             since_checkpoint.push((time, command));
             match random.below(20) {
-                0 => importing.durable.restore(&mut &steady.snapshot()[..]).unwrap(),
+                0 => restoring.durable.restore(&mut &steady.snapshot()[..]).unwrap(),
                 1 | 2 => {
                     crashing.checkpoint();
                     since_checkpoint.clear();
@@ -912,7 +914,7 @@ fn an_export_of_another_format_version_is_refused() {
     let mut export = Replica::new().snapshot();
     // Skip the summary's length and the tag of its first field.
     export[5] += 1;
-    let error = Replica::imported(&export).err().unwrap();
+    let error = Replica::from_snapshot(&export).err().unwrap();
     assert!(error.to_string().contains("has format version 2"), "{error}");
 }
 
@@ -946,7 +948,7 @@ fn the_smallest_disk_limits_keys_and_history_until_keys_are_deleted() {
     assert!(store.size_with_history() <= 3 << 20);
     put(&mut store, "b", &megabyte(0));
     put(&mut store, "c", &megabyte(0));
-    let mut store = Replica::imported(&store.snapshot()).unwrap().reopened();
+    let mut store = Replica::from_snapshot(&store.snapshot()).unwrap().reopened();
     assert!(!put_bytes(&mut store, b"d".to_vec(), Bytes::new()));
     assert_eq!(store.alarms(), [3].into());
     transact(&mut store, vec![delete_op("c")]).unwrap();
@@ -1071,7 +1073,7 @@ fn roles_are_refused_before_they_outgrow_an_export() {
     let mut add = |letter| act(&mut store, Action::AddRole(megabyte(letter)));
     let added = (0..26).take_while(|letter| matches!(add(*letter), CommandResult::Done(_)));
     assert_eq!(added.count(), 15);
-    Replica::imported(&store.snapshot()).unwrap();
+    Replica::from_snapshot(&store.snapshot()).unwrap();
 }
 
 #[test]

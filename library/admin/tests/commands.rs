@@ -48,10 +48,10 @@ struct Program {
 }
 
 impl Machines {
-    fn new(founders: usize, others: usize) -> Machines {
+    fn new(initial_members: usize, others: usize) -> Machines {
         let addresses =
-            Vec::from_iter((0..founders + others).map(|_| test_support::free_address()));
-        let config = Config::new(&addresses[..founders]).bootstrapping();
+            Vec::from_iter((0..initial_members + others).map(|_| test_support::free_address()));
+        let config = Config::new(&addresses[..initial_members]).bootstrapping();
         Machines { parent: TempDir::new().unwrap(), addresses, config }
     }
 
@@ -112,7 +112,7 @@ fn wait_until(mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
-fn the_probes_and_the_status_follow_a_group_from_its_founding_to_a_lost_quorum() {
+fn the_probes_and_the_status_follow_a_group_from_its_bootstrap_to_a_lost_quorum() {
     let machines = Machines::new(3, 0);
     assert!(machines.fail(0, "status").contains("no program is running"));
     let _first = machines.start(0);
@@ -358,17 +358,17 @@ fn inspect_notices_a_damaged_snapshot() {
 #[test]
 fn only_the_owner_can_reach_the_socket_and_nonsense_there_does_no_harm() {
     let dir = TempDir::new().unwrap();
-    let folder = dir.path().join("admin");
-    fs::create_dir(&folder).unwrap();
-    for open in [PathBuf::from(dir.path()), folder.clone()] {
+    let admin_dir = dir.path().join("admin");
+    fs::create_dir(&admin_dir).unwrap();
+    for open in [PathBuf::from(dir.path()), admin_dir.clone()] {
         fs::set_permissions(open, Permissions::from_mode(0o777)).unwrap();
     }
     let host = Host::open(&dir, "test", "127.0.0.1:0").unwrap();
     let _admin = Admin::open(host.clone()).unwrap();
-    assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
+    assert_eq!(fs::metadata(&admin_dir).unwrap().permissions().mode() & 0o777, 0o700);
     assert!(Admin::open(host).is_err());
     for (request, expected) in [("nonsense\n", "Failed"), ("\"Health\"\n", "Health")] {
-        let mut stream = UnixStream::connect(folder.join("socket")).unwrap();
+        let mut stream = UnixStream::connect(admin_dir.join("socket")).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();

@@ -23,7 +23,8 @@ pub(crate) fn accept_schema(sandbox: &Sandbox) -> StoreResult<()> {
     connection.execute_batch("SAVEPOINT flush; RELEASE flush")?;
     sandbox.reset_deferred_keys()?;
     sandbox.reload_schema()?;
-    // This fails if a virtual table cannot be opened, which an export would take for damage.
+    // This fails if a virtual table cannot be opened, which would look like damage when we take a
+    // snapshot.
     connection.prepare("PRAGMA integrity_check")?;
     sandbox.check_writes()?;
     schema::check_stored_columns(connection)

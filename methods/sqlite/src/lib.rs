@@ -91,8 +91,8 @@ macro_rules! durable {
                     Some(store::engine())
                 }
 
-                fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
-                    store::unpack(export, file)
+                fn unpack(snapshot: &mut dyn Read, file: &Path) -> StoreResult<()> {
+                    store::unpack(snapshot, file)
                 }
 
                 fn adopt(&mut self, file: &Path) -> StoreResult<u32> {

@@ -4,7 +4,7 @@
 //! overwrites a row that it deletes. But when it moves a row to another page, it may leave a copy
 //! in the unused middle of the old one, and a page that it reuses for the end of a long value keeps
 //! the rest of its earlier content. We overwrite both. `VACUUM INTO` would do that too, but it
-//! cannot run in the transaction that keeps an export at its checkpoint.
+//! cannot run in the transaction that keeps a snapshot at its checkpoint.
 //!
 //! The layout of a page is in <https://sqlite.org/fileformat2.html>, sections 1.6 and 1.7.
 

@@ -26,8 +26,8 @@ use std::sync::{Arc, OnceLock};
 const FILE: &str = "db.sqlite";
 const LOG_FILE: &str = "db.sqlite-wal";
 const INDEX_FILE: &str = "db.sqlite-shm";
-/// How the names of the temporary files of exports begin.
-const EXPORT_PREFIX: &str = "export-";
+/// How the names of the temporary files of snapshots begin.
+const SNAPSHOT_PREFIX: &str = "export-";
 
 /// The oldest SQLite that we test, which is the one in rusqlite 0.42.
 const OLDEST_SQLITE: i32 = 3_054_001;
@@ -331,8 +331,8 @@ pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
 pub fn open_with(dir: &Path, migrations: Migrations, extend: Extend) -> StoreResult<Database> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        // A crash during an export left this behind.
-        if entry.file_name().to_string_lossy().starts_with(EXPORT_PREFIX) {
+        // A crash during a snapshot left this behind.
+        if entry.file_name().to_string_lossy().starts_with(SNAPSHOT_PREFIX) {
             fs::remove_file(entry.path())?;
         }
     }
@@ -378,12 +378,13 @@ pub fn checkpoint(
     Ok(())
 }
 
-/// The export is a SQLite file. SQLite can only copy pages to another database, so they take a
+/// The snapshot is a SQLite file. SQLite can only copy pages to another database, so they take a
 /// detour through a temporary file.
 pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
     let snapshot = database.snapshot()?;
-    // We open all files now, because the node may delete the directory before the export has run.
-    let file = tempfile::Builder::new().prefix(EXPORT_PREFIX).tempfile_in(database.dir()?)?;
+    // We open all files now, because the node may delete the directory before the snapshot is
+    // written.
+    let file = tempfile::Builder::new().prefix(SNAPSHOT_PREFIX).tempfile_in(database.dir()?)?;
     let mut copy = Connection::open(file.path())?;
     copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     Ok(Box::new(move |to| {
@@ -408,7 +409,7 @@ pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
     }))
 }
 
-/// Fails if a page is damaged, or if an index does not match its table. An export would carry that
+/// Fails if a page is damaged, or if an index does not match its table. A snapshot would carry that
 /// damage to followers and into backups, until a single call could stop a quorum.
 fn check_structure(connection: &Connection) -> StoreResult<()> {
     /// `integrity_check` also complains about things that plain SQL can cause: values that violate
@@ -432,14 +433,14 @@ fn check_structure(connection: &Connection) -> StoreResult<()> {
     Ok(())
 }
 
-/// Replaces the database by an export.
+/// Replaces the database by a snapshot.
 pub fn restore(database: &mut Database, from: &mut dyn Read) -> StoreResult<()> {
     database.replace_file(|path| Ok(write_durably(path, from)?))?;
     if !database.has_own_tables()? {
-        return Err("it is not the export of a replicated SQLite database".into());
+        return Err("it is not the snapshot of a replicated SQLite database".into());
     }
     database.resume()?;
-    // These came along with the pages, and belong to the node that made the export.
+    // These came along with the pages, and belong to the node that made the snapshot.
     database.sandbox.connection.execute("DELETE FROM little_raft_records", [])?;
     // The redo log has none of this, so it must not stay in the open transaction.
     checkpoint(database, &Records::new(), &[])
@@ -514,9 +515,9 @@ pub fn engine() -> &'static str {
     })
 }
 
-/// Writes an export to a file, without our own tables.
-pub fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
-    write_durably(file, export)?;
+/// Writes a snapshot to a file, without our own tables.
+pub fn unpack(snapshot: &mut dyn Read, file: &Path) -> StoreResult<()> {
+    write_durably(file, snapshot)?;
     let connection = Connection::open(file)?;
     // In WAL mode, even a reader would have to create files beside it.
     connection.execute_batch("PRAGMA journal_mode = DELETE; PRAGMA secure_delete = ON")?;

@@ -35,7 +35,7 @@ pub(crate) trait AnyService: Sync {
     fn create(&self) -> Box<dyn AnyState>;
     fn load(&self, from: &mut dyn Read) -> StoreResult<Box<dyn AnyState>>;
     fn program(&self) -> Program;
-    fn open_machine(&self, dir: &Path) -> io::Result<Apply>;
+    fn open_store(&self, dir: &Path) -> io::Result<Apply>;
 }
 
 /// See [`Service`] and [`Kind`].
@@ -92,7 +92,7 @@ impl<S: Service> AnyService for Check<S> {
         Program::of::<S>()
     }
 
-    fn open_machine(&self, dir: &Path) -> io::Result<Apply> {
+    fn open_store(&self, dir: &Path) -> io::Result<Apply> {
         let mut store = ServiceStore::<S>::open(dir)?;
         Ok(Box::new(move |action| store.apply(Command::new(action), 1)))
     }

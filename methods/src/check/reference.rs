@@ -44,8 +44,8 @@ pub(crate) enum Defect {
     CannotBeLoaded,
     /// After a crash, a durable state is not as of its checkpoint.
     NotAtCheckpoint,
-    /// The export of a durable state has changes that were made after it began.
-    LateExport,
+    /// The snapshot of a durable state has changes that were made after it began.
+    LateSnapshot,
     /// A state that was restored from a snapshot leads to another result.
     LostInSnapshot,
     /// Two instances return different results for the same calls.
@@ -210,7 +210,9 @@ impl<'s> Instance<'s> {
         }
         if self.fingerprint() != before {
             let how = if is_killed { "its process was killed" } else { "it was dropped" };
-            return Err(format!("after {how}, its export differs from the one at the checkpoint"));
+            return Err(format!(
+                "after {how}, its snapshot differs from the one at the checkpoint"
+            ));
         }
         Ok(())
     }
@@ -237,15 +239,15 @@ impl<'s> Instance<'s> {
             .flatten()
             .map_err(|error| Failure::new(Defect::CannotBeSerialized, index, error))?;
         self.load(index, &bytes)?;
-        // Equal states may export different bytes, so only the loaded states can tell.
+        // Equal states may write different bytes, so only the loaded states can tell.
         if let Some(undisturbed) = undisturbed
             && undisturbed != bytes
         {
             let late = self.fingerprint();
             self.load(index, &undisturbed)?;
             if self.fingerprint() != late {
-                let what = "the export contains the next call";
-                return Err(Failure::new(Defect::LateExport, index, what));
+                let what = "the snapshot contains the next call";
+                return Err(Failure::new(Defect::LateSnapshot, index, what));
             }
         }
         Ok(())
@@ -423,7 +425,7 @@ pub(crate) fn shorten<S: Clone>(
     let mut steps = steps.to_vec();
     let mut failure = failure;
     // A snapshot step looks at the call after it.
-    let needs_next = matches!(failure.defect, Defect::NotAtCheckpoint | Defect::LateExport);
+    let needs_next = matches!(failure.defect, Defect::NotAtCheckpoint | Defect::LateSnapshot);
     let length = |failure: &Failure| failure.at + 1 + usize::from(needs_next);
     steps.truncate(length(&failure));
     let mut size = steps.len() / 2;

@@ -21,16 +21,16 @@ const STOP_ADVICE: &str = "\
 arguments or the data, so every node would stop at it, and would stop again after each restart.
 Return it to the caller instead.";
 
-const LATE_EXPORT_ADVICE: &str = "\
+const LATE_SNAPSHOT_ADVICE: &str = "\
 `Durable::snapshot` must take its view of the store before it returns, because the function that it
-returns runs later, on another thread. A node that imports this export would apply the call twice.";
+returns runs later, on another thread. A node that loads this snapshot would apply the call twice.";
 
-const EXPORT_ADVICE: &str = "\
-A node imports an export when it is new or has fallen far behind, and backups are exports too.
+const DURABLE_SNAPSHOT_ADVICE: &str = "\
+A node loads a snapshot when it is new or has fallen far behind, and backups are snapshots too.
 `Durable::restore` must restore everything that the methods depend on. Look for
-- keys or IDs that the export leaves out, and that the import assigns again;
+- keys or IDs that the snapshot leaves out, and that `restore` assigns again;
 - one of the store's own counters, such as the next ID;
-- a table that the export forgets, or a field that is kept outside the store.";
+- a table that the snapshot forgets, or a field that is kept outside the store.";
 
 const TIMER_ADVICE: &str = "\
 The cluster calls a `#[call_at(…)]` method when it is due. The method must change the state so that
@@ -65,7 +65,7 @@ serialized.";
 
 const DURABLE_DETERMINISM_ADVICE: &str = "\
 That includes what the store does for them, such as a default value that reads the clock. If equal
-states may export different bytes, implement `Durable::digest`.";
+states may write different bytes, implement `Durable::digest`.";
 
 const DETERMINISM_ADVICE: &str = "\
 Every node runs the methods, so they must be deterministic. They may use only the state and their
@@ -103,7 +103,7 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
         Defect::Panics => format!("`{failing}` panics."),
         Defect::MigrationFails => format!("`{name}` cannot be migrated."),
         Defect::StopsNodes => format!("`{failing}` stops every node."),
-        Defect::LateExport => format!("`{name}::snapshot` takes its view too late."),
+        Defect::LateSnapshot => format!("`{name}::snapshot` takes its view too late."),
         Defect::StaysDue => format!("`{name}` has a timer that stays due."),
         Defect::UnreadableArguments => {
             format!("`{failing}` cannot be called: nodes cannot read its arguments.")
@@ -133,10 +133,10 @@ fn advice(defect: Defect, is_durable: bool) -> &'static str {
         Defect::CannotBeSerialized | Defect::CannotBeLoaded | Defect::LostInSnapshot
             if is_durable =>
         {
-            EXPORT_ADVICE
+            DURABLE_SNAPSHOT_ADVICE
         }
         Defect::StopsNodes => STOP_ADVICE,
-        Defect::LateExport => LATE_EXPORT_ADVICE,
+        Defect::LateSnapshot => LATE_SNAPSHOT_ADVICE,
         Defect::Panics | Defect::MigrationFails => PANIC_ADVICE,
         Defect::StaysDue => TIMER_ADVICE,
         Defect::QueryWrites => QUERY_ADVICE,
@@ -228,7 +228,7 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
         Defect::StopsNodes => vec![format!("calls `or_stop`: {what}")],
         Defect::CannotBeSerialized
         | Defect::CannotBeLoaded
-        | Defect::LateExport
+        | Defect::LateSnapshot
         | Defect::NotAtCheckpoint
         | Defect::StaysDue
         | Defect::MigrationFails

@@ -244,7 +244,7 @@ impl<'s> Upgrade<'s> {
     /// raises the version. It must still find the state migrated, and due timers called.
     fn run_shared_entry(&self, events: &[Event]) -> Option<Failure> {
         let dir = TempDir::new().ok()?;
-        let mut store = self.new.open_machine(dir.path()).ok()?;
+        let mut store = self.new.open_store(dir.path()).ok()?;
         let mut apply = |time, actions: &[Action<'_>]| {
             let mut last = Outcome::Applied;
             for action in [&Action::Stamp(Some(Stamp { time, era: 0 }))].into_iter().chain(actions)

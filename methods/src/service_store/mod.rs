@@ -18,7 +18,6 @@ mod tests;
 use crate::command::{Action, Command, Outcome, Stamp, Step};
 use crate::context::{Context, MachineFailure, microseconds};
 use crate::error::CallError;
-use crate::folder::Folder;
 use crate::header::{Header, Program, Trial, check_version};
 use crate::keys::{Ending, Key};
 use crate::migration::{migrate, migrate_on_trial};
@@ -26,6 +25,7 @@ use crate::records::{Own, position_record};
 use crate::service::{NoResult, Reply, Service, no_arguments};
 use crate::shared::{Shared, Summary};
 use crate::state::Kind;
+use crate::state_dir::StateDir;
 use crate::timers::{call_due, stays_due};
 use little_raft_cluster::store::outdated;
 use little_raft_cluster::{Position, SnapshotWriter, Store, StoreError, StoreResult, Term};
@@ -57,7 +57,7 @@ pub struct ServiceStore<S: Service> {
 struct Inner<S> {
     state: S,
     /// `None` for a state in memory. It must be dropped after `state`.
-    folder: Option<Folder>,
+    state_dir: Option<StateDir>,
     own: Own,
     position: Option<Position>,
     /// Since when there have been changes that no checkpoint has.
@@ -133,7 +133,7 @@ impl<S: Service> ServiceStore<S> {
         Ok(before)
     }
 
-    /// A view and an export only see what a checkpoint has. The library does not stop for an error
+    /// A view and a snapshot only see what a checkpoint has. The library does not stop for an error
     /// of either, but a state whose checkpoint has failed is of no more use.
     fn save_for_reader(&self, inner: &mut Inner<S>) -> StoreResult<()> {
         check_not_failed(&self.shared)?;
@@ -209,8 +209,8 @@ impl<S: Service> Store for ServiceStore<S> {
 
 impl<S: Service> Inner<S> {
     fn open(dir: &Path) -> StoreResult<Inner<S>> {
-        let (folder, state) = if S::Kind::IS_DURABLE {
-            Folder::open(dir, S::Kind::open).map(|(folder, state)| (Some(folder), state))?
+        let (state_dir, state) = if S::Kind::IS_DURABLE {
+            StateDir::open(dir, S::Kind::open).map(|(state_dir, state)| (Some(state_dir), state))?
         } else {
             (None, S::Kind::open(dir)?)
         };
@@ -218,7 +218,7 @@ impl<S: Service> Inner<S> {
         own.header.check_usable::<S>()?;
         let mut inner = Inner {
             state,
-            folder,
+            state_dir,
             own,
             position,
             // `Durable::open` may have created tables, and `adopt` may fill them.
@@ -237,9 +237,9 @@ impl<S: Service> Inner<S> {
         let own = Own::read(from)?;
         own.header.check_usable::<S>()?;
         let mut load = |dir: &Path| S::Kind::load(dir, from, S::UNCHECKED_FIELDS);
-        match &mut self.folder {
+        match &mut self.state_dir {
             None => self.state = load(Path::new(""))?,
-            Some(folder) => folder.replace(&mut self.state, |dir| {
+            Some(state_dir) => state_dir.replace(&mut self.state, |dir| {
                 let mut state = load(dir)?;
                 let mut records = own.to_records();
                 records.extend(self.position.map(position_record));
@@ -520,6 +520,8 @@ impl Read for Checksummed<'_> {
 
 impl<S: Service> fmt::Debug for ServiceStore<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Machine").field("header", &self.shared.header()).finish_non_exhaustive()
+        f.debug_struct("ServiceStore")
+            .field("header", &self.shared.header())
+            .finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! Feeds a machine the entries that a cluster would rarely produce.
+//! Feeds a service store the entries that a cluster would rarely produce.
 
 #![allow(unreachable_pub, dead_code)] // Nobody uses the generated clients.
 
@@ -100,7 +100,7 @@ impl Durable for Fragile {
     }
 }
 
-/// A machine whose cluster is at version 1, with a leader that knows the time.
+/// A store whose cluster is at version 1, with a leader that knows the time.
 struct Log<S: Service> {
     store: ServiceStore<S>,
     term: Term,
@@ -144,7 +144,7 @@ impl<S: Service> Log<S> {
         self.apply(&Action::Upgrade { after, step })
     }
 
-    /// Makes this machine the runner, and returns its verdict.
+    /// Makes this store the runner, and returns its verdict.
     fn try_migration(&mut self) -> Result<(), String> {
         let shared = self.store.shared.clone();
         self.step(Step::Prepare { runner: shared.incarnation }).unwrap();
@@ -301,23 +301,23 @@ fn a_field_that_was_dropped_on_purpose_does_not_make_a_snapshot_unreadable() {
         owner: String,
     }
     let mut log = Log::<Diary>::new();
-    let mut export = Vec::new();
-    log.store.inner.get_mut().own.write(&mut export).unwrap();
+    let mut snapshot = Vec::new();
+    log.store.inner.get_mut().own.write(&mut snapshot).unwrap();
     let earlier = Earlier { lines: vec!["kept".into()], owner: "ann".into() };
-    export.extend(little_raft_codec::encode(&earlier).unwrap());
-    log.store.restore(&mut &export[..]).unwrap();
+    snapshot.extend(little_raft_codec::encode(&earlier).unwrap());
+    log.store.restore(&mut &snapshot[..]).unwrap();
     assert_eq!(log.state().lines, ["kept"]);
 }
 
 #[test]
-fn no_edited_byte_of_an_export_causes_a_panic() {
+fn no_edited_byte_of_a_snapshot_causes_a_panic() {
     let mut log = Log::<Diary>::new();
     log.call("set_alarm", 5).unwrap();
-    let export = log.snapshot();
+    let snapshot = log.snapshot();
     let mut refused = 0;
-    for position in 0..export.len() {
+    for position in 0..snapshot.len() {
         for byte in [0, 0x7f, 0xff] {
-            let mut edited = export.clone();
+            let mut edited = snapshot.clone();
             edited[position] = byte;
             refused += usize::from(log.store.restore(&mut &edited[..]).is_err());
         }

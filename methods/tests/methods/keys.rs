@@ -113,7 +113,7 @@ fn keys_that_cannot_be_used_are_not_sent() {
 #[test]
 fn new_keys_are_refused_at_a_node_without_room_and_all_nodes_agree_on_that() {
     let cluster = Cluster::new(2);
-    let small = cluster.start_with::<Log>(0, |machine| machine.with_max_key_bytes(1)).client();
+    let small = cluster.start_with::<Log>(0, |store| store.with_max_key_bytes(1)).client();
     let large = cluster.start::<Log>(1).client();
     assert_eq!(small.with_key("first", HOUR).add("line").wait(), Ok(1));
     let refused = small.with_key("second", HOUR).add("line").wait();
@@ -126,7 +126,7 @@ fn new_keys_are_refused_at_a_node_without_room_and_all_nodes_agree_on_that() {
 #[test]
 fn there_is_room_again_when_a_key_has_expired_although_no_call_was_made() {
     let cluster = Cluster::new(1);
-    let log = cluster.start_with::<Log>(0, |machine| machine.with_max_key_bytes(1)).client();
+    let log = cluster.start_with::<Log>(0, |store| store.with_max_key_bytes(1)).client();
     let lifetime = Duration::from_millis(20);
     log.with_key("first", lifetime).add("line").wait().unwrap();
     // This is the time itself that has to pass, with a margin for the clock's readings.

@@ -73,7 +73,7 @@ fn a_slow_query_that_gets_no_view_fails_and_stops_nothing() {
 }
 
 #[test]
-fn only_the_owner_can_enter_the_folder_of_a_state() {
+fn only_the_owner_can_enter_the_directory_of_a_state() {
     let dir = tempfile::tempdir().unwrap();
     ServiceStore::<Notes>::open(dir.path().join("state")).unwrap();
     assert_eq!(fs::metadata(dir.path().join("state")).unwrap().mode() & 0o077, 0);
@@ -112,7 +112,7 @@ fn a_release_that_words_its_results_differently_has_not_diverged() {
 fn nodes_with_different_engines_say_so() {
     let cluster = Cluster::new(2);
     let first = cluster.start::<LacksMut>(0);
-    let second = cluster.start::<ExportsLate>(1);
+    let second = cluster.start::<SnapshotsLate>(1);
     let address = second.handle().address();
     wait_for_warning(&first, &format!("runs redb 5, but {address} runs redb 6"));
 }
@@ -122,9 +122,9 @@ fn the_example_passes_the_check() {
     check::<Notes>(0..2);
 }
 
-/// The example with other methods. `exports_late` and `engine` change how it is stored.
+/// The example with other methods. `is_late` and `engine` change how it is stored.
 macro_rules! variant {
-    ($name:ident, exports_late: $exports_late:expr, engine: $engine:expr, { $($methods:tt)* }) => {
+    ($name:ident, is_late: $is_late:expr, engine: $engine:expr, { $($methods:tt)* }) => {
         struct $name {
             notes: Arc<Mutex<Notes>>,
         }
@@ -151,7 +151,7 @@ macro_rules! variant {
                 self.notes().checkpoint(changed, removed)
             }
             fn snapshot(&self) -> StoreResult<WriteSnapshot> {
-                if !$exports_late {
+                if !$is_late {
                     return self.notes().snapshot();
                 }
                 let notes = self.notes.clone();
@@ -166,7 +166,7 @@ macro_rules! variant {
         }
     };
     ($name:ident { $($methods:tt)* }) => {
-        variant!($name, exports_late: false, engine: "redb 5", { $($methods)* });
+        variant!($name, is_late: false, engine: "redb 5", { $($methods)* });
     };
 }
 
@@ -230,7 +230,7 @@ variant!(StopsAtData {
     }
 });
 
-variant!(ExportsLate, exports_late: true, engine: "redb 6", {
+variant!(SnapshotsLate, is_late: true, engine: "redb 6", {
     pub fn add(&mut self, text: &str) -> u64 {
         self.notes().add(text)
     }
@@ -249,9 +249,9 @@ fn the_check_finds_a_commit_between_checkpoints_and_a_write_without_mut() {
 }
 
 #[test]
-fn the_check_finds_a_late_export_and_an_or_stop_for_an_error_of_the_data() {
-    let text = finding(|| check::<ExportsLate>(0..1));
-    assert!(text.contains("`ExportsLate::snapshot` takes its view too late"), "{text}");
+fn the_check_finds_a_late_snapshot_and_an_or_stop_for_an_error_of_the_data() {
+    let text = finding(|| check::<SnapshotsLate>(0..1));
+    assert!(text.contains("`SnapshotsLate::snapshot` takes its view too late"), "{text}");
     let text = finding(|| check::<StopsAtData>(0..1));
     assert!(text.contains("`StopsAtData::remove` stops every node"), "{text}");
     assert!(text.contains("there is no note"), "{text}");

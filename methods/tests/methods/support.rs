@@ -35,7 +35,7 @@ impl Cluster {
     }
 
     pub fn start<S: Service>(&self, id: usize) -> Replicated<S> {
-        self.start_with(id, |machine| machine)
+        self.start_with(id, |store| store)
     }
 
     pub fn start_all<S: Service, const COUNT: usize>(&self) -> [Replicated<S>; COUNT] {
@@ -46,18 +46,18 @@ impl Cluster {
         &self, id: usize, adjust: impl FnOnce(ServiceStore<S>) -> ServiceStore<S>,
     ) -> Replicated<S> {
         let host = Host::open(self.path(id), "test", &self.config.seeds[id]).unwrap();
-        let machine = adjust(ServiceStore::open(host.dir().join("state/main")).unwrap());
-        let start = |config, machine| host.start("main", config, machine);
-        Replicated::start_with(self.config.clone(), machine, start).unwrap()
+        let store = adjust(ServiceStore::open(host.dir().join("state/main")).unwrap());
+        let start = |config, store| host.start("main", config, store);
+        Replicated::start_with(self.config.clone(), store, start).unwrap()
     }
 
     /// Returns a new cluster of one node, which has the data of a backup.
     pub fn restore<S: Service>(backup: &Path) -> (Cluster, Replicated<S>) {
         let mut cluster = Cluster::new(1);
         cluster.config = cluster.config.restoring();
-        let node = cluster.start_with(0, |mut machine| {
-            backup::restore(backup, &mut machine).unwrap();
-            machine
+        let node = cluster.start_with(0, |mut store| {
+            backup::restore(backup, &mut store).unwrap();
+            store
         });
         (cluster, node)
     }
@@ -68,15 +68,15 @@ impl Cluster {
 pub fn start_for_fixtures<S: Service>(dir: &Path, backup: Option<&Path>) -> Replicated<S> {
     let transport = Transport::tcp_at("127.0.0.1:0");
     let host = Host::open_with(dir, "fixtures", "node:7000", transport).unwrap();
-    let mut machine = ServiceStore::open(dir.join("state")).unwrap();
+    let mut store = ServiceStore::open(dir.join("state")).unwrap();
     let mut config = Config::new(["node:7000"]).bootstrapping();
     config.call_timeout = PATIENCE;
     if let Some(backup) = backup {
-        backup::restore(backup, &mut machine).unwrap();
+        backup::restore(backup, &mut store).unwrap();
         config = config.restoring();
     }
-    let machine = machine.with_clock(|| UNIX_EPOCH + Duration::from_secs(1_800_000_000));
-    Replicated::start_with(config, machine, |config, it| host.start("main", config, it)).unwrap()
+    let store = store.with_clock(|| UNIX_EPOCH + Duration::from_secs(1_800_000_000));
+    Replicated::start_with(config, store, |config, it| host.start("main", config, it)).unwrap()
 }
 
 pub fn wait_for<R>(what: &str, mut look: impl FnMut() -> Option<R>) -> R {

@@ -55,7 +55,7 @@ fn is_about_now(time: SystemTime) -> bool {
 fn one_wrong_clock_changes_nothing_even_at_the_leader() {
     for clock in [|| SystemTime::now() + YEAR, || SystemTime::now() - YEAR] {
         let cluster = Cluster::new(3);
-        let wrong = cluster.start_with::<Alarm>(0, |machine| machine.with_clock(clock));
+        let wrong = cluster.start_with::<Alarm>(0, |store| store.with_clock(clock));
         let others = [1, 2].map(|id| cluster.start::<Alarm>(id));
         make_leader(&wrong);
         assert!(is_about_now(wrong.client().stamp().wait().unwrap()));
@@ -69,8 +69,8 @@ fn the_wrong_clock_of_a_node_that_is_down_does_not_count() {
     let ahead = || SystemTime::now() + YEAR;
     let later = || SystemTime::now() + if IS_WRONG.load(SeqCst) { YEAR } else { Duration::ZERO };
     let cluster = Cluster::new(3);
-    let down = cluster.start_with::<Alarm>(0, |machine| machine.with_clock(ahead));
-    let second = cluster.start_with::<Alarm>(1, |machine| machine.with_clock(later));
+    let down = cluster.start_with::<Alarm>(0, |store| store.with_clock(ahead));
+    let second = cluster.start_with::<Alarm>(1, |store| store.with_clock(later));
     let right = cluster.start::<Alarm>(2);
     right.client().stamp().wait().unwrap();
     let id = down.handle().id();
@@ -88,7 +88,7 @@ fn the_wrong_clock_of_a_node_that_is_down_does_not_count() {
 fn a_time_that_was_ahead_goes_on_after_a_restart_until_the_operator_resets_it() {
     let cluster = Cluster::new(1);
     let ahead = || SystemTime::now() + YEAR;
-    let alarm = cluster.start_with::<Alarm>(0, |machine| machine.with_clock(ahead)).client();
+    let alarm = cluster.start_with::<Alarm>(0, |store| store.with_clock(ahead)).client();
     let first = alarm.with_key("key", HOUR).stamp().wait().unwrap();
     drop(alarm);
 
@@ -128,7 +128,7 @@ fn a_read_in_an_idle_cluster_gets_a_recent_time() {
     static HAS_PASSED: AtomicBool = AtomicBool::new(false);
     let clock = || SystemTime::now() - if HAS_PASSED.load(SeqCst) { Duration::ZERO } else { YEAR };
     let cluster = Cluster::new(1);
-    let alarm = cluster.start_with::<Alarm>(0, |machine| machine.with_clock(clock)).client();
+    let alarm = cluster.start_with::<Alarm>(0, |store| store.with_clock(clock)).client();
     alarm.stamp().wait().unwrap();
     HAS_PASSED.store(true, SeqCst);
     let seen = wait_for("the present", || alarm.time().wait().ok().filter(|it| is_about_now(*it)));

@@ -16,7 +16,7 @@ use crate::os::scheduler::{self, MachineID, NEVER, check, count, machine, trace}
 use crate::os::volume::{SECTOR, Volume};
 use crate::os::{self, disk, network};
 use crate::program::{self, CLUSTER, group_dir};
-use crate::replicas::{self, Folder};
+use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{DATA, GroupID, STRANGER, group_name, scenario};
 use little_raft_cluster::backup::Recovery;
 use little_raft_cluster::error::NotMemberReason;
@@ -34,7 +34,7 @@ thread_local! {
 struct Audit {
     original: MachineID,
     group: GroupID,
-    folder: Folder,
+    dir: ReplicaDir,
     volume: Volume,
     persisted: Persisted,
     floors: Floors,
@@ -48,7 +48,7 @@ pub(crate) fn begin(original: MachineID) {
     let audit = Audit {
         original,
         group,
-        folder: replicas::folder(group, original),
+        dir: replicas::dir(group, original),
         volume: disk::with(original, |disk| disk.volume.after_power_cut()),
         persisted: logs::with(group, |it| it.persisted.get(&original).copied().unwrap_or_default()),
         floors: history::with(group, |it| it.floors.get(&original).copied().unwrap_or_default()),
@@ -58,13 +58,13 @@ pub(crate) fn begin(original: MachineID) {
     run_on_spare(move || audit.run());
 }
 
-/// Copies the folders of some machines at once. If `recover` takes them for a quorum, it has to find
-/// every command that was applied anywhere.
+/// Copies the directories of some machines at once. If `recover` takes them for a quorum, it has to
+/// find every command that was applied anywhere.
 pub(crate) fn begin_recovery() {
     let group = dice::within(0..scenario().groups);
     // Nothing can tell an old copy from its original, so `recover` must not be given one.
-    let is_original = |machine: &MachineID| !replicas::folder(group, *machine).is_idle_copy;
-    let has_started = |machine: &MachineID| replicas::folder(group, *machine).id.is_some();
+    let is_original = |machine: &MachineID| !replicas::dir(group, *machine).is_idle_copy;
+    let has_started = |machine: &MachineID| replicas::dir(group, *machine).id.is_some();
     let machines = dice::sample(scenario().machines().filter(is_original).filter(has_started), 0.7);
     let (volume, dirs) = gather(&machines, group, Volume::after_power_cut);
     let applied = history::with(group, |history| history.applied);
@@ -102,7 +102,7 @@ pub(crate) fn recover_before_fatal_command() -> Option<Summary> {
     recovered.take()
 }
 
-/// Copies the folders and stores of these machines onto one volume, and returns their directories.
+/// Copies the directories and stores of these machines onto one volume, and returns their paths.
 fn gather(
     machines: &[MachineID], group: GroupID, copy_of: fn(&Volume) -> Volume,
 ) -> (Volume, Vec<String>) {
@@ -111,9 +111,9 @@ fn gather(
     for (machine, dir) in machines.iter().zip(&dirs) {
         let original = disk::with(*machine, |disk| copy_of(&disk.volume));
         let copy = Path::new(dir).join("groups").join(group_name(group));
-        volume.restore(&original, &group_dir(group), &copy).expect("the volume is empty");
+        volume.copy_from(&original, &group_dir(group), &copy).expect("the volume is empty");
         let copy = store_dir(Path::new(dir), group);
-        volume.restore(&original, &store_dir(Path::new(DATA), group), &copy).expect("so is this");
+        volume.copy_from(&original, &store_dir(Path::new(DATA), group), &copy).expect("so is this");
     }
     (volume, dirs)
 }
@@ -185,7 +185,7 @@ impl Audit {
 
     fn start<S: Release>(&self, is_damaged: bool) -> io::Result<()> {
         let address = network::name_of(self.original);
-        if self.folder.is_bound && chance(0.2) {
+        if self.dir.is_initialized && chance(0.2) {
             let is_refused = Host::open(DATA, "another", &address).is_err();
             check!(is_refused, MISTAKES, "a directory was opened by another cluster");
         }
@@ -195,13 +195,13 @@ impl Audit {
         let result = host.start(typo, scenario().config.clone(), open()?);
         let is_refused = result.is_err_and(|error| error.kind() == ErrorKind::InvalidInput);
         check!(is_refused, MISTAKES, "{typo:?} was taken for the name of a group");
-        // As a lone founder, it would start an empty group if it did not miss its data.
+        // As a sole initial member, it would start an empty group if it did not miss its data.
         let mut config = scenario().config.clone().bootstrapping();
         config.seeds = vec![address];
         let handle = host.start(&group_name(self.group), config, open()?)?;
         let client = Client::new(handle, self.group, self.is_new);
         let result = client.read_stale(0);
-        if self.folder.is_bound && self.folder.id != Some(client.handle.id()) {
+        if self.dir.is_initialized && self.dir.id != Some(client.handle.id()) {
             let is_noticed = is_damaged && result == Err(Error::NotMember(NotMemberReason::Lost));
             check!(is_noticed, DURABLE, "a replica has lost its identity, and reads {result:?}");
         }
@@ -258,8 +258,8 @@ impl Audit {
         }
         let mut files = self.volume.files(&other).into_iter();
         let (_, file) = files.find(|(it, _)| it.extension() == path.extension())?;
-        let is_blank = self.volume.bytes(file).iter().take(SECTOR).all(|byte| *byte == 0);
-        if is_blank { None } else { self.volume.link(path, file).ok() }
+        let is_zeroed = self.volume.bytes(file).iter().take(SECTOR).all(|byte| *byte == 0);
+        if is_zeroed { None } else { self.volume.link(path, file).ok() }
     }
 
     /// If the newest segment loses its end, what remains is a valid log. The library can only tell
@@ -269,9 +269,9 @@ impl Audit {
         let mut paths = self.volume.files(&dir).into_iter().map(|(path, _)| path);
         let newest = paths.rfind(|path| path.extension().is_some_and(|it| it == "segment"));
         if newest.as_deref() == Some(damaged) {
-            let note = self.volume.find(&dir.join("applied")).map(|it| self.volume.bytes(it));
-            let note = String::from_utf8_lossy(note.unwrap_or_default());
-            let applied = note.split(' ').next().and_then(|index| index.parse().ok());
+            let bytes = self.volume.find(&dir.join("applied")).map(|it| self.volume.bytes(it));
+            let text = String::from_utf8_lossy(bytes.unwrap_or_default());
+            let applied = text.split(' ').next().and_then(|index| index.parse().ok());
             self.persisted = Persisted { applied: applied.unwrap_or(0), ..Persisted::default() };
             self.floors.shown = 0;
         }

@@ -25,7 +25,7 @@ pub(crate) fn begin() {
 
 fn keep_calling(group: GroupID) {
     let scenario = scenario();
-    let exists = || scenario.machines().any(|machine| replicas::folder(group, machine).is_bound);
+    let exists = || scenario.machines().any(|machine| replicas::dir(group, machine).is_initialized);
     let mut may_exist = false;
     while !exists() {
         let result = call(group);

@@ -145,7 +145,7 @@ impl<S: Release> Client<S> {
         while let Ok(update) = subscription.changed().wait() {
             let is_early = self.read_stale(update.applied) == Err(Error::NotCurrent);
             // An old release may have become outdated since, and then have loaded a snapshot.
-            // And a store shows nothing during an import.
+            // And a store shows nothing while it loads a snapshot.
             let is_wrong =
                 is_early && update.applied > 0 && self.is_new && scenario().kind == Kind::State;
             check!(!is_wrong, TRUE_STATUS, "there is nothing to read after {update:?}");

@@ -1,5 +1,5 @@
 //! The ledger as a [`Store`]. It does all that the trait allows: it takes its time, fails halfway,
-//! becomes durable when it likes, and leaves nonsense on its disk during an import.
+//! becomes durable when it likes, and leaves nonsense on its disk while it loads a snapshot.
 
 use crate::history::{self, FOLLOWS_LOG, Summary};
 use crate::ledger::{Item, Ledger, New, NewCommand, Release, dawdle};
@@ -47,7 +47,7 @@ pub(crate) struct Database {
     is_new: bool,
 }
 
-/// It lies beside the host's directory, so a store outlives the loss of its group's folder.
+/// It lies beside the host's directory, so a store outlives the loss of its group's directory.
 pub(crate) fn store_dir(host_dir: &Path, group: GroupID) -> PathBuf {
     host_dir.with_extension("stores").join(group_name(group))
 }
@@ -107,19 +107,19 @@ impl Store for Database {
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         let frozen = self.state.clone();
-        // A founder exports whatever it was given, before it commits anything.
+        // An initial member takes a snapshot of whatever it was given, before it commits anything.
         if self.position.is_some() && is_alive() && scenario().machines().contains(&machine()) {
             history::with(self.group, |history| history.check_state(frozen.summary()));
         }
         Ok(SnapshotWriter::new(move |to| {
-            count("exports");
+            count("snapshots taken by stores");
             dawdle();
             Ok(to.write_all(&encode(&frozen)?)?)
         }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        count("imports");
+        count("snapshots loaded by stores");
         self.state = New::with(Ledger::wrong(self.group));
         if chance(0.5) {
             self.save()?;

@@ -65,7 +65,7 @@ pub(crate) struct Floors {
     pub(crate) shown: usize,
     pub(crate) in_snapshot: usize,
     pub(crate) in_backup: Option<usize>,
-    /// How often its folder was erased or lost, which frees it from these promises.
+    /// How often its directory was erased or lost, which frees it from these promises.
     pub(crate) erasures: usize,
 }
 

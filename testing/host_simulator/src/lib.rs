@@ -14,7 +14,7 @@
 //!
 //! | invariant | |
 //! | --- | --- |
-//! | replicas follow the log | every state that is changed, read, loaded, exported, backed up or recovered is exactly one that the log gives, and one that has diverged is not passed on |
+//! | replicas follow the log | every state that is changed, read, loaded, snapshotted, backed up or recovered is exactly one that the log gives, and one that has diverged is not passed on |
 //! | at most once | no command is applied at two places in the log |
 //! | callers get their own outcome | it is that of their command, and one caller's commands succeed in the order of its calls |
 //! | definite errors are definite | such a command is never applied, and such a change never made |
@@ -23,11 +23,11 @@
 //! | the status is true | neither it nor a subscription is ahead of the state |
 //! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
 //! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
-//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; founders that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded or outvoted ends; a deleted group frees its name |
-//! | healthy replicas run | a replica only stops, ends, fails to start or is outdated for a reason that we gave it |
+//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; initial members that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded or outvoted is fenced; a deleted group frees its name |
+//! | healthy replicas run | a replica only stops, is fenced, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
 //! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |
-//! | a healthy quorum can be repaired | after the faults, the group is founded, `add_voter` replaces lost members, joiners join, and removed replicas end |
+//! | a healthy quorum can be repaired | after the faults, the group is bootstrapped, `add_voter` replaces lost members, joiners join, and removed replicas are fenced |
 //! | a healthy quorum serves | after the faults, and while a minority stays faulty, every healthy member answers writes and reads, says that it is serving, and compacts its log |
 //! | trouble costs what we promise | each [`Situation`] has a figure to meet, such as the longest wait for a write |
 //! | nothing panics | not even on damaged files |

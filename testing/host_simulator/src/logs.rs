@@ -141,7 +141,7 @@ impl Logs {
     /// which can replace entries, but never just remove them.
     pub(crate) fn check_loaded(&mut self, raft: &Raft) {
         if raft.log.base == ORIGIN {
-            self.check_founders(raft.log.membership_at(ORIGIN.index));
+            self.check_initial_members(raft.log.membership_at(ORIGIN.index));
         }
         self.add_entries(raft, raft.log.base.index);
         let before = self.persisted.get(&machine()).copied().unwrap_or_default();
@@ -159,13 +159,17 @@ impl Logs {
         check!(is_recent, DONE, "the snapshot at {snapshot:?} has fewer than {floor} commands");
     }
 
-    fn check_founders(&mut self, initial_members: &Arc<Membership>) {
+    fn check_initial_members(&mut self, initial_members: &Arc<Membership>) {
         let scenario = scenario();
         let first = self.initial_members.get_or_insert(initial_members.clone());
-        check!(first == initial_members, MISTAKES, "the group was founded a second time");
-        let is_mended = scenario.odd_founder.is_none() || now() >= scenario.mended_at;
+        check!(first == initial_members, MISTAKES, "the group was bootstrapped a second time");
+        let is_mended = scenario.odd_member.is_none() || now() >= scenario.mended_at;
         let is_complete = initial_members.voters.len() == scenario.initial_members;
-        check!(is_mended && is_complete, MISTAKES, "founders that differ have founded the group");
+        check!(
+            is_mended && is_complete,
+            MISTAKES,
+            "initial members that differ have bootstrapped the group"
+        );
     }
 
     /// Call this after each iteration, even if it has failed. It may have sent entries by then.

@@ -13,7 +13,7 @@ use crate::os::scheduler::{self, MachineID, Time, check, count, now, trace};
 use crate::os::volume::Volume;
 use crate::os::{self, disk};
 use crate::program::{self, CLUSTER, group_dir};
-use crate::replicas::{self, Folder};
+use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{DATA, FIRST_CLONE, GroupID, STRANGER, group_name, scenario};
 use little_raft_cluster::{Config, Error, Handle, Host};
 use std::io::{self, ErrorKind};
@@ -25,7 +25,7 @@ pub(crate) struct Image {
 }
 
 struct Promises {
-    folder: Folder,
+    dir: ReplicaDir,
     persisted: Persisted,
     floors: Floors,
 }
@@ -33,7 +33,7 @@ struct Promises {
 impl Image {
     pub(crate) fn of(machine: MachineID) -> Image {
         let promises = |group| Promises {
-            folder: replicas::folder(group, machine),
+            dir: replicas::dir(group, machine),
             persisted: logs::with(group, |it| {
                 it.persisted.get(&machine).copied().unwrap_or_default()
             }),
@@ -46,11 +46,11 @@ impl Image {
     }
 
     /// Replaces a machine's disk. `adapt` says who each replica is from now on.
-    pub(crate) fn put_on(self, machine: MachineID, adapt: impl Fn(Folder) -> Folder) {
+    pub(crate) fn put_on(self, machine: MachineID, adapt: impl Fn(ReplicaDir) -> ReplicaDir) {
         os::cut_power(machine);
         disk::with(machine, |disk| disk.volume = self.volume);
-        for (group, Promises { folder, persisted, floors }) in self.groups.into_iter().enumerate() {
-            replicas::with(group, |replicas| *replicas.folder(machine) = adapt(folder));
+        for (group, Promises { dir, persisted, floors }) in self.groups.into_iter().enumerate() {
+            replicas::with(group, |replicas| *replicas.dir(machine) = adapt(dir));
             logs::with(group, |logs| logs.persisted.insert(machine, persisted));
             history::with(group, |history| history.floors.insert(machine, floors));
         }
@@ -87,10 +87,10 @@ pub(crate) fn wipe(victim: MachineID) {
     }
 }
 
-pub(crate) fn lose_folder(victim: MachineID, group: GroupID) {
+pub(crate) fn lose_dir(victim: MachineID, group: GroupID) {
     if logs::with(group, |logs| logs.membership()).is_some() && is_expendable(victim, group) {
-        trace!("m{victim} loses the folder of g{group}");
-        count("lost folders");
+        trace!("m{victim} loses the directory of g{group}");
+        count("lost directories");
         os::cut_power(victim);
         disk::with(victim, |disk| {
             let _ = disk.volume.remove(&group_dir(group));
@@ -103,8 +103,9 @@ pub(crate) fn lose_folder(victim: MachineID, group: GroupID) {
 /// Copies a disk to another machine, and perhaps takes it away from the first.
 pub(crate) fn copy(from: MachineID) {
     let to = dice::within(scenario().machines());
-    let is_bound = (0..scenario().groups).all(|group| replicas::folder(group, from).is_bound);
-    if from == to || !is_bound || !is_disk_expendable(to) || !has_all_groups() {
+    let is_initialized =
+        (0..scenario().groups).all(|group| replicas::dir(group, from).is_initialized);
+    if from == to || !is_initialized || !is_disk_expendable(to) || !has_all_groups() {
         return;
     }
     trace!("m{to} gets a copy of the disk of m{from}");
@@ -114,7 +115,7 @@ pub(crate) fn copy(from: MachineID) {
     }
     Image::of(from).put_on(to, |mut original| {
         original.former_ids.extend(original.id);
-        Folder { former_ids: original.former_ids, is_idle_copy: true, ..Folder::default() }
+        ReplicaDir { former_ids: original.former_ids, is_idle_copy: true, ..ReplicaDir::default() }
     });
     if chance(0.5) {
         wipe(from);
@@ -192,8 +193,8 @@ pub(crate) fn swap_stores() {
     }
 }
 
-/// Runs a replica that has the name of our first group, and our founders as its seeds. It either
-/// belongs to another cluster and asks to be added, or has founded a group of its own.
+/// Runs a replica that has the name of our first group, and our initial members as its seeds. It
+/// either belongs to another cluster and asks to be added, or has bootstrapped a group of its own.
 pub(crate) fn start_stranger() {
     run_outsider(STRANGER, || {
         let name = name_of(STRANGER);
@@ -214,7 +215,7 @@ pub(crate) fn start_stranger() {
         check!(
             matches!(result, Err(Error::NotMember(_))),
             MISTAKES,
-            "nobody has asked it to found"
+            "nobody has asked it to bootstrap"
         );
         drop(replica);
         let mut replica = host.start(&group_name(0), config.bootstrapping(), wrong_state())?;

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 pub(crate) fn run() {
     let scenario = scenario();
-    let is_founded = |group| logs::with(group, |logs| logs.membership()).is_some();
-    while scenario.has_calm_start && is_stormy() && !(0..scenario.groups).all(is_founded) {
+    let is_bootstrapped = |group| logs::with(group, |logs| logs.membership()).is_some();
+    while scenario.has_calm_start && is_stormy() && !(0..scenario.groups).all(is_bootstrapped) {
         scheduler::sleep(scenario.config.heartbeat_interval);
     }
     // A machine has only one first start, which a random fault would seldom hit.
@@ -168,7 +168,7 @@ pub(crate) fn inject(fault: Fault, victim: MachineID, until: Time) {
         Fault::StrandedLeader => strand_leader(group),
         Fault::RestartInTheDark => restart_in_the_dark(victim, group),
         Fault::Wipe => mistakes::wipe(victim),
-        Fault::LostFolder => mistakes::lose_folder(victim, group),
+        Fault::LostDir => mistakes::lose_dir(victim, group),
         Fault::CopiedDisk => mistakes::copy(victim),
         Fault::MistypedAddress => mistakes::mistype_address(victim, until),
         Fault::Clones => mistakes::start_clones(until),
@@ -311,7 +311,7 @@ fn crash_repeatedly(machine: MachineID) {
 /// Moves a running machine to a copy of its disk. Whatever it still writes to its open files is
 /// lost.
 fn mount_over(machine: MachineID) {
-    // A copy that is taken in the middle of a write is an old copy, which may have no witness.
+    // A copy that is taken in the middle of a write is an old copy, and perhaps no peer could tell.
     if disk::with(machine, |disk| disk.waiting == 0) {
         count("disks that were mounted over");
         disk::with(machine, |disk| disk.volume.mount_copy());

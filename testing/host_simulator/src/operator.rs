@@ -24,7 +24,7 @@ pub(crate) fn ask(machine: MachineID, group: GroupID) {
         4..6 => Change::Remove(member),
         6 => Change::Set { voters: some_machines(0.7), learners: some_machines(0.5) },
         7 => Change::AddLearner(member),
-        // Until it has founded its own group, it is a blank replica, which anybody may add.
+        // Until it has bootstrapped its own group, it is an empty replica, which anybody may add.
         8 if scheduler::counted("strangers") > 0 => Change::Add(STRANGER),
         _ => Change::Transfer(member),
     };

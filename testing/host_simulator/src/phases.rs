@@ -32,7 +32,8 @@ pub(crate) fn run() {
     match scenario.situation {
         Some(situation) => situations::play(situation),
         _ if scenario.is_recorded => {}
-        // Few runs have a lone founder that has grown, so those should not miss their story.
+        // Few runs have a group that has grown from one member, so those should not miss their
+        // story.
         _ if scenario.initial_members == 1 && scenario.spares > 0 && scenario.groups == 1 => {
             after_settling(stories::tell_one);
         }
@@ -72,7 +73,7 @@ fn set_up() {
     if scenario.has_stranger {
         mistakes::start_stranger();
     }
-    if let Some(odd) = scenario.odd_founder {
+    if let Some(odd) = scenario.odd_member {
         let mended_at = scenario.mended_at;
         scheduler::spawn("operator", move || {
             scheduler::sleep_until(mended_at);

@@ -35,8 +35,8 @@ pub(crate) struct Machine {
     pub(crate) runs_new_release: bool,
     /// Until then, it starts with the wrong address.
     pub(crate) mistyped_until: Time,
-    /// The last end that one of its replicas has come to.
-    pub(crate) end: Option<FenceReason>,
+    /// Why one of its replicas was last fenced.
+    pub(crate) fenced: Option<FenceReason>,
     pub(crate) is_shutting_down: bool,
     /// Whether the program erases its groups instead of starting them, and whether it has done so.
     pub(crate) should_erase: bool,
@@ -158,23 +158,25 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     if matches!(scenario.situation, Some(Priority | SlowLeaderDisk | SlowLeaderLink)) {
         config.leader_priority = i32::from(id == 3);
     }
-    let is_bound = |machine| replicas::folder(group, machine).is_bound;
-    // If all founders were blank and willing, nothing could tell them from a new cluster.
-    let is_founded = logs::with(group, |logs| logs.membership()).is_some();
-    let has_witness = (1..=scenario.initial_members).any(|other| other != id && is_bound(other));
-    if !is_founded || has_witness {
+    let is_initialized = |machine| replicas::dir(group, machine).is_initialized;
+    // If all initial members were empty and willing to bootstrap, nothing could tell them from a
+    // new cluster.
+    let is_bootstrapped = logs::with(group, |logs| logs.membership()).is_some();
+    let is_remembered =
+        (1..=scenario.initial_members).any(|other| other != id && is_initialized(other));
+    if !is_bootstrapped || is_remembered {
         config = config.bootstrapping();
     }
     // Nothing keeps a replica from consenting, so an operator only allows that for the first time.
-    let only_consents = scenario.has_one_offer && id != 1 && !is_founded;
-    if only_consents || (scenario.bootstraps_by_call && !is_founded) {
+    let only_consents = scenario.has_one_offer && id != 1 && !is_bootstrapped;
+    if only_consents || (scenario.bootstraps_by_call && !is_bootstrapped) {
         config.bootstrap = Bootstrap::Never;
         config.consent = Consent::ToAny;
     }
     if is_mistyped {
         config.joining = Joining::Never;
     }
-    let is_odd = scenario.odd_founder == Some(id) && now() < scenario.mended_at;
+    let is_odd = scenario.odd_member == Some(id) && now() < scenario.mended_at;
     if is_odd && chance(0.5) {
         // It leaves somebody out, or lists one too many.
         let other =
@@ -182,8 +184,8 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
         config.seeds = vec![name_of(id), name_of(other)];
         return (config, Ledger::initial(group));
     }
-    // The initial state must only matter while the group is being founded.
-    let is_wrong = is_odd || only_consents || is_bound(id) || id > scenario.initial_members;
+    // The initial state must only matter while the group is being bootstrapped.
+    let is_wrong = is_odd || only_consents || is_initialized(id) || id > scenario.initial_members;
     (config, if is_wrong { Ledger::wrong(group) } else { Ledger::initial(group) })
 }
 
@@ -198,7 +200,7 @@ fn run_replica<S: Release>(
         return Ok(());
     }
     let (config, ledger) = configure(group, is_mistyped);
-    let former_ids = replicas::folder(group, id).former_ids;
+    let former_ids = replicas::dir(group, id).former_ids;
     let handle = host.start(&group_name(group), config, S::open(ledger, is_new)?)?;
     replicas::with(group, |replicas| replicas.register(handle.id(), former_ids));
     if !is_alive() {
@@ -236,9 +238,9 @@ fn run_replica<S: Release>(
     client.is_retired.set(true);
     scheduler::watch(NEVER, || !client.is_backing_up.get());
     match result.map_err(io::Error::downcast) {
-        Err(Ok(Error::Fenced(end))) => {
+        Err(Ok(Error::Fenced(reason))) => {
             if is_alive() {
-                on_end(host, group, client.handle.id(), end)
+                on_fenced(host, group, client.handle.id(), reason)
             } else {
                 Ok(())
             }
@@ -248,24 +250,24 @@ fn run_replica<S: Release>(
     }
 }
 
-/// Checks that a replica had reason to end, and erases it sooner or later.
-fn on_end(host: &Host, group: GroupID, id: ReplicaID, end: FenceReason) -> io::Result<()> {
-    trace!("has ended in g{group}: {end:?}");
-    count("ended replicas");
-    let folder = replicas::folder(group, machine());
-    let mut ids = folder.former_ids.iter().chain(&folder.id).chain([&id]);
-    let has_reason = logs::with(group, |logs| match end {
+/// Checks that a replica was fenced for a good reason, and erases it sooner or later.
+fn on_fenced(host: &Host, group: GroupID, id: ReplicaID, reason: FenceReason) -> io::Result<()> {
+    trace!("is fenced in g{group}: {reason:?}");
+    count("fenced replicas");
+    let dir = replicas::dir(group, machine());
+    let mut ids = dir.former_ids.iter().chain(&dir.id).chain([&id]);
+    let has_reason = logs::with(group, |logs| match reason {
         FenceReason::Removed => ids.any(|id| logs.was_removed(*id)),
-        FenceReason::RolledBack => folder.is_rolled_back,
-        FenceReason::Diverged => folder.is_rotten,
+        FenceReason::RolledBack => dir.is_rolled_back,
+        FenceReason::Diverged => dir.is_rotten,
         _ => false,
     });
-    check!(has_reason, HEALTHY, "replica {id} has ended as {end:?}");
-    with(machine(), |machine| machine.end = Some(end));
+    check!(has_reason, HEALTHY, "replica {id} is fenced as {reason:?}");
+    with(machine(), |machine| machine.fenced = Some(reason));
     replicas::with(group, |replicas| {
-        let own = replicas.folder(machine());
+        let own = replicas.dir(machine());
         own.former_ids.extend(own.id.take());
-        own.is_bound = false;
+        own.is_initialized = false;
     });
     if is_stormy() && chance(0.5) {
         return Ok(());
@@ -277,13 +279,13 @@ fn erase(host: &Host, group: GroupID) -> io::Result<()> {
     forget_promises(machine(), group);
     host.erase(&group_name(group))?;
     if is_alive() {
-        count("erased folders");
+        count("erased directories");
         forget_data(machine(), group);
     }
     Ok(())
 }
 
-/// Call this when a machine's folder of a group is gone.
+/// Call this when a machine's directory of a group is gone.
 pub(crate) fn forget_data(machine: MachineID, group: GroupID) {
     replicas::with(group, |replicas| replicas.wipe(machine));
     forget_promises(machine, group);

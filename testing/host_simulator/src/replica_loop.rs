@@ -46,11 +46,11 @@ pub(crate) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
         traffic::on_core(raft, Some(Event::Loaded));
         logs::with(group, |logs| logs.check_loaded(raft));
         replicas::with(group, |replicas| {
-            let former_ids = replicas.folder(machine()).former_ids.clone();
+            let former_ids = replicas.dir(machine()).former_ids.clone();
             replicas.register(raft.id, former_ids);
             replicas.on_running(raft.id);
-            replicas.folder(machine()).is_bound = true;
-            replicas.folder(machine()).is_idle_copy = false;
+            replicas.dir(machine()).is_initialized = true;
+            replicas.dir(machine()).is_idle_copy = false;
         });
     }
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Default)]
 pub(crate) struct Replicas {
     known: BTreeMap<ReplicaID, Replica>,
-    folders: BTreeMap<MachineID, Folder>,
+    dirs: BTreeMap<MachineID, ReplicaDir>,
     /// The replicas whose disks we have destroyed.
     wiped: BTreeSet<ReplicaID>,
 }
@@ -25,11 +25,11 @@ struct Replica {
 
 /// What a machine has of the group.
 #[derive(Clone, Default)]
-pub(crate) struct Folder {
-    /// The replica that has last started on it, unless that has ended.
+pub(crate) struct ReplicaDir {
+    /// The replica that has last started on it, unless it was fenced.
     pub(crate) id: Option<ReplicaID>,
-    /// Whether that replica has loaded its log, which shows that it is bound.
-    pub(crate) is_bound: bool,
+    /// Whether that replica has loaded its log, which shows that it has joined the group.
+    pub(crate) is_initialized: bool,
     /// If it is a copy, the IDs that it has had elsewhere.
     pub(crate) former_ids: BTreeSet<ReplicaID>,
     /// Whether it is a copy that has not joined yet, so that its original may be further by now.
@@ -47,8 +47,8 @@ pub(crate) fn with<R>(group: GroupID, use_it: impl FnOnce(&mut Replicas) -> R) -
     REPLICAS.with_borrow_mut(|all| use_it(all.entry(group).or_default()))
 }
 
-pub(crate) fn folder(group: GroupID, machine: MachineID) -> Folder {
-    with(group, |replicas| replicas.folder(machine).clone())
+pub(crate) fn dir(group: GroupID, machine: MachineID) -> ReplicaDir {
+    with(group, |replicas| replicas.dir(machine).clone())
 }
 
 /// `None` if the replica's process died before it could tell us its ID.
@@ -56,14 +56,14 @@ pub(crate) fn machine_of(group: GroupID, id: ReplicaID) -> Option<MachineID> {
     with(group, |replicas| Some(replicas.known.get(&id)?.machine))
 }
 
-/// Whether the replica still has its data, and has not ended.
+/// Whether the replica still has its data, and is not fenced.
 pub(crate) fn is_intact(group: GroupID, id: ReplicaID) -> bool {
-    machine_of(group, id).is_some_and(|machine| folder(group, machine).id == Some(id))
+    machine_of(group, id).is_some_and(|machine| dir(group, machine).id == Some(id))
 }
 
 impl Replicas {
-    pub(crate) fn folder(&mut self, machine: MachineID) -> &mut Folder {
-        self.folders.entry(machine).or_default()
+    pub(crate) fn dir(&mut self, machine: MachineID) -> &mut ReplicaDir {
+        self.dirs.entry(machine).or_default()
     }
 
     /// The caller's machine has got this ID for a replica. Its process may have died since.
@@ -75,15 +75,15 @@ impl Replicas {
 
     /// A replica is running at the usual address of the caller's machine.
     pub(crate) fn on_running(&mut self, id: ReplicaID) {
-        let folder = self.folder(machine());
-        let is_same = !folder.is_bound || folder.id == Some(id);
-        check!(is_same, MISTAKES, "replica {:?} has turned into {id}", folder.id);
-        folder.id = Some(id);
+        let dir = self.dir(machine());
+        let is_same = !dir.is_initialized || dir.id == Some(id);
+        check!(is_same, MISTAKES, "replica {:?} has turned into {id}", dir.id);
+        dir.id = Some(id);
     }
 
     pub(crate) fn wipe(&mut self, machine: MachineID) {
-        let folder = std::mem::take(self.folder(machine));
-        self.wiped.extend(folder.id);
+        let dir = std::mem::take(self.dir(machine));
+        self.wiped.extend(dir.id);
     }
 
     /// Whether `newcomer` has the machine or the data of `member`.

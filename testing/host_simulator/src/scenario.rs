@@ -102,7 +102,7 @@ pub(crate) enum Fault {
     RestartInTheDark,
     Lag,
     Wipe,
-    LostFolder,
+    LostDir,
     CopiedDisk,
     MistypedAddress,
     Clones,
@@ -124,23 +124,25 @@ pub(crate) struct Scenario {
     pub(crate) situation: Option<Situation>,
     /// Whether its messages are going to be checked against the specification.
     pub(crate) is_recorded: bool,
-    /// Its seeds are the founders. Each machine decides by itself whether it offers to found.
+    /// Its seeds are the initial members. Each machine decides by itself whether it offers to
+    /// bootstrap.
     pub(crate) config: Config,
-    /// The machines from 1 up to this one found the groups.
+    /// The machines from 1 up to this one bootstrap the groups.
     pub(crate) initial_members: usize,
     pub(crate) groups: usize,
     /// How many machines wait to be added.
     pub(crate) spares: usize,
     pub(crate) has_stranger: bool,
-    /// A founder that is given another initial state or another list than the rest, until
+    /// An initial member that is given another initial state or another list than the rest, until
     /// `mended_at`.
-    pub(crate) odd_founder: Option<MachineID>,
+    pub(crate) odd_member: Option<MachineID>,
     pub(crate) mended_at: Duration,
-    /// Whether only machine 1 offers to found the groups, and the other founders consent.
+    /// Whether only machine 1 offers to bootstrap the groups, and the other initial members
+    /// consent.
     pub(crate) has_one_offer: bool,
     /// Whether that offer comes from an operator's calls rather than from its `Config`.
     pub(crate) bootstraps_by_call: bool,
-    /// Founding needs all machines at once, so some runs only begin their faults after that.
+    /// Bootstrapping needs all machines at once, so some runs only begin their faults after that.
     pub(crate) has_calm_start: bool,
     pub(crate) state_bytes: usize,
     pub(crate) command_bytes: usize,
@@ -217,9 +219,9 @@ impl Scenario {
         let operators = one_of([0, 0, 1, 3]);
         let can_grow = operators > 0 || config.joining != Joining::Never;
         let has_calm_start = chance(0.6);
-        // It takes about this long to found a group.
-        let founding_time = 4 * election;
-        let faults_end = founding_time + election * one_of([5, 15, 30, 50]);
+        // It takes about this long to bootstrap a group.
+        let bootstrap_time = 4 * election;
+        let faults_end = bootstrap_time + election * one_of([5, 15, 30, 50]);
         let mut scenario = Scenario {
             kind: one_of([
                 Kind::State,
@@ -235,9 +237,9 @@ impl Scenario {
             groups,
             spares: if can_grow { within(0..=2) } else { 0 },
             has_stranger: chance(0.1),
-            odd_founder: (initial_members >= 2 && !has_calm_start && chance(0.5))
+            odd_member: (initial_members >= 2 && !has_calm_start && chance(0.5))
                 .then(|| within(1..=initial_members)),
-            mended_at: up_to(faults_end / 2).max(founding_time),
+            mended_at: up_to(faults_end / 2).max(bootstrap_time),
             has_one_offer: has_calm_start && chance(0.3),
             has_calm_start,
             bootstraps_by_call: false,
@@ -267,7 +269,7 @@ impl Scenario {
         self.config = Config::new((1..=3).map(name_of));
         self.config.snapshot_bytes = one_of([8 << 10, 1 << 20]);
         self.initial_members = 3;
-        self.odd_founder = None;
+        self.odd_member = None;
         self.bootstraps_by_call = false;
         self.groups = 1;
         self.spares = 0;

@@ -40,7 +40,7 @@ pub(crate) fn expect_repair() {
         let mut complaints = Vec::new();
         for group in (0..scenario().groups).filter(|group| !is_lost(*group)) {
             let Some(membership) = logs::with(group, |logs| logs.membership()) else {
-                complaints.push(format!("g{group} is not founded"));
+                complaints.push(format!("g{group} is not bootstrapped"));
                 continue;
             };
             let members = machines(group, membership.members());
@@ -51,7 +51,7 @@ pub(crate) fn expect_repair() {
             for machine in scenario().machines() {
                 if should_join(group, machine, &membership) {
                     complaints.push(format!("m{machine} has not joined g{group}"));
-                } else if should_end(group, machine, &members) {
+                } else if should_be_fenced(group, machine, &members) {
                     complaints.push(format!("m{machine} does not know that it has left g{group}"));
                 }
             }
@@ -87,10 +87,10 @@ fn repair(group: GroupID, id: ReplicaID, members: &BTreeSet<MachineID>, repairin
 }
 
 fn should_join(group: GroupID, machine: MachineID, membership: &Membership) -> bool {
-    let folder = replicas::folder(group, machine);
+    let dir = replicas::dir(group, machine);
     let may_join = match scenario().config.joining {
         Joining::Never => false,
-        Joining::AsNewMember => folder.former_ids.is_disjoint(&membership.members()),
+        Joining::AsNewMember => dir.former_ids.is_disjoint(&membership.members()),
         _ => true,
     };
     let members = machines(group, membership.members());
@@ -100,9 +100,9 @@ fn should_join(group: GroupID, machine: MachineID, membership: &Membership) -> b
 }
 
 /// Whether the machine has a replica that was removed, and certainly knows a member to ask.
-fn should_end(group: GroupID, machine: MachineID, members: &BTreeSet<MachineID>) -> bool {
-    let folder = replicas::folder(group, machine);
-    let Some(id) = folder.id.filter(|_| folder.is_bound && !members.contains(&machine)) else {
+fn should_be_fenced(group: GroupID, machine: MachineID, members: &BTreeSet<MachineID>) -> bool {
+    let dir = replicas::dir(group, machine);
+    let Some(id) = dir.id.filter(|_| dir.is_initialized && !members.contains(&machine)) else {
         return false;
     };
     let history = logs::with(group, |logs| logs.memberships_with(id));

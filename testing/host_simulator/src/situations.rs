@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const IN_TIME: &str = "trouble costs what we promise";
-/// The machine that is no founder, if there is one.
+/// The machine that is not an initial member, if there is one.
 const SPARE: MachineID = 4;
 
 const fn seconds(count: u64) -> Duration {
@@ -244,7 +244,8 @@ fn corrupt_snapshot() {
     flip_bits();
 }
 
-/// Some of machine 2's packets only reach machine 1 once that has lost its office and won it back.
+/// Some of machine 2's packets only reach machine 1 after machine 1 has lost the leadership and won
+/// it back.
 fn late_requests() {
     for _ in 0..8 {
         make_leader_of_all(1);
@@ -292,8 +293,8 @@ fn priority() {
 }
 
 fn throttle_links_to_spare(time_per_byte: Duration, lag: Duration) {
-    for founder in 1..=3 {
-        for (from, to) in [(founder, SPARE), (SPARE, founder)] {
+    for member in 1..=3 {
+        for (from, to) in [(member, SPARE), (SPARE, member)] {
             network::with(|wires| {
                 let link = wires.link(from, to);
                 link.time_per_byte = time_per_byte;

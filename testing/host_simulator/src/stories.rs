@@ -1,5 +1,5 @@
-//! The mistakes that are only survivable in the right setting, and the end of a group. Each story
-//! begins with a healthy cluster that has a single group, and ends the run.
+//! The mistakes that are only survivable in the right setting, and the deletion of a group. Each
+//! story begins with a healthy cluster that has a single group, and ends the run.
 
 use crate::history::{self, MISTAKES};
 use crate::ledger::{New, ROTS_ON};
@@ -10,7 +10,7 @@ use crate::os::network::{self, name_of};
 use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, trace};
 use crate::os::{self, disk};
 use crate::program::{self, CLUSTER};
-use crate::replicas::{self, Folder};
+use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{FIRST_CLONE, scenario, set_quiet};
 use crate::service::{expect, expect_repair, expect_service, machines};
 use little_raft_cluster::config::Joining;
@@ -29,8 +29,12 @@ pub(crate) fn tell_one() {
     let members = machines(0, membership.members());
     let voters = machines(0, membership.voters.clone());
     if scenario().initial_members == 1 && members.contains(&1) && members.len() > 1 {
-        wipe_lone_founder();
-    } else if voters.len() >= 3 && voters == members && is_comparison_reliable() && chance(0.7) {
+        wipe_sole_initial_member();
+    } else if voters.len() >= 3
+        && voters == members
+        && is_consistency_check_reliable()
+        && chance(0.7)
+    {
         diverge(&voters);
     } else if voters.len() >= 3 && chance(0.7) {
         roll_back(&voters);
@@ -50,25 +54,27 @@ fn switch_on(machine: MachineID) {
     program::with(machine, |machine| machine.off_until = Time::ZERO);
 }
 
-/// Waits until the replicas on these machines have ended.
-fn expect_end(machines: &BTreeSet<MachineID>, end: FenceReason) {
+/// Waits until the replicas on these machines are fenced.
+fn expect_fenced(machines: &BTreeSet<MachineID>, reason: FenceReason) {
     expect(MISTAKES, || {
-        let running = machines.iter().filter(|it| program::with(**it, |it| it.end != Some(end)));
-        running.map(|machine| format!("m{machine} has not ended as {end:?}")).collect()
+        let running =
+            machines.iter().filter(|it| program::with(**it, |it| it.fenced != Some(reason)));
+        running.map(|machine| format!("m{machine} is not fenced as {reason:?}")).collect()
     });
 }
 
-/// A voter gets an old copy of its disk back, and meets only one witness. That has been restarted
-/// since, and lacks the latest writes too. With three voters, the two would be a quorum.
+/// A voter gets an old copy of its disk back, and meets only one peer that remembers more. That
+/// peer has been restarted since, and lacks the latest writes too. With three voters, the two would
+/// be a quorum.
 fn roll_back(voters: &BTreeSet<MachineID>) {
     let victim = dice::any(voters.iter().copied()).expect("there are three");
-    let witness = dice::any(voters.iter().copied().filter(|it| *it != victim)).expect("or more");
+    let peer = dice::any(voters.iter().copied().filter(|it| *it != victim)).expect("or more");
     let image = if chance(0.5) {
         let image = Image::of(victim);
         expect_service(&BTreeSet::new());
         image
     } else {
-        // This copy is made while its replica is stopped, and nobody writes until the witness goes.
+        // This copy is made while its replica is stopped, and nobody writes until the peer goes.
         set_quiet(true);
         scheduler::sleep(SETTLING_TIME);
         switch_off(victim);
@@ -78,29 +84,29 @@ fn roll_back(voters: &BTreeSet<MachineID>) {
         image
     };
     scheduler::sleep(SETTLING_TIME);
-    switch_off(witness);
+    switch_off(peer);
     set_quiet(false);
-    expect_service(&[witness].into());
+    expect_service(&[peer].into());
 
-    trace!("m{victim} is rolled back, and only meets m{witness}");
+    trace!("m{victim} is rolled back, and only meets m{peer}");
     count("rolled-back disks");
     scenario().machines().for_each(switch_off);
-    image.put_on(victim, |folder| Folder { is_rolled_back: true, ..folder });
+    image.put_on(victim, |dir| ReplicaDir { is_rolled_back: true, ..dir });
     // After a few starts, the copy has counted further than the original ever did.
     for _ in 0..dice::one_of([0, 3]) {
         switch_on(victim);
         scheduler::sleep(2 * scenario().election_timeout());
         switch_off(victim);
     }
-    [victim, witness].into_iter().for_each(switch_on);
-    expect_end(&[victim].into(), FenceReason::RolledBack);
+    [victim, peer].into_iter().for_each(switch_on);
+    expect_fenced(&[victim].into(), FenceReason::RolledBack);
     scenario().machines().for_each(switch_on);
     expect_repair();
     expect_service(&BTreeSet::new());
 }
 
-/// With small queues, reports get lost, and the comparison is allowed to miss something then.
-fn is_comparison_reliable() -> bool {
+/// With small queues, reports get lost, and the consistency check may miss something.
+fn is_consistency_check_reliable() -> bool {
     scenario().config.consistency_check_interval.is_some() && scenario().small_limits == 0.0
 }
 
@@ -117,7 +123,7 @@ fn diverge(voters: &BTreeSet<MachineID>) {
         scheduler::sleep(SETTLING_TIME);
     }
     trace!("the state of m{victim} diverges");
-    replicas::with(0, |replicas| replicas.folder(victim).is_rotten = true);
+    replicas::with(0, |replicas| replicas.dir(victim).is_rotten = true);
     ROTS_ON.set(Some(victim));
     while ROTS_ON.get().is_some() {
         program::call(victim, 0, "client", |client| client.write_or_read());
@@ -132,14 +138,14 @@ fn diverge(voters: &BTreeSet<MachineID>) {
         switch_off(victim);
         return expect_service(&[victim].into());
     }
-    expect_end(&[victim].into(), FenceReason::Diverged);
+    expect_fenced(&[victim].into(), FenceReason::Diverged);
     expect_repair();
     expect_service(&BTreeSet::new());
 }
 
 /// The only initial member is replaced by an empty machine with the same name and the same command.
-fn wipe_lone_founder() {
-    count("wiped lone founders");
+fn wipe_sole_initial_member() {
+    count("wiped sole initial members");
     switch_off(1);
     bootstrap_alone(1, expect_to_yield);
 }
@@ -199,7 +205,7 @@ fn hand_over_disk(machine: MachineID) {
     disk::with(FIRST_CLONE, |disk| disk.volume = volume);
 }
 
-/// Starts a lone initial member under the name of a machine that is off. It runs on an outsider,
+/// Starts a sole initial member under the name of a machine that is off. It runs on an outsider,
 /// because its group is no part of the history. Once the others have had time to reach it, `judge`
 /// gets the replica, and whether they could do so before it was due to bootstrap.
 fn bootstrap_alone(machine: MachineID, judge: impl FnOnce(&Handle<New>, bool) + 'static) {
@@ -237,5 +243,5 @@ fn expect_to_yield(replica: &Handle<New>, is_reached_early: bool) {
         false => Error::Fenced(FenceReason::Superseded),
     };
     let result = replica.read_stale(|_| ());
-    check!(result == Err(refusal), MISTAKES, "a lone initial member reads {result:?}");
+    check!(result == Err(refusal), MISTAKES, "a sole initial member reads {result:?}");
 }

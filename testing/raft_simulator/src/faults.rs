@@ -43,7 +43,7 @@ pub struct Faults {
     /// Whether the cluster must make progress again after the fault phase.
     pub must_recover: bool,
     /// The time between two heartbeats.
-    pub heartbeat_timeout: Duration,
+    pub heartbeat_interval: Duration,
     /// The minimum and maximum election timeout.
     pub election_timeout_range: (Duration, Duration),
     /// A message is full when its entries hold this many transitions. At least 1.
@@ -127,7 +127,7 @@ impl Faults {
             joining: 0,
             duration: Duration::from_secs(20),
             must_recover: true,
-            heartbeat_timeout: Duration::from_millis(50),
+            heartbeat_interval: Duration::from_millis(50),
             election_timeout_range: (Duration::from_millis(200), Duration::from_millis(400)),
             max_batch: 4096,
             max_inflight: 4096,
@@ -200,7 +200,7 @@ impl Faults {
             let heartbeat = random.random_range(20..150);
             let least = random.random_range(heartbeat * 2..heartbeat * 5);
             let greatest = random.random_range(least * 3 / 2..least * 3);
-            self.heartbeat_timeout = Duration::from_millis(heartbeat);
+            self.heartbeat_interval = Duration::from_millis(heartbeat);
             self.election_timeout_range =
                 (Duration::from_millis(least), Duration::from_millis(greatest));
         }

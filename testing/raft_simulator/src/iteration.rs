@@ -111,9 +111,9 @@ impl<S: Subject> Simulation<S> {
             let detail = format!("{id} is not the leader, but still has pending reads");
             return violation(PROPOSAL_OUTCOMES, detail);
         }
-        // We run several iterations per heartbeat timeout, and one at the deadline.
+        // We run several iterations per heartbeat interval, and one at the deadline.
         let until_deadline = replica.raft().deadline().saturating_sub(replica.raft().now);
-        let wait = until_deadline.min(self.faults.heartbeat_timeout / 4);
+        let wait = until_deadline.min(self.faults.heartbeat_interval / 4);
         let has_backlog = replica.raft().next_to_apply().is_some();
         self.schedule_iteration(id, replica, wait, has_backlog);
         Ok(())
@@ -129,9 +129,9 @@ impl<S: Subject> Simulation<S> {
             || !replica.requests.is_empty()
             || !replica.new_proposals.is_empty()
             || !replica.new_reads.is_empty();
-        let slow_slice = nanos(self.faults.heartbeat_timeout) / 4;
+        let slow_slice = nanos(self.faults.heartbeat_interval) / 4;
         if has_backlog && !self.is_calm {
-            // The replica spends part of a heartbeat timeout applying, and then runs another
+            // The replica spends part of a heartbeat interval applying, and then runs another
             // iteration.
             next_iteration = self.now + self.random.random_range(0..slow_slice);
         } else if has_inputs || has_backlog {

@@ -43,7 +43,7 @@ impl<S: Subject> Simulation<S> {
         self.network.is_reliable = true;
         self.network.heal();
         // Raft makes progress only if messages take much less time than an election timeout.
-        let max_delay = self.faults.heartbeat_timeout / 20;
+        let max_delay = self.faults.heartbeat_interval / 20;
         self.faults.least_delay = self.faults.least_delay.min(max_delay);
         self.faults.more_delay = self.faults.more_delay.min(max_delay);
         for id in 0..self.nodes.len() {
@@ -62,7 +62,7 @@ impl<S: Subject> Simulation<S> {
         let logs = (0..self.nodes.len()).map(|id| self.invariants.disk(id).last().index);
         // Each message may have only one entry.
         let round_trips = logs.max().unwrap_or_default();
-        let copying = round_trips as u64 * nanos(self.faults.heartbeat_timeout);
+        let copying = round_trips as u64 * nanos(self.faults.heartbeat_interval);
         100 * self.election_timeout() + 10_000_000_000 + copying
     }
 
@@ -302,7 +302,7 @@ impl<S: Subject> Simulation<S> {
         self.run_until(self.now + 2 * self.election_timeout() + snapshots)?;
         let before = self.counters;
         let heartbeats = 20;
-        self.run_until(self.now + heartbeats * nanos(self.faults.heartbeat_timeout))?;
+        self.run_until(self.now + heartbeats * nanos(self.faults.heartbeat_interval))?;
         // Each heartbeat gets a response. A removed replica may also ask all the others for votes,
         // and be told of a newer term.
         let replicas = self.nodes.len() as u64;

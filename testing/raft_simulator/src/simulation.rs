@@ -360,7 +360,7 @@ impl<S: Subject> Simulation<S> {
             id,
             (0..voters).collect(),
             self.subject.noop(),
-            self.faults.heartbeat_timeout,
+            self.faults.heartbeat_interval,
             least..=greatest,
             self.random.random(),
         );

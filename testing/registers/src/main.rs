@@ -7,7 +7,7 @@
 //! | `PUT /registers/KEY?if=OLD` | 200, or 409 with the value that it found instead |
 //!
 //! A call that had no effect gets a 503, and one whose outcome is unknown gets a 504. The arguments
-//! are `run DIR HTTP_ADDRESS RAFT_ADDRESS FOUNDER...`, or those of an operator's command.
+//! are `run DIR HTTP_ADDRESS RAFT_ADDRESS SEED...`, or those of an operator's command.
 
 #![allow(unreachable_pub)] // Only public methods are replicated.
 
@@ -100,9 +100,9 @@ fn open(dir: &path::Path) -> io::Result<ServiceStore<Registers>> {
     ServiceStore::open(dir.join("state"))
 }
 
-fn run(dir: &str, http: &str, address: &str, founders: &[&str]) -> io::Result<ExitCode> {
+fn run(dir: &str, http: &str, address: &str, seeds: &[&str]) -> io::Result<ExitCode> {
     let admin = Admin::open(Host::open(dir, "registers", address)?)?;
-    let mut config = Config::new(founders).bootstrapping();
+    let mut config = Config::new(seeds).bootstrapping();
     config.call_timeout = TIMEOUT;
     config.snapshot_bytes = LOG_BYTES;
     config.catch_up_bytes = LOG_BYTES;
@@ -120,7 +120,7 @@ fn main() -> io::Result<ExitCode> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
     let arguments: Vec<String> = env::args().collect();
     match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
-        [_, "run", dir, http, address, ref founders @ ..] => run(dir, http, address, founders),
+        [_, "run", dir, http, address, ref seeds @ ..] => run(dir, http, address, seeds),
         _ => Ok(little_raft_admin::run(&arguments, |dir| Ok(open(dir)?))),
     }
 }

@@ -123,7 +123,7 @@ pub fn failure_in(state: &mut Sql, sql: &str) -> String {
 }
 
 #[test]
-fn a_damaged_file_is_not_exported_and_stops_the_node_even_if_the_method_ignores_errors() {
+fn a_damaged_file_yields_no_snapshot_and_stops_the_node_even_if_the_method_ignores_errors() {
     let mut replica = Replica::new(&["CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(9000))"]);
     replica.restart(|path| {
         let connection = little_raft_sqlite::rusqlite::Connection::open(path).unwrap();

@@ -236,7 +236,7 @@ mod slow {
         let clock = || UNIX_EPOCH + Duration::from_secs(86_400) * DAYS.load(Ordering::Relaxed);
         let mut cluster = Cluster::new(1);
         cluster.config.consistency_check_interval = None;
-        let node = cluster.start_with::<Rows>(0, |machine| machine.with_clock(clock));
+        let node = cluster.start_with::<Rows>(0, |store| store.with_clock(clock));
         let rows = node.client();
         rows.add().wait().unwrap().unwrap();
         DAYS.store(1, Ordering::Relaxed);

@@ -56,7 +56,7 @@ const WORDS: &[&str] = &["CREATE TABLE t (a TEXT COLLATE by_length UNIQUE);
     INSERT INTO t VALUES ('pear'), ('banana')"];
 
 #[test]
-fn functions_and_collations_work_in_indexes_views_exports_and_packed_files() {
+fn functions_and_collations_work_in_indexes_views_snapshots_and_packed_files() {
     let mut replicas = Replicas::extended(WORDS, extend);
     replicas.restless = replicas.restless.copy();
     let plain = replicas.steady.dir.path().join("plain.sqlite");

@@ -1,4 +1,4 @@
-//! Exports, and conversion between a backup and a plain database.
+//! Snapshots, and conversion between a backup and a plain database.
 
 use crate::cluster::{v1, v2};
 use crate::replicas::{Replica, Sql, statements};
@@ -13,11 +13,11 @@ use std::time::UNIX_EPOCH;
 use tempfile::TempDir;
 
 #[test]
-fn an_export_and_a_view_stay_at_their_checkpoint_even_if_the_directory_is_deleted() {
+fn a_snapshot_and_a_view_stay_at_their_checkpoint_even_if_the_directory_is_deleted() {
     let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
     replica.sql.run(statements("INSERT INTO t VALUES (1)")).unwrap();
     replica.sql.checkpoint(&Records::from([(vec![1], vec![2])]), &[]).unwrap();
-    let export = replica.sql.snapshot().unwrap();
+    let snapshot = replica.sql.snapshot().unwrap();
     let view = replica.sql.view().unwrap();
     replica.sql.run(statements("INSERT INTO t VALUES (2)")).unwrap();
     replica.checkpoint();
@@ -26,7 +26,7 @@ fn an_export_and_a_view_stay_at_their_checkpoint_even_if_the_directory_is_delete
     assert_eq!(view.query("SELECT * FROM t").unwrap(), "1");
     assert_eq!(view.query("DELETE FROM t").unwrap_err().kind(), ErrorKind::Refused);
     let mut bytes = Vec::new();
-    export(&mut bytes).unwrap();
+    snapshot(&mut bytes).unwrap();
     let mut copy = Replica::new(&["CREATE TABLE t (a)"]);
     copy.sql.restore(&mut &bytes[..]).unwrap();
     assert_eq!(copy.sql.query("SELECT * FROM t").unwrap(), "1");
@@ -34,7 +34,7 @@ fn an_export_and_a_view_stay_at_their_checkpoint_even_if_the_directory_is_delete
 }
 
 #[test]
-fn an_import_is_not_spoiled_by_the_log_of_the_database_that_it_replaces() {
+fn a_restore_is_not_spoiled_by_the_log_of_the_database_that_it_replaces() {
     let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
     replica.sql.run(statements("INSERT INTO t VALUES (1)")).unwrap();
     let mut copy = Replica::new(&["CREATE TABLE t (a)"]);
@@ -123,7 +123,7 @@ fn the_log_of_the_previous_process_is_written_again_before_it_is_used() {
 }
 
 #[test]
-fn a_damaged_index_or_primary_key_is_not_exported() {
+fn a_damaged_index_or_primary_key_yields_no_snapshot() {
     for (schema, complaint) in [
         (&["CREATE TABLE t (a UNIQUE)"], "missing from index"),
         (&["CREATE TABLE t (a PRIMARY KEY) WITHOUT ROWID"], "not in PRIMARY KEY order"),
@@ -154,7 +154,7 @@ fn many_violated_constraints_do_not_hide_damage() {
 }
 
 #[test]
-fn a_database_whose_check_cannot_even_start_is_not_exported() {
+fn a_database_whose_check_cannot_even_start_yields_no_snapshot() {
     // Without a pending migration, the restart would already notice the damage.
     let mut replica = Replica::new(&["CREATE VIRTUAL TABLE boxes USING rtree (id, low, high)", ""]);
     replica.restart(|file| {
@@ -200,7 +200,7 @@ fn a_column_that_cannot_be_computed_is_not_mistaken_for_damage() {
 }
 
 #[test]
-fn what_is_not_an_export_is_not_imported() {
+fn what_is_not_a_snapshot_is_not_loaded() {
     for bytes in [&b""[..], b"the state of another program"] {
         let dir = TempDir::new().unwrap();
         assert!(Sql::open(dir.path()).unwrap().restore(&mut &bytes[..]).is_err());
@@ -303,7 +303,7 @@ fn count_secrets(file: &[u8]) -> usize {
 
 /// Seen in 3.55.0, where even `secure_delete` leaves some behind.
 #[test]
-fn an_export_has_no_trace_of_deleted_rows() {
+fn a_snapshot_has_no_trace_of_deleted_rows() {
     let mut replica = Replica::new(MAIL_SCHEMA);
     replica.sql.run(statements(MAILS)).unwrap();
     assert!(count_secrets(&replica.snapshot()) > 2000);

@@ -104,7 +104,7 @@ impl Replica {
         bytes
     }
 
-    /// A new replica that has imported the state of this one.
+    /// A new replica that has loaded a snapshot of this one.
     pub fn copy(&mut self) -> Replica {
         let mut copy = Replica::extended(self.migrations, self.extend);
         copy.sql.restore(&mut &self.snapshot()[..]).unwrap();

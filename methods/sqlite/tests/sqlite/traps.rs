@@ -470,7 +470,7 @@ fn a_node_names_its_version_of_sqlite_because_results_depend_on_it() {
 #[test]
 fn indexes_are_rebuilt_when_another_version_of_sqlite_wrote_them() {
     let mut replica = Replica::new(&["CREATE TABLE t (v); CREATE INDEX i ON t (round(v, 2))"]);
-    let mut export = Vec::new();
+    let mut snapshot = Vec::new();
     replica.restart(|file| {
         let old = Connection::open(file).unwrap();
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
@@ -478,10 +478,10 @@ fn indexes_are_rebuilt_when_another_version_of_sqlite_wrote_them() {
         old.execute("INSERT INTO t VALUES (2.675)", []).unwrap();
         old.execute("UPDATE little_raft_state SET engine = 'SQLite 3.40.1'", []).unwrap();
         drop(old);
-        export = std::fs::read(file).unwrap();
+        snapshot = std::fs::read(file).unwrap();
     });
     let mut copy = Replica::new(&["CREATE TABLE t (v); CREATE INDEX i ON t (round(v, 2))"]);
-    copy.sql.restore(&mut &export[..]).unwrap();
+    copy.sql.restore(&mut &snapshot[..]).unwrap();
     for replica in [replica, copy] {
         let lookup = "SELECT v FROM t INDEXED BY i WHERE round(v, 2) = round(2.675, 2)";
         assert_eq!(replica.sql.query(lookup).unwrap(), "2.675");

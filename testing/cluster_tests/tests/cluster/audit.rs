@@ -1,6 +1,6 @@
 //! A short test with a `TestCluster` finds the traps of both traits, and names their causes.
 
-use crate::divergence::{JobCommand, Jobs};
+use crate::consistency::{JobCommand, Jobs};
 use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::{Position, SnapshotWriter, State, Store, StoreResult, Term};
 use parking_lot::Mutex;
@@ -146,9 +146,9 @@ fn a_graph_that_reuses_other_nodes() {
 #[derive(Clone, Copy, PartialEq)]
 enum Quirk {
     None,
-    /// Harmless: no two of its exports are the same.
-    SaltedExport,
-    LateExport,
+    /// Harmless: no two of its snapshots are the same.
+    SaltedSnapshot,
+    LateSnapshot,
     KeepsOldData,
     ForgetsItsCache,
     /// It claims to have a position, although it keeps nothing.
@@ -176,9 +176,9 @@ impl Store for Set {
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
-        let salt: u64 = if self.quirk == Quirk::SaltedExport { rand::random() } else { 0 };
+        let salt: u64 = if self.quirk == Quirk::SaltedSnapshot { rand::random() } else { 0 };
         let keys = match self.quirk {
-            Quirk::LateExport => self.keys.clone(),
+            Quirk::LateSnapshot => self.keys.clone(),
             _ => Arc::new(Mutex::new(self.keys.lock().clone())),
         };
         Ok(SnapshotWriter::new(move |to| Ok(serde_json::to_writer(to, &(salt, &*keys.lock()))?)))
@@ -216,31 +216,31 @@ fn test_store<V: PartialEq + Debug + 'static>(quirk: Quirk, view: fn(&Set) -> V)
 }
 
 #[test]
-fn a_correct_store_passes_even_if_its_exports_vary() {
+fn a_correct_store_passes_even_if_its_snapshots_vary() {
     test_store(Quirk::None, |set| set.cached_size);
-    test_store(Quirk::SaltedExport, |set| set.cached_size);
+    test_store(Quirk::SaltedSnapshot, |set| set.cached_size);
 }
 
 #[test]
 #[should_panic = "a snapshot that is taken late"]
-fn an_export_that_is_taken_late() {
-    test_store(Quirk::LateExport, |_| ());
+fn a_snapshot_that_is_taken_late() {
+    test_store(Quirk::LateSnapshot, |_| ());
 }
 
 #[test]
 #[should_panic = "does not remove the old data"]
-fn an_import_that_leaves_old_data() {
+fn a_restore_that_leaves_old_data() {
     test_store(Quirk::KeepsOldData, |_| ());
 }
 
 #[test]
 #[should_panic = "has kept its position, but not its data"]
-fn an_import_that_is_not_durable() {
+fn a_restore_that_is_not_durable() {
     test_store(Quirk::ForgetsItsData, |_| ());
 }
 
 #[test]
 #[should_panic = "a cache"]
-fn an_import_that_leaves_an_old_cache() {
+fn a_restore_that_leaves_an_old_cache() {
     test_store(Quirk::ForgetsItsCache, |set| set.cached_size);
 }

@@ -91,7 +91,7 @@ fn recovery_notices_that_a_log_has_lost_its_end() {
 }
 
 #[test]
-fn a_founder_that_never_heard_from_a_leader_has_nothing_to_recover() {
+fn an_initial_member_that_never_heard_from_a_leader_has_nothing_to_recover() {
     let disks = Disks::new(3, 0);
     drop(disks.try_start(1, Sum { value: 7 }).unwrap());
     assert_eq!(

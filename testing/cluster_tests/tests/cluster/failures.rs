@@ -127,7 +127,7 @@ fn a_storage_that_cannot_load_fails_the_start() {
 
 #[test]
 fn callers_are_released_when_the_replica_stops() {
-    // A founder would have a snapshot from the start.
+    // An initial member would have a snapshot from the start.
     let replica: Handle<Sum> = alone(Config::new(["2", "3"]), Memory::default()).unwrap();
     let calls = [replica.add_voter("4"), replica.snapshot()];
     let write = replica.submit(1);

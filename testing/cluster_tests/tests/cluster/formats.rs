@@ -39,7 +39,7 @@ fn a_replica_starts_with_the_directory_of_every_release() {
 }
 
 #[test]
-fn a_manifest_or_a_seat_that_is_damaged_or_in_a_newer_format_is_refused() {
+fn a_manifest_or_a_meta_file_that_is_damaged_or_in_a_newer_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     write_dir(dir.path());
     for file in ["manifest", "groups/main/meta"] {
@@ -70,8 +70,9 @@ fn start(board: &Switchboard, id: usize, transport: Transport) -> Handle<Sum> {
     Handle::start(config, endpoint, Memory::default(), Sum { value: 30 }).unwrap()
 }
 
-/// Takes a replica's mark out of each packet of a connection. The mark describes the replica that
-/// took part in the recording, so any other one would conclude that it was rolled back.
+/// Takes a replica's high-water mark out of each packet of a connection. The mark describes the
+/// replica that took part in the recording, so any other one would conclude that it was rolled
+/// back.
 fn without_mark(id: usize, sent: &[u8]) -> Vec<u8> {
     type Piece<'a> = (u8, &'a str, Option<u64>, bool, bool, &'a [u8]);
     /// The sender, the receiver, and the marks, each with its incarnation and its index.
@@ -83,7 +84,7 @@ fn without_mark(id: usize, sent: &[u8]) -> Vec<u8> {
         let length = u16::from_le_bytes([*low, *high]).into();
         let Some((body, tail)) = tail.split_at_checked(length) else { break };
         rest = tail;
-        let Ok((PIECE, group, Some(founding), true, true, packet)) =
+        let Ok((PIECE, group, Some(group_id), true, true, packet)) =
             postcard::from_bytes::<Piece>(body)
         else {
             edited.extend(frame(body));
@@ -92,7 +93,7 @@ fn without_mark(id: usize, sent: &[u8]) -> Vec<u8> {
         let ((from, to, mut marks), content) = postcard::take_from_bytes::<Header>(packet).unwrap();
         marks.remove(&id);
         let header = postcard::to_stdvec(&(from, to, marks)).unwrap();
-        edited.extend(whole_packet(group, founding, &[&header, content].concat()));
+        edited.extend(whole_packet(group, group_id, &[&header, content].concat()));
     }
     edited
 }

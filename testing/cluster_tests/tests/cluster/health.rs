@@ -50,29 +50,29 @@ fn a_replica_says_why_it_does_not_serve_from_its_first_start_to_its_removal() {
 #[allow(clippy::needless_late_init)]
 fn a_voter_can_only_be_spared_once_the_one_that_was_restarted_has_loaded_its_snapshot() {
     let group = Group::new(3, 0, true);
-    let [first, second, third] = group.found();
-    wait_until("the overview", || second.health().can_spare_a_voter);
+    let [first, second, third] = group.bootstrap();
+    wait_until("the health report", || second.health().can_spare_a_voter);
     let id = third.id();
     drop(third);
     let is_gone = || second.health().members.iter().any(|it| it.id == id && !it.is_ready());
-    wait_until("the news", is_gone);
+    wait_until("the health report", is_gone);
     write_and_compact(&first);
 
-    let import = &group.machine(3).restore;
+    let restore = &group.machine(3).restore;
     // If an assertion fails, the gate has to open before this replica can stop.
     let third;
-    let gate = import.gate.lock();
+    let gate = restore.gate.lock();
     third = group.start(3);
-    let is_importing = |task: Option<SnapshotTask>| task == Some(SnapshotTask::Restoring);
-    wait_until("the import to show at another follower", || {
+    let is_restoring = |task: Option<SnapshotTask>| task == Some(SnapshotTask::Restoring);
+    wait_until("the restore to show at another follower", || {
         let health = second.health();
         assert!(!health.can_spare_a_voter);
-        health.members.iter().any(|it| is_importing(it.progress.map(|it| it.task)))
+        health.members.iter().any(|it| is_restoring(it.progress.map(|it| it.task)))
     });
     assert_eq!(third.health().phase, Phase::Loading);
     assert_eq!(phase_of(&third, &first), Some(Phase::Loading));
     drop(gate);
-    wait_until("the overview", || third.health().can_spare_a_voter);
+    wait_until("the health report", || third.health().can_spare_a_voter);
     let commit = first.health().commit;
     wait_until("the progress", || second.health().members.iter().all(|it| it.applied >= commit));
 }
@@ -81,7 +81,7 @@ fn a_voter_can_only_be_spared_once_the_one_that_was_restarted_has_loaded_its_sna
 fn a_store_that_hangs_is_reported_by_its_replica_and_by_the_others() {
     let mut group = Group::new(3, 0, true);
     group.disks.config.election_timeout_range = Config::for_tests(3).election_timeout_range;
-    let [first, second, third] = group.found();
+    let [first, second, third] = group.bootstrap();
     let gate = group.machine(3).apply.gate.lock();
     insist(|| first.submit("row".into()).wait());
     wait_until("the reason", || third.health().reason.contains("its store has not got past index"));
@@ -123,7 +123,7 @@ fn a_read_that_does_not_return_only_stops_its_own_replica() {
 #[test]
 fn a_failed_snapshot_is_a_warning_until_the_next_one_succeeds() {
     let group = Group::new(1, 0, false);
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     let is_warning = || replica.health().warnings.iter().any(|it| it.contains("on fire"));
     replica.submit("row".into()).wait().unwrap();
     wait_until("a failure", || {
@@ -142,7 +142,7 @@ fn a_leader_takes_no_more_than_its_followers_can_apply() {
     group.disks.config.snapshot_bytes = 1 << 20;
     group.disks.config.catch_up_bytes = 64 << 20;
     group.disks.config.call_timeout = Duration::from_secs(5);
-    let [first, second, _third] = group.found();
+    let [first, second, _third] = group.bootstrap();
     let gates = [2, 3].map(|id| group.machine(id).apply.gate.lock());
     // A follower's queue takes 16 MiB.
     let write = |_: &usize| first.submit("x".repeat(1 << 20)).wait().is_ok();
@@ -218,7 +218,7 @@ fn a_replica_waits_for_file_descriptors_and_runs_in_a_gigabyte_of_address_space(
 #[ignore = "runs in a process of its own"]
 fn run_out_of_file_descriptors() {
     let disks = Disks::new(1, 0).impatient();
-    let [replica] = disks.found();
+    let [replica] = disks.bootstrap();
     let mut clients = Vec::new();
     // The replica may close a file just after we have taken the last descriptor.
     wait_until("a snapshot that has to wait", || {
@@ -238,18 +238,18 @@ fn run_out_of_file_descriptors() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn exports_and_backups_leave_the_log_its_space() {
+fn snapshots_and_backups_leave_the_log_its_space() {
     let launcher = ["unshare", "--map-root-user", "--mount", "sh"];
     let can_mount = Command::new("unshare").args(&launcher[1..3]).arg("true").status();
     if !can_mount.is_ok_and(|status| status.success()) {
         return test_support::skip("this user cannot mount a small disk");
     }
-    run_alone(&launcher, "mount -t tmpfs -o size=64m none $DIR", "export_to_a_small_disk");
+    run_alone(&launcher, "mount -t tmpfs -o size=64m none $DIR", "snapshot_to_a_small_disk");
 }
 
 #[test]
 #[ignore = "runs in a process of its own"]
-fn export_to_a_small_disk() {
+fn snapshot_to_a_small_disk() {
     const MIB: usize = 1 << 20;
     let dir = std::path::PathBuf::from(env::var("DIR").unwrap());
     let mut group = Group::new(1, 1, true);
@@ -270,7 +270,7 @@ fn export_to_a_small_disk() {
     assert!(error.to_string().contains("which we keep for the log"), "{error}");
     let follower = group.start(2);
     leader.add_learner(follower.address()).wait().unwrap();
-    wait_until("the export to fail", || has_warning("which we keep for the log"));
+    wait_until("the snapshot to fail", || has_warning("which we keep for the log"));
     leader.submit("row".into()).wait().unwrap();
     fs::write(dir.join("more"), vec![1; 6 * MIB]).unwrap();
     wait_until("the warning", || has_warning("enlarge its disk"));

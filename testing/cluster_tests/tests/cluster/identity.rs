@@ -20,7 +20,7 @@ fn without_snapshots(mut disks: Disks) -> Disks {
 #[test]
 fn a_wiped_replica_has_no_vote_until_it_is_added() {
     let disks = Disks::new(3, 0).impatient();
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     drop(three);
     write(&one, 0..50);
     let old_id = two.id();
@@ -54,8 +54,8 @@ fn a_follower_exposes_the_rollback(disks: &Disks, [one, two, three]: [Replica; 3
 
     old.write_to(&disks.dir(2));
     let [two, three] = [2, 3].map(|id| disks.boot(id));
-    wait_for_end(&two, FenceReason::RolledBack);
-    wait_for_end(&disks.boot(2), FenceReason::RolledBack);
+    wait_until_fenced(&two, FenceReason::RolledBack);
+    wait_until_fenced(&disks.boot(2), FenceReason::RolledBack);
     assert_eq!(three.read(|_| ()).wait(), Err(Error::Timeout));
 
     let one = disks.boot(1);
@@ -68,7 +68,7 @@ fn a_follower_exposes_the_rollback(disks: &Disks, [one, two, three]: [Replica; 3
 #[test]
 fn a_copy_from_before_the_last_start_is_exposed_even_if_the_group_was_idle() {
     let disks = Disks::new(3, 0).impatient();
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     make_leader(&one);
     drop(two);
     let old = Image::of(&disks.dir(2));
@@ -83,7 +83,7 @@ fn a_copy_from_before_the_last_start_is_exposed_even_if_the_group_was_idle() {
 #[test]
 fn a_copy_of_a_running_replica_is_exposed() {
     let disks = without_snapshots(Disks::new(3, 0).impatient());
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     make_leader(&one);
     insist(|| two.read(|_| ()).wait());
     let old = Image::of(&disks.dir(2));
@@ -107,7 +107,7 @@ fn a_copy_is_exposed_even_if_its_log_has_since_grown_longer_than_the_original() 
         write(&one, number..number + 1);
     }
     let [two, _three] = [2, 3].map(|id| disks.boot(id));
-    wait_for_end(&one, FenceReason::RolledBack);
+    wait_until_fenced(&one, FenceReason::RolledBack);
     assert_has(&two, 0..10);
 }
 
@@ -115,7 +115,7 @@ fn a_copy_is_exposed_even_if_its_log_has_since_grown_longer_than_the_original() 
 fn a_replica_keeps_the_committed_writes_that_a_copy_and_a_laggard_have_lost() {
     let mut disks = without_snapshots(Disks::new(3, 0).impatient());
     disks.config.heartbeat_interval *= 3;
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&one, 0..5);
     assert_has(&two, 0..5);
     drop((three, two));
@@ -141,7 +141,7 @@ fn a_replica_keeps_the_committed_writes_that_a_copy_and_a_laggard_have_lost() {
     write(&three, 110..111);
 
     let one = disks.boot(1);
-    wait_for_end(&two, FenceReason::RolledBack);
+    wait_until_fenced(&two, FenceReason::RolledBack);
     wait_until_eq(|| one.status().unwrap().leader, Some(three.id()));
     assert!(three.submit(200).wait().is_err());
     assert_eq!(one.read_stale(Numbers::clone), Ok(numbers(0..10)));
@@ -154,7 +154,7 @@ fn a_replica_keeps_the_committed_writes_that_a_copy_and_a_laggard_have_lost() {
 #[test]
 fn a_rollback_is_undone_by_putting_the_current_directory_back() {
     let disks = Disks::new(2, 0);
-    let [one, two] = disks.found();
+    let [one, two] = disks.bootstrap();
     drop(two);
     let old = Image::of(&disks.dir(2));
     let two = disks.boot(2);
@@ -164,7 +164,7 @@ fn a_rollback_is_undone_by_putting_the_current_directory_back() {
     let current = Image::of(&disks.dir(2));
 
     old.write_to(&disks.dir(2));
-    wait_for_end(&disks.boot(2), FenceReason::RolledBack);
+    wait_until_fenced(&disks.boot(2), FenceReason::RolledBack);
     current.write_to(&disks.dir(2));
     assert_has(&disks.boot(2), 0..5);
 }
@@ -172,7 +172,7 @@ fn a_rollback_is_undone_by_putting_the_current_directory_back() {
 #[test]
 fn a_copy_that_never_had_a_leader_does_not_shut_out_the_current_directory() {
     let disks = Disks::new(4, 0).impatient();
-    let [one, two, three, four] = disks.found();
+    let [one, two, three, four] = disks.bootstrap();
     write(&one, 0..5);
     drop((three, two));
     let old = Image::of(&disks.dir(2));
@@ -196,12 +196,12 @@ fn a_copy_that_never_had_a_leader_does_not_shut_out_the_current_directory() {
 fn data_that_is_put_back_under_a_waiting_replica_is_not_deleted() {
     let disks = Disks::new(2, 0);
     write(&disks.boot_with(1, disks.listing(&[1])), 0..5);
-    let folder = Image::of(&disks.folder(1));
+    let image = Image::of(&disks.group_dir(1));
     disks.wipe(1);
     let one = disks.boot(1);
     wait_for_reason(&one, NotMemberReason::NoAnswer { addresses: disks.addresses_of(&[2]) });
 
-    folder.write_to(&disks.folder(1));
+    image.write_to(&disks.group_dir(1));
     let two = disks.boot(2);
     wait_until_eq(|| one.read(|_| ()).wait(), Err(Error::Stopped));
     assert_eq!(one.wait_until_stopped().unwrap_err().kind(), ErrorKind::AlreadyExists);
@@ -210,10 +210,10 @@ fn data_that_is_put_back_under_a_waiting_replica_is_not_deleted() {
 }
 
 /// The cluster is started afresh while machine 3 is off, and keeps its old directory.
-fn two_foundings_stay_apart(old_elections: usize) {
+fn two_groups_of_one_name_stay_apart(old_elections: usize) {
     keep_warnings();
     let disks = Disks::new(3, 0).impatient();
-    let old: [Replica; 3] = disks.found();
+    let old: [Replica; 3] = disks.bootstrap();
     for replica in old.iter().cycle().take(old_elections) {
         make_leader(replica);
     }
@@ -236,26 +236,26 @@ fn two_foundings_stay_apart(old_elections: usize) {
 }
 
 #[test]
-fn a_replica_of_an_earlier_founding_does_not_mix_its_log_with_the_new_one() {
-    two_foundings_stay_apart(0);
+fn a_replica_of_an_earlier_group_does_not_mix_its_log_with_the_new_one() {
+    two_groups_of_one_name_stay_apart(0);
 }
 
 #[test]
-fn a_replica_of_an_earlier_founding_does_not_disturb_the_new_one_with_its_later_term() {
-    two_foundings_stay_apart(6);
+fn a_replica_of_an_earlier_group_does_not_disturb_the_new_one_with_its_later_term() {
+    two_groups_of_one_name_stay_apart(6);
 }
 
 /// Production runs with 20 writes, and its three directories have been copied for staging.
 fn production_and_staging() -> (Disks, [Replica; 3], Disks) {
     let production = Disks::new(3, 0);
-    let replicas: [Replica; 3] = production.found();
+    let replicas: [Replica; 3] = production.bootstrap();
     write(&replicas[0], 0..20);
     drop(replicas);
     let staging = Disks::new(3, 0);
     for id in 1..=3 {
         Image::of(&production.dir(id)).write_to(&staging.dir(id));
     }
-    let replicas = production.found();
+    let replicas = production.bootstrap();
     (production, replicas, staging)
 }
 
@@ -330,7 +330,7 @@ fn misplace(disks: &Disks, dir: usize, address: usize) -> Replica {
 fn a_start_at_a_wrong_address_changes_nothing() {
     keep_warnings();
     let disks = Disks::new(3, 1);
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&three, 0..5);
     let id = three.id();
     drop(three);
@@ -350,7 +350,7 @@ fn a_start_at_a_wrong_address_changes_nothing() {
 fn a_start_with_swapped_directories_changes_nothing() {
     keep_warnings();
     let disks = Disks::new(3, 0);
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&one, 0..5);
     drop((two, three));
     let images = || [2, 3].map(|id| Image::of(&disks.dir(id)));
@@ -366,7 +366,7 @@ fn a_start_with_swapped_directories_changes_nothing() {
 #[test]
 fn a_start_with_an_empty_volume_costs_the_member_nothing() {
     let disks = Disks::new(3, 1);
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&three, 0..5);
     drop(three);
     let host = Host::open(disks.dir(4), CLUSTER, disks.address(3)).unwrap();
@@ -392,19 +392,19 @@ fn a_wrong_cluster_name_or_path_or_an_address_that_nobody_can_dial_is_refused() 
     assert_eq!(kind(dir.clone(), "", address), ErrorKind::InvalidInput);
     assert_eq!(kind(dir.clone(), CLUSTER, "0.0.0.0:7000"), ErrorKind::InvalidInput);
     assert_eq!(kind(dir.join("groups"), CLUSTER, address), ErrorKind::AlreadyExists);
-    assert_eq!(kind(disks.folder(1), CLUSTER, address), ErrorKind::AlreadyExists);
+    assert_eq!(kind(disks.group_dir(1), CLUSTER, address), ErrorKind::AlreadyExists);
     assert!(Image::of(&dir) == before);
     assert_has(&disks.boot(1), 0..5);
 }
 
 #[test]
-fn a_folder_without_its_seat_is_refused_rather_than_taken_for_a_new_one() {
+fn a_directory_without_its_metadata_is_refused_rather_than_taken_for_a_new_one() {
     let disks = Disks::new(1, 0);
     write(&disks.boot(1), 0..5);
-    let seat = disks.folder(1).join("meta");
-    let content = fs::read(&seat).unwrap();
-    fs::remove_file(&seat).unwrap();
+    let meta = disks.group_dir(1).join("meta");
+    let content = fs::read(&meta).unwrap();
+    fs::remove_file(&meta).unwrap();
     assert_eq!(disks.try_start(1, Numbers::default()).unwrap_err().kind(), ErrorKind::InvalidData);
-    fs::write(&seat, content).unwrap();
+    fs::write(&meta, content).unwrap();
     assert_has(&disks.boot(1), 0..5);
 }

@@ -34,7 +34,7 @@ fn a_single_replica_grows_with_the_same_settings_at_every_start() {
     write(&pods[2], 5..10);
     drop(pods);
 
-    // The others no longer need the founder, although it is their only seed.
+    // The others no longer need the initial member, although it is their only seed.
     let [two, three] = [2, 3].map(|id| disks.boot(id));
     write(&two, 10..15);
     let one = disks.boot(1);
@@ -45,7 +45,7 @@ fn a_single_replica_grows_with_the_same_settings_at_every_start() {
 #[test]
 fn a_joiner_only_needs_the_address_of_a_follower_but_has_to_ask() {
     let disks = Disks::new(2, 1);
-    let [one, two] = disks.found();
+    let [one, two] = disks.bootstrap();
     write(&one, 0..5);
     make_leader(&one);
     let shy = disks.boot_with(3, disks.listing(&[2]));
@@ -64,7 +64,7 @@ fn a_joiner_only_needs_the_address_of_a_follower_but_has_to_ask() {
 fn a_joiner_only_replaces_a_member_if_it_is_told_to() {
     keep_warnings();
     let disks = Disks::new(3, 0);
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&one, 0..5);
     wait_for_voters(&[&one, &two, &three]);
     let members = one.members();
@@ -100,7 +100,7 @@ fn a_learner_serves_calls_and_can_be_promoted_later() {
 #[test]
 fn add_voter_says_why_it_cannot_add_an_address() {
     let disks = Disks::new(1, 2).impatient();
-    let [one] = disks.found::<Numbers, 1>();
+    let [one] = disks.bootstrap::<Numbers, 1>();
     let try_adding = |id| one.add_voter(disks.address(id)).wait();
     assert_eq!(one.add_voter("two words").wait(), Err(Error::UnknownAddress));
     wait_until_eq(|| try_adding(2), Err(Error::NoAnswer));
@@ -119,10 +119,10 @@ fn add_voter_says_why_it_cannot_add_an_address() {
 /// Replica 3 has been removed. It has to say so, also after a restart, until it is erased.
 fn stays_removed_until_it_is_erased(disks: &Disks, [one, two, three]: [Replica; 3]) {
     let mut subscription = three.subscribe();
-    wait_for_end(&three, FenceReason::Removed);
+    wait_until_fenced(&three, FenceReason::Removed);
     assert_eq!(subscription.changed().wait(), Err(Error::Fenced(FenceReason::Removed)));
     write(&one, 5..10);
-    wait_for_end(&disks.boot_with(3, disks.config.clone().replacing()), FenceReason::Removed);
+    wait_until_fenced(&disks.boot_with(3, disks.config.clone().replacing()), FenceReason::Removed);
     wait_for_voters(&[&one, &two]);
 
     let three = disks.erase_and_add(3, &one);
@@ -131,9 +131,9 @@ fn stays_removed_until_it_is_erased(disks: &Disks, [one, two, three]: [Replica; 
 }
 
 #[test]
-fn a_replica_that_is_removed_while_it_runs_ends() {
+fn a_replica_that_is_removed_while_it_runs_is_fenced() {
     let disks = Disks::new(3, 0);
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&three, 0..5);
     insist(|| one.remove_member(three.address()).wait());
     stays_removed_until_it_is_erased(&disks, [one, two, three]);
@@ -142,7 +142,7 @@ fn a_replica_that_is_removed_while_it_runs_ends() {
 #[test]
 fn a_replica_that_was_removed_while_it_was_off_finds_out_after_the_others_have_restarted() {
     let disks = Disks::new(3, 0);
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&three, 0..5);
     drop(three);
     insist(|| one.remove_member(disks.address(3)).wait());
@@ -153,11 +153,11 @@ fn a_replica_that_was_removed_while_it_was_off_finds_out_after_the_others_have_r
 #[test]
 fn a_removed_replica_does_not_join_again_from_another_address() {
     let disks = Disks::new(2, 1);
-    let [one, two] = disks.found();
+    let [one, two] = disks.bootstrap();
     insist(|| one.remove_member(two.address()).wait());
-    wait_for_end(&two, FenceReason::Removed);
+    wait_until_fenced(&two, FenceReason::Removed);
     let host = Host::open(disks.dir(2), CLUSTER, disks.address(3)).unwrap();
-    wait_for_end(&run(&host, "main", &disks.config.clone().replacing()), FenceReason::Removed);
+    wait_until_fenced(&run(&host, "main", &disks.config.clone().replacing()), FenceReason::Removed);
     wait_for_voters(&[&one]);
 }
 
@@ -165,11 +165,11 @@ fn a_removed_replica_does_not_join_again_from_another_address() {
 fn a_joiner_that_is_removed_while_it_loads_its_snapshot_stays_out() {
     let mut group = Group::new(1, 1, true);
     group.disks.config = group.disks.config.clone().joining();
-    let [first] = group.found();
-    let import = &group.machine(2).restore;
-    let gate = import.gate.lock();
+    let [first] = group.bootstrap();
+    let restore = &group.machine(2).restore;
+    let gate = restore.gate.lock();
     let second = group.start(2);
-    wait_until("the import", || import.calls() > 0);
+    wait_until("the restore", || restore.calls() > 0);
     insist(|| first.remove_member(second.address()).wait());
     drop(gate);
     wait_until_eq(|| second.read_stale(Rows::len), Err(Error::Fenced(FenceReason::Removed)));
@@ -179,7 +179,7 @@ fn a_joiner_that_is_removed_while_it_loads_its_snapshot_stays_out() {
 #[test]
 fn a_call_and_a_subscriber_that_are_already_waiting_hear_of_the_removal() {
     let disks = Disks::new(3, 0);
-    let [one, two, three] = disks.found::<Numbers, 3>();
+    let [one, two, three] = disks.bootstrap::<Numbers, 3>();
     drop(three);
     insist(|| one.remove_member(disks.address(3)).wait());
     drop((one, two));
@@ -202,11 +202,11 @@ fn a_call_and_a_subscriber_that_are_already_waiting_hear_of_the_removal() {
 #[test]
 fn a_replica_can_remove_itself() {
     let disks = Disks::new(3, 0).calm();
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     make_leader(&one);
     for departing in [&three, &one] {
         assert_eq!(departing.remove_member(departing.address()).wait(), Ok(()));
-        wait_for_end(departing, FenceReason::Removed);
+        wait_until_fenced(departing, FenceReason::Removed);
     }
     wait_for_voters(&[&two]);
 }
@@ -214,7 +214,7 @@ fn a_replica_can_remove_itself() {
 /// Machine 1 leads, and one of the three voters asks for all of them to be replaced.
 fn all_voters_are_replaced_at_the_request_of(caller: usize) {
     let disks = Disks::new(3, 3).calm();
-    let old: [Replica; 3] = disks.found();
+    let old: [Replica; 3] = disks.bootstrap();
     let new = [4, 5, 6].map(|id| disks.boot(id));
     write(&old[0], 0..5);
     make_leader(&old[0]);
@@ -229,7 +229,7 @@ fn all_voters_are_replaced_at_the_request_of(caller: usize) {
     wait_for_voters(&new.each_ref());
     assert_has(&new[0], 0..5);
     for replica in &old {
-        wait_for_end(replica, FenceReason::Removed);
+        wait_until_fenced(replica, FenceReason::Removed);
     }
 }
 

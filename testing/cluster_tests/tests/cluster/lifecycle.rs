@@ -1,4 +1,4 @@
-//! Groups that come and go, or lose their folders, while their hosts keep running.
+//! Groups that come and go, or lose their directories, while their hosts keep running.
 
 use crate::operator::*;
 use crate::support::*;
@@ -70,7 +70,7 @@ fn a_straggler_takes_part_in_the_next_bootstrap_once_it_is_erased() {
 }
 
 #[test]
-fn a_straggler_does_not_supersede_the_lone_initial_member_of_the_next_group() {
+fn a_straggler_does_not_supersede_the_sole_initial_member_of_the_next_group() {
     keep_warnings();
     let disks = erased_on(&[1, 2]);
     let one = disks.boot_with(1, disks.listing(&[1]));
@@ -106,7 +106,7 @@ fn an_erased_member_that_has_bootstrapped_alone_is_superseded_if_its_group_lives
     let one = disks.boot_with(1, disks.listing(&[1]));
     write(&one, 100..105);
     let [two, _three] = [2, 3].map(|id| disks.boot(id));
-    wait_for_end(&one, FenceReason::Superseded);
+    wait_until_fenced(&one, FenceReason::Superseded);
     assert_has(&disks.erase_and_add(1, &two), 0..5);
 }
 
@@ -120,14 +120,14 @@ fn a_group_is_not_presumed_deleted_because_a_fenced_member_was_erased() {
     add(&two, &one);
     drop(one);
     old_copy.write_to(&disks.dir(1));
-    wait_for_end(&disks.boot(1), FenceReason::RolledBack);
+    wait_until_fenced(&disks.boot(1), FenceReason::RolledBack);
     drop(two);
 
     disks.host(1).erase("main").unwrap();
     let one = disks.boot_with(1, disks.listing(&[1]));
     write(&one, 100..105);
     let _two = disks.boot(2);
-    wait_for_end(&one, FenceReason::Superseded);
+    wait_until_fenced(&one, FenceReason::Superseded);
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_group_leaves_a_host_and_comes_back_while_another_one_runs() {
     let [one, two] = run_all(&hosts, "main", &disks.config);
     write(&two, 0..5);
     insist(|| one.remove_member(two.address()).wait());
-    wait_for_end(&two, FenceReason::Removed);
+    wait_until_fenced(&two, FenceReason::Removed);
     hosts[1].erase("main").unwrap();
     write(&one, 5..10);
     write(&other[1], 200..205);
@@ -150,14 +150,14 @@ fn a_group_leaves_a_host_and_comes_back_while_another_one_runs() {
 }
 
 #[test]
-fn a_lost_folder_is_repaired_while_another_group_runs() {
+fn a_lost_directory_is_repaired_while_another_group_runs() {
     let disks = Disks::new(3, 0);
     let hosts = [1, 2, 3].map(|id| disks.host(id));
     let other = run_all(&hosts, "other", &disks.config);
     let [one, two, three] = run_all(&hosts, "main", &disks.config);
     write(&three, 0..5);
     drop(three);
-    fs::remove_dir_all(disks.folder(3)).unwrap();
+    fs::remove_dir_all(disks.group_dir(3)).unwrap();
 
     let three = run(&hosts[2], "main", &disks.config);
     wait_for_reason(&three, NotMemberReason::Wiped);
@@ -169,27 +169,27 @@ fn a_lost_folder_is_repaired_while_another_group_runs() {
 }
 
 #[test]
-fn a_lone_replica_whose_folder_is_lost_does_not_start_empty_until_it_is_erased() {
+fn a_lone_replica_whose_directory_is_lost_does_not_start_empty_until_it_is_erased() {
     let disks = Disks::new(1, 0);
     write(&disks.boot(1), 0..5);
-    let folder = Image::of(&disks.folder(1));
-    fs::remove_dir_all(disks.folder(1)).unwrap();
+    let image = Image::of(&disks.group_dir(1));
+    fs::remove_dir_all(disks.group_dir(1)).unwrap();
     for _start in 0..2 {
         assert_eq!(disks.boot(1).submit(100).wait(), Err(Error::NotMember(NotMemberReason::Lost)));
     }
-    folder.write_to(&disks.folder(1));
+    image.write_to(&disks.group_dir(1));
     assert_has(&disks.boot(1), 0..5);
 
-    fs::remove_dir_all(disks.folder(1)).unwrap();
+    fs::remove_dir_all(disks.group_dir(1)).unwrap();
     disks.host(1).erase("main").unwrap();
     assert_has(&disks.boot(1), 0..0);
 }
 
 #[test]
-fn a_lone_replica_whose_folder_is_lost_can_be_restored() {
+fn a_lone_replica_whose_directory_is_lost_can_be_restored() {
     let disks = Disks::new(1, 0);
     write(&disks.boot(1), 0..5);
-    fs::remove_dir_all(disks.folder(1)).unwrap();
+    fs::remove_dir_all(disks.group_dir(1)).unwrap();
     let restore = || disks.host(1).start("main", disks.config.clone().restoring(), numbers(0..3));
     write(&restore().unwrap(), 3..10);
     // A start script that keeps restoring does no harm.
@@ -213,7 +213,7 @@ fn one_group_is_recovered_while_another_one_runs() {
 }
 
 #[test]
-fn a_new_group_whose_listed_founders_were_replaced_works_once_the_list_is_corrected() {
+fn a_new_group_whose_listed_initial_members_were_replaced_works_once_the_list_is_corrected() {
     let disks = Disks::new(3, 2);
     let hosts = [3, 4, 5].map(|id| disks.host(id));
     let retired = [1, 2].map(|id| disks.boot(id));

@@ -3,13 +3,13 @@
 mod addresses;
 mod audit;
 mod backups;
+mod bootstrap;
 mod bootstrap_call;
 mod calls;
-mod divergence;
+mod consistency;
 mod endpoints;
 mod failures;
 mod formats;
-mod founding;
 mod groups;
 mod health;
 mod identity;

@@ -83,7 +83,7 @@ fn a_member_moves_with_its_data_and_needs_no_snapshot() {
 #[test]
 fn a_member_moves_by_itself_and_back_if_it_may_replace_its_former_self() {
     let mut disks = Disks::new(3, 1);
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&three, 0..5);
     drop(three);
     disks.config = disks.config.replacing();
@@ -96,15 +96,15 @@ fn a_member_moves_by_itself_and_back_if_it_may_replace_its_former_self() {
 }
 
 #[test]
-fn the_original_ends_when_a_copy_has_taken_its_place() {
+fn the_original_is_fenced_when_a_copy_has_taken_its_place() {
     let disks = Disks::new(3, 1);
-    let [one, two, three] = disks.found();
+    let [one, two, three] = disks.bootstrap();
     write(&three, 0..5);
     drop(three);
     Image::of(&disks.dir(3)).write_to(&disks.dir(4));
     let [original, copy] = [3, 4].map(|id| disks.boot(id));
     add(&one, &copy);
-    wait_for_end(&original, FenceReason::Removed);
+    wait_until_fenced(&original, FenceReason::Removed);
     wait_for_voters(&[&one, &two, &copy]);
     assert_has(&copy, 0..5);
 }
@@ -130,7 +130,7 @@ fn a_renamed_sole_replica_is_recovered_and_restored() {
 /// Three stopped directories. All have the first 10 writes, but only 1 and 2 have all 50.
 fn with_a_laggard(others: usize) -> Disks {
     let disks = Disks::new(3, others);
-    let [one, _two, three] = disks.found();
+    let [one, _two, three] = disks.bootstrap();
     write(&three, 0..10);
     drop(three);
     write(&one, 10..50);
@@ -177,10 +177,10 @@ fn recovery_refuses_a_minority_unless_it_may_lose_writes() {
     let laggard = disks.dir(3);
     let copy = disks.dir(4);
     Image::of(&laggard).write_to(&copy);
-    let blank = disks.dir(5);
+    let empty = disks.dir(5);
     drop(disks.boot(5));
     assert_eq!(recover_from(&[disks.dir(1)]), Err(ErrorKind::InvalidInput));
-    for padding in [laggard.clone(), copy, blank] {
+    for padding in [laggard.clone(), copy, empty] {
         assert_eq!(recover_from(&[laggard.clone(), padding]), Err(ErrorKind::InvalidInput));
     }
     let recovered =
@@ -200,9 +200,9 @@ fn recovery_does_not_pass_over_a_mistyped_path() {
 #[test]
 fn recovery_does_not_count_a_directory_that_another_one_knows_to_be_rolled_back() {
     let disks = Disks::new(2, 0);
-    drop(disks.found::<Numbers, 2>());
+    drop(disks.bootstrap::<Numbers, 2>());
     let old = Image::of(&disks.dir(2));
-    let [one, two] = disks.found();
+    let [one, two] = disks.bootstrap();
     write(&two, 0..5);
     // This only returns once replica 1 has had an answer from the new incarnation of replica 2.
     add(&one, &two);
@@ -213,7 +213,7 @@ fn recovery_does_not_count_a_directory_that_another_one_knows_to_be_rolled_back(
 }
 
 #[test]
-fn recovery_refuses_the_directories_of_different_foundings() {
+fn recovery_refuses_the_directories_of_different_groups_of_one_name() {
     let disks = Disks::new(1, 1);
     write(&disks.boot(1), 0..5);
     write(&disks.boot_with(2, disks.listing(&[2])), 100..110);

@@ -56,7 +56,7 @@ impl Disks {
         run(&self.host(id), "main", &config)
     }
 
-    /// Erases what these machines have, and lets them found a group with this state.
+    /// Erases what these machines have, and lets them bootstrap a group with this state.
     pub(crate) fn restore<const N: usize>(&self, ids: [usize; N], state: &Numbers) -> [Replica; N] {
         ids.map(|id| {
             let host = self.host(id);
@@ -74,7 +74,7 @@ impl Disks {
         replica
     }
 
-    pub(crate) fn folder(&self, id: usize) -> PathBuf {
+    pub(crate) fn group_dir(&self, id: usize) -> PathBuf {
         self.dir(id).join("groups/main")
     }
 
@@ -82,7 +82,7 @@ impl Disks {
         fs::remove_dir_all(self.dir(id)).unwrap();
     }
 
-    /// Starts the only founder, and adds the machines 2 and 3.
+    /// Starts the only initial member, and adds the machines 2 and 3.
     pub(crate) fn grow_to_three(&self) -> [Replica; 3] {
         let replicas = [1, 2, 3].map(|id| self.boot(id));
         add(&replicas[0], &replicas[1]);
@@ -170,14 +170,14 @@ pub(crate) fn wait_for_reason(replica: &Replica, reason: NotMemberReason) {
 
 /// Waits until a replica has stopped by itself, and checks that every call says why.
 #[track_caller]
-pub(crate) fn wait_for_end(replica: &Replica, end: FenceReason) {
-    let ended = Error::Fenced(end);
-    wait_until_eq(|| replica.read_stale(|_| ()), Err(ended.clone()));
-    assert_eq!(replica.submit(4711).wait(), Err(ended.clone()));
-    assert_eq!(replica.read(|_| ()).wait(), Err(ended.clone()));
-    assert_eq!(replica.snapshot().wait(), Err(ended.clone()));
-    assert_eq!(replica.add_voter(replica.address()).wait(), Err(ended.clone()));
-    assert_eq!(replica.wait_until_stopped().unwrap_err().downcast::<Error>().unwrap(), ended);
-    assert_eq!(replica.subscribe().changed().wait(), Err(ended.clone()));
-    assert_eq!(replica.wait_until_stopped().unwrap_err().downcast::<Error>().unwrap(), ended);
+pub(crate) fn wait_until_fenced(replica: &Replica, reason: FenceReason) {
+    let fenced = Error::Fenced(reason);
+    wait_until_eq(|| replica.read_stale(|_| ()), Err(fenced.clone()));
+    assert_eq!(replica.submit(4711).wait(), Err(fenced.clone()));
+    assert_eq!(replica.read(|_| ()).wait(), Err(fenced.clone()));
+    assert_eq!(replica.snapshot().wait(), Err(fenced.clone()));
+    assert_eq!(replica.add_voter(replica.address()).wait(), Err(fenced.clone()));
+    assert_eq!(replica.wait_until_stopped().unwrap_err().downcast::<Error>().unwrap(), fenced);
+    assert_eq!(replica.subscribe().changed().wait(), Err(fenced.clone()));
+    assert_eq!(replica.wait_until_stopped().unwrap_err().downcast::<Error>().unwrap(), fenced);
 }

@@ -17,7 +17,7 @@ pub(crate) fn files_with(dir: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn the_initial_state_reaches_a_new_member_and_a_founder_that_restarts_without_it() {
+fn the_initial_state_reaches_a_new_member_and_an_initial_member_that_restarts_without_it() {
     let mut disks = Disks::new(2, 1);
     disks.config.snapshot_bytes = usize::MAX;
     let initial_members = [1, 2].map(|id| disks.try_start(id, Sum { value: 1000 }).unwrap());
@@ -33,7 +33,7 @@ fn the_initial_state_reaches_a_new_member_and_a_founder_that_restarts_without_it
 }
 
 #[test]
-fn founders_agree_on_equal_states_whose_bytes_differ() {
+fn initial_members_agree_on_equal_states_whose_bytes_differ() {
     #[derive(Clone, serde::Serialize, serde::Deserialize)]
     struct Numbers(HashSet<u32>);
 
@@ -74,10 +74,10 @@ fn local_reads_never_go_back_after_a_restart_without_a_quorum() {
 #[test]
 fn the_addresses_of_the_members_survive_a_restart() {
     let mut disks = Disks::new(1, 1);
-    let founder = disks.start::<Sum>(1);
+    let initial_member = disks.start::<Sum>(1);
     let joiner = disks.start::<Sum>(2);
-    insist(|| founder.add_voter(joiner.address()).wait());
-    drop((founder, joiner));
+    insist(|| initial_member.add_voter(joiner.address()).wait());
+    drop((initial_member, joiner));
     // Now neither is told where the other one is.
     disks.config.seeds.clear();
     let replicas = [1, 2].map(|id| disks.start::<Sum>(id));

@@ -101,7 +101,7 @@ impl Store for Rows {
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        // An import may take several transactions, and this is the first.
+        // Restoring a snapshot may take several transactions, and this is the first.
         self.table.clear();
         *self.machine.disk.lock() = (Table::new(), self.position);
         self.machine.restore.pass()?;
@@ -156,7 +156,7 @@ impl Group {
     }
 
     /// Starts the machines 1 to `N`, and waits until each of them serves, and the first leads.
-    pub(crate) fn found<const N: usize>(&self) -> [Handle<Rows>; N] {
+    pub(crate) fn bootstrap<const N: usize>(&self) -> [Handle<Rows>; N] {
         let replicas: [_; N] = std::array::from_fn(|index| self.start(index + 1));
         for replica in &replicas {
             insist(|| replica.read(|_| ()).wait());

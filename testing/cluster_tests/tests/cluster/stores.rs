@@ -31,30 +31,30 @@ fn flip_a_bit(file: PathBuf) {
 }
 
 #[test]
-fn a_store_without_a_position_is_imported_at_each_start() {
+fn a_store_without_a_position_loads_a_snapshot_at_each_start() {
     let group = Group::new(1, 0, false);
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     write_and_compact(&replica);
     replica.submit("row".into()).wait().unwrap();
     drop(replica);
-    let imports = group.machine(1).restore.calls();
+    let restores = group.machine(1).restore.calls();
     assert_eq!(rows_at(&group.start(1)), 3);
-    assert_eq!(group.machine(1).restore.calls(), imports + 1);
+    assert_eq!(group.machine(1).restore.calls(), restores + 1);
 }
 
 #[test]
-fn a_store_with_a_position_is_neither_exported_nor_imported_and_only_repeats_what_it_has_lost() {
+fn a_store_with_a_position_needs_no_snapshot_and_only_repeats_what_it_has_lost() {
     let mut group = Group::new(1, 0, true);
     group.disks.config.snapshot_bytes = usize::MAX;
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     let machine = group.machine(1);
-    let at_founding = (machine.snapshot.calls(), machine.restore.calls());
+    let at_bootstrap = (machine.snapshot.calls(), machine.restore.calls());
     write_and_compact(&replica);
     replica.submit("row".into()).wait().unwrap();
     drop(replica);
     assert_eq!(machine.open_stores.load(SeqCst), 0);
     assert_eq!(rows_at(&group.start(1)), 3);
-    assert_eq!((machine.snapshot.calls(), machine.restore.calls()), at_founding);
+    assert_eq!((machine.snapshot.calls(), machine.restore.calls()), at_bootstrap);
     assert_eq!(machine.apply.calls(), 4);
 }
 
@@ -62,7 +62,7 @@ fn a_store_with_a_position_is_neither_exported_nor_imported_and_only_repeats_wha
 fn a_failed_apply_stops_and_hides_that_replica_alone_and_loses_nothing() {
     for keeps_position in [false, true] {
         let group = Group::new(3, 0, keeps_position);
-        let [first, _second, third] = group.found();
+        let [first, _second, third] = group.bootstrap();
         group.machine(3).apply.fails.store(true, SeqCst);
         assert_eq!(first.submit("row".into()).wait(), Ok(1));
         assert!(third.wait_until_stopped().unwrap_err().to_string().contains("on fire"));
@@ -78,7 +78,7 @@ fn a_failed_apply_stops_and_hides_that_replica_alone_and_loses_nothing() {
 fn the_log_is_not_compacted_if_the_store_cannot_become_durable() {
     let mut group = Group::new(1, 0, true);
     group.disks.config.snapshot_bytes = usize::MAX;
-    let [mut replica] = group.found();
+    let [mut replica] = group.bootstrap();
     for rows in 1..=3 {
         assert_eq!(replica.submit("row".into()).wait(), Ok(rows));
         group.machine(1).sync.fails.store(true, SeqCst);
@@ -90,10 +90,10 @@ fn the_log_is_not_compacted_if_the_store_cannot_become_durable() {
 }
 
 #[test]
-fn a_failed_export_only_keeps_the_log() {
+fn a_failed_snapshot_only_keeps_the_log() {
     let mut group = Group::new(1, 0, false);
     group.disks.config.snapshot_bytes = usize::MAX;
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     replica.submit("row".into()).wait().unwrap();
     group.machine(1).snapshot.fails.store(true, SeqCst);
     assert_eq!(replica.snapshot().wait(), Err(Error::SnapshotFailed));
@@ -101,10 +101,10 @@ fn a_failed_export_only_keeps_the_log() {
 }
 
 #[test]
-fn an_export_that_panics_only_fails_its_snapshot_or_backup() {
+fn a_writer_that_panics_only_fails_its_snapshot_or_backup() {
     let mut group = Group::new(1, 0, false);
     group.disks.config.snapshot_bytes = usize::MAX;
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     replica.submit("row".into()).wait().unwrap();
     group.machine(1).snapshot.panics.store(true, SeqCst);
     assert_eq!(replica.snapshot().wait(), Err(Error::SnapshotFailed));
@@ -118,33 +118,33 @@ fn an_export_that_panics_only_fails_its_snapshot_or_backup() {
 }
 
 #[test]
-fn a_large_store_is_not_exported_again_until_the_log_has_grown_by_its_size() {
+fn a_large_store_writes_no_new_snapshot_until_the_log_has_grown_by_its_size() {
     let group = Group::new(1, 0, false);
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     let write = |bytes| replica.submit("x".repeat(bytes)).wait().unwrap();
     write(100_000);
     replica.snapshot().wait().unwrap();
-    let export = &group.machine(1).snapshot;
-    let exports = export.calls();
+    let snapshot = &group.machine(1).snapshot;
+    let snapshots = snapshot.calls();
     for _ in 0..10 {
         write(group.disks.config.snapshot_bytes);
     }
-    assert_eq!(export.calls(), exports);
+    assert_eq!(snapshot.calls(), snapshots);
     write(100_000);
-    wait_until("the next export", || export.calls() > exports);
+    wait_until("the next snapshot", || snapshot.calls() > snapshots);
 }
 
 #[test]
-fn a_store_shows_nothing_during_an_import_and_repeats_one_that_was_interrupted() {
+fn a_store_shows_nothing_while_it_loads_a_snapshot_and_starts_over_if_interrupted() {
     let group = Group::new(3, 0, true);
-    let [first, _second, third] = group.found();
+    let [first, _second, third] = group.bootstrap();
     drop(third);
     write_and_compact(&first);
-    let import = &group.machine(3).restore;
-    let gate = import.gate.lock();
-    let earlier_imports = import.calls();
+    let restore = &group.machine(3).restore;
+    let gate = restore.gate.lock();
+    let earlier_restores = restore.calls();
     let third = group.start(3);
-    wait_until("the import", || import.calls() > earlier_imports);
+    wait_until("the restore", || restore.calls() > earlier_restores);
     assert_eq!(third.read_stale(Rows::len), Err(Error::NotCurrent));
     assert!(
         third
@@ -153,7 +153,7 @@ fn a_store_shows_nothing_during_an_import_and_repeats_one_that_was_interrupted()
             .iter()
             .any(|it| it.task == SnapshotTask::Restoring && it.total.is_some())
     );
-    import.fails.store(true, SeqCst);
+    restore.fails.store(true, SeqCst);
     drop(gate);
     third.wait_until_stopped().unwrap_err();
     assert_eq!(third.read_stale(Rows::len), Err(Error::Stopped));
@@ -166,19 +166,19 @@ fn a_store_shows_nothing_during_an_import_and_repeats_one_that_was_interrupted()
 #[test]
 fn a_corrupt_snapshot_never_reaches_the_store() {
     let group = Group::new(1, 0, false);
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     write_and_compact(&replica);
     drop(replica);
     flip_a_bit(snapshot_file(&group, 1));
-    let imports = group.machine(1).restore.calls();
+    let restores = group.machine(1).restore.calls();
     let started = group.disks.try_start(1, group.machine(1).open());
     let error = started.and_then(|replica| replica.wait_until_stopped()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidData);
-    assert_eq!(group.machine(1).restore.calls(), imports);
+    assert_eq!(group.machine(1).restore.calls(), restores);
 }
 
 #[test]
-fn a_leader_whose_snapshot_is_corrupt_or_cut_off_exports_another() {
+fn a_leader_whose_snapshot_is_corrupt_or_cut_off_writes_another() {
     join_after_damage(flip_a_bit);
     join_after_damage(|file| fs::write(file, "").unwrap());
 }
@@ -186,7 +186,7 @@ fn a_leader_whose_snapshot_is_corrupt_or_cut_off_exports_another() {
 fn join_after_damage(damage: fn(PathBuf)) {
     let mut group = Group::new(1, 1, false);
     group.disks.config.snapshot_bytes = usize::MAX;
-    let [first] = group.found();
+    let [first] = group.bootstrap();
     write_and_compact(&first);
     damage(snapshot_file(&group, 1));
     let second = group.start(2);
@@ -199,7 +199,7 @@ fn a_store_that_does_not_go_with_the_log_is_refused_and_left_alone() {
     let group = Group::new(1, 0, true);
     let other = Group::new(1, 0, true);
     write_and_compact(&other.start(1));
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     write_and_compact(&replica);
     let old_copy = Machine::new(true);
     *old_copy.disk.lock() = group.machine(1).disk.lock().clone();
@@ -220,7 +220,7 @@ fn a_store_that_does_not_go_with_the_log_is_refused_and_left_alone() {
 #[test]
 fn a_store_that_is_ahead_of_its_log_is_refused() {
     let group = Group::new(1, 0, true);
-    drop(group.found::<1>());
+    drop(group.bootstrap::<1>());
     let copy = Image::of(&group.disks.dir(1));
     write_and_compact(&group.start(1));
     copy.write_to(&group.disks.dir(1));
@@ -233,7 +233,7 @@ fn a_store_that_is_ahead_of_its_log_is_refused() {
 }
 
 #[test]
-fn a_store_that_has_lost_its_host_only_founds_a_group_as_a_restore() {
+fn a_store_that_has_lost_its_host_only_bootstraps_a_group_as_a_restore() {
     let mut group = Group::new(1, 0, true);
     write_and_compact(&group.start(1));
     fs::remove_dir_all(group.disks.dir(1)).unwrap();
@@ -244,7 +244,7 @@ fn a_store_that_has_lost_its_host_only_founds_a_group_as_a_restore() {
 
 /// Holds up a method of all three stores for longer than an election takes.
 fn assert_no_election(group: &Group, method: fn(&Machine) -> &Method, cause: fn(&Handle<Rows>)) {
-    let replicas: [_; 3] = group.found();
+    let replicas: [_; 3] = group.bootstrap();
     let term = term_at(&replicas[0]);
     let calls = method(group.machine(1)).calls();
     let gates = [1, 2, 3].map(|id| method(group.machine(id)).gate.lock());
@@ -273,17 +273,17 @@ fn a_slow_checkpoint_causes_no_election() {
 }
 
 #[test]
-fn a_slow_import_causes_no_election_even_if_the_quorum_needs_that_replica() {
+fn loading_a_snapshot_slowly_causes_no_election_even_if_the_quorum_needs_that_replica() {
     let group = Group::new(3, 0, true);
-    let [first, second, third] = group.found();
+    let [first, second, third] = group.bootstrap();
     let term = term_at(&first);
     drop(third);
     write_and_compact(&first);
-    let import = &group.machine(3).restore;
-    let gate = import.gate.lock();
-    let imports = import.calls();
+    let restore = &group.machine(3).restore;
+    let gate = restore.gate.lock();
+    let restores = restore.calls();
     let third = group.start(3);
-    wait_until("the import", || import.calls() > imports);
+    wait_until("the restore", || restore.calls() > restores);
     drop(second);
     assert_eq!(first.submit("row".into()).wait(), Ok(3));
     drop(gate);
@@ -296,8 +296,8 @@ fn a_follower_whose_store_hangs_holds_back_entries_and_catches_up_from_the_log()
     group.disks.config.catch_up_bytes = 64 << 20;
     group.disks.config.snapshot_bytes = 1 << 20;
     group.disks.config.consistency_check_interval = None;
-    let [first, _second, third] = group.found();
-    let imports = group.machine(3).restore.calls();
+    let [first, _second, third] = group.bootstrap();
+    let restores = group.machine(3).restore.calls();
     let gate = group.machine(3).apply.gate.lock();
     // Its queue takes 16 MiB.
     for _ in 0..40 {
@@ -308,16 +308,16 @@ fn a_follower_whose_store_hangs_holds_back_entries_and_catches_up_from_the_log()
     assert!(status.commit + 8 < commit, "it has taken {} of {commit}", status.commit);
     drop(gate);
     assert_eq!(rows_at(&third), 40);
-    assert_eq!(group.machine(3).restore.calls(), imports);
+    assert_eq!(group.machine(3).restore.calls(), restores);
 }
 
 #[test]
 fn a_follower_that_was_down_gets_compacted_entries_unless_they_exceed_the_limit() {
     let mut group = Group::new(3, 0, true);
     group.disks.config.catch_up_bytes = 100 << 10;
-    let [first, _second, mut third] = group.found();
-    let imports = group.machine(3).restore.calls();
-    for (row_bytes, new_imports) in [(1 << 10, 0), (10 << 10, 1)] {
+    let [first, _second, mut third] = group.bootstrap();
+    let restores = group.machine(3).restore.calls();
+    for (row_bytes, new_restores) in [(1 << 10, 0), (10 << 10, 1)] {
         rows_at(&third);
         drop(third);
         for _ in 0..20 {
@@ -326,31 +326,33 @@ fn a_follower_that_was_down_gets_compacted_entries_unless_they_exceed_the_limit(
         write_and_compact(&first);
         third = group.start(3);
         assert_eq!(rows_at(&third), rows_at(&first));
-        assert_eq!(group.machine(3).restore.calls(), imports + new_imports);
+        assert_eq!(group.machine(3).restore.calls(), restores + new_restores);
     }
 }
 
 #[test]
-fn a_new_leader_has_the_entries_that_an_importing_follower_needs() {
+fn a_new_leader_has_the_entries_that_a_loading_follower_needs() {
     let mut group = Group::new(2, 1, true);
     group.disks.config.catch_up_bytes = 64 << 20;
     group.disks.config.snapshot_bytes = 1 << 20;
     group.disks.config.consistency_check_interval = None;
-    let [first, second] = group.found();
-    let import = &group.machine(3).restore;
-    let gate = import.gate.lock();
+    let [first, second] = group.bootstrap();
+    let restore = &group.machine(3).restore;
+    let gate = restore.gate.lock();
     let third = group.start(3);
     first.add_learner(third.address()).wait().unwrap();
-    wait_until("the import", || import.calls() > 0);
-    wait_until("the overview", || second.health().members.iter().any(|it| it.progress.is_some()));
-    // The importing replica takes 16 MiB of these, and both voters compact the rest.
+    wait_until("the restore", || restore.calls() > 0);
+    wait_until("the health report", || {
+        second.health().members.iter().any(|it| it.progress.is_some())
+    });
+    // The restoring replica takes 16 MiB of these, and both voters compact the rest.
     for _ in 0..24 {
         second.submit("x".repeat(1 << 20)).wait().unwrap();
     }
     write_and_compact(&second);
     make_leader(&second);
     drop(gate);
-    assert_eq!((rows_at(&third), import.calls()), (26, 1));
+    assert_eq!((rows_at(&third), restore.calls()), (26, 1));
 }
 
 /// A group whose leader runs out of patience with its store after four seconds.
@@ -365,7 +367,7 @@ fn a_leader_whose_store_hangs_hands_over_once_that_holds_up_the_writes() {
     let mut group = hasty_group();
     group.disks.config.snapshot_bytes = usize::MAX;
     group.disks.config.consistency_check_interval = None;
-    let [_first, second, _third] = group.found();
+    let [_first, second, _third] = group.bootstrap();
     let _gate = group.machine(1).apply.gate.lock();
     for _ in 0..24 {
         second.submit("x".repeat(1 << 20)).wait().unwrap();
@@ -373,9 +375,9 @@ fn a_leader_whose_store_hangs_hands_over_once_that_holds_up_the_writes() {
 }
 
 #[test]
-fn a_leader_that_cannot_export_hands_over() {
+fn a_leader_that_cannot_write_a_snapshot_hands_over() {
     let group = hasty_group();
-    let [first, second, third] = group.found();
+    let [first, second, third] = group.bootstrap();
     drop(third);
     write_and_compact(&first);
     write_and_compact(&second);
@@ -388,31 +390,31 @@ fn a_leader_that_cannot_export_hands_over() {
 }
 
 #[test]
-fn one_export_serves_a_follower_while_the_leader_goes_on_writing() {
+fn one_snapshot_serves_a_follower_while_the_leader_goes_on_writing() {
     let mut group = Group::new(1, 1, true);
     group.disks.config.catch_up_bytes = 1 << 20;
-    let [first] = group.found();
+    let [first] = group.bootstrap();
     write_and_compact(&first);
-    let export = &group.machine(1).snapshot;
-    let exports = export.calls();
-    let export_gate = export.gate.lock();
-    let import_gate = group.machine(2).restore.gate.lock();
+    let snapshot = &group.machine(1).snapshot;
+    let snapshots = snapshot.calls();
+    let snapshot_gate = snapshot.gate.lock();
+    let restore_gate = group.machine(2).restore.gate.lock();
     let second = group.start(2);
     first.add_learner(second.address()).wait().unwrap();
     let write_a_lot = || (0..50).for_each(|_| _ = first.submit("row".into()).wait().unwrap());
-    wait_until("the export", || export.calls() > exports);
+    wait_until("the snapshot", || snapshot.calls() > snapshots);
     assert!(
         first.health().progress.iter().any(|it| it.task == SnapshotTask::Writing && it.bytes > 0)
     );
     write_a_lot();
     write_and_compact(&first);
-    drop(export_gate);
-    wait_until("the import", || group.machine(2).restore.calls() > 0);
+    drop(snapshot_gate);
+    wait_until("the restore", || group.machine(2).restore.calls() > 0);
     write_a_lot();
     write_and_compact(&first);
-    drop(import_gate);
+    drop(restore_gate);
     assert_eq!(rows_at(&second), 106);
-    assert_eq!((export.calls(), group.machine(2).restore.calls()), (exports + 1, 1));
+    assert_eq!((snapshot.calls(), group.machine(2).restore.calls()), (snapshots + 1, 1));
 }
 
 fn restore_into_a_new_group(backup: &Path) -> usize {
@@ -427,9 +429,9 @@ fn restore_into_a_new_group(backup: &Path) -> usize {
 }
 
 #[test]
-fn a_backup_of_a_running_store_founds_a_new_group() {
+fn a_backup_of_a_running_store_bootstraps_a_new_group() {
     let group = Group::new(1, 0, true);
-    let [replica] = group.found();
+    let [replica] = group.bootstrap();
     write_and_compact(&replica);
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
@@ -459,7 +461,7 @@ fn a_backup_of_a_running_store_founds_a_new_group() {
 fn a_store_is_recovered_from_its_log_and_then_no_longer_fits_its_replica() {
     for keeps_position in [false, true] {
         let group = Group::new(3, 0, keeps_position);
-        let replicas: [_; 3] = group.found();
+        let replicas: [_; 3] = group.bootstrap();
         write_and_compact(&replicas[0]);
         replicas[0].submit("row".into()).wait().unwrap();
         drop(replicas);
@@ -483,7 +485,7 @@ fn a_store_is_recovered_from_its_log_and_then_no_longer_fits_its_replica() {
 }
 
 #[test]
-fn a_restore_that_was_interrupted_founds_no_group_and_can_be_repeated() {
+fn a_restore_that_was_interrupted_bootstraps_no_group_and_can_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
     let mut original = Machine::new(true).open();

@@ -175,7 +175,7 @@ impl Storage<Transition, SnapshotData> for Stalling {
 /// Data directories and addresses for the machines 1 and up, and the settings that they share.
 pub(crate) struct Disks {
     parent: TempDir,
-    /// They are in order, so machine 1 is the founder that stores the initial state.
+    /// They are in order, so machine 1 is the one that stores the initial state.
     pub(crate) addresses: BTreeMap<usize, String>,
     pub(crate) config: Config,
 }
@@ -216,7 +216,7 @@ impl Disks {
     }
 
     /// Starts the machines 1 to `N`, and waits until each of them serves.
-    pub(crate) fn found<S: State + Default, const N: usize>(&self) -> [Handle<S>; N] {
+    pub(crate) fn bootstrap<S: State + Default, const N: usize>(&self) -> [Handle<S>; N] {
         let replicas = array::from_fn(|index| self.start(index + 1));
         for replica in &replicas {
             insist(|| replica.read(|_| ()).wait());

@@ -256,14 +256,14 @@ fn a_peer_of_another_cluster_or_with_a_wrong_address_is_refused_and_both_sides_s
 #[test]
 fn a_replica_joins_with_a_snapshot_from_a_file_and_takes_over() {
     let disks = Disks::new(1, 1);
-    let founder = disks.start::<Text>(1);
+    let initial_member = disks.start::<Text>(1);
     let text = "A".repeat(3 << 20);
-    founder.submit(text.clone()).wait().unwrap();
-    founder.snapshot().wait().unwrap();
+    initial_member.submit(text.clone()).wait().unwrap();
+    initial_member.snapshot().wait().unwrap();
     let joiner = disks.start::<Text>(2);
-    insist(|| founder.add_voter(joiner.address()).wait());
-    insist(|| joiner.remove_member(founder.address()).wait());
-    drop((founder, joiner));
+    insist(|| initial_member.add_voter(joiner.address()).wait());
+    insist(|| joiner.remove_member(initial_member.address()).wait());
+    drop((initial_member, joiner));
     assert!(disks.start::<Text>(2).read(|read| read.0 == text).wait().unwrap());
 }
 
@@ -276,7 +276,8 @@ fn a_handle_ignores_packets_that_make_no_sense() {
     let replica = Handle::start(calm(1), endpoint, Memory::default(), Sum::default()).unwrap();
     assert_eq!(replica.submit(1).wait(), Ok(1));
     let (mut stream, _) = greet(board.dial_as("9", 0, "1"), &hello("9", "1"));
-    // This says that replica 9 writes to replica 1, and has neither marks nor addresses for it.
+    // This says that replica 9 writes to replica 1, and has neither high-water marks nor addresses
+    // for it.
     let header = vec![9, 1, 1, 0, 0];
     for kind in 1..12 {
         for filler in [0, 1, 2, 0x7f, 0xff] {

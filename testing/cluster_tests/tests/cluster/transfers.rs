@@ -29,7 +29,7 @@ impl Setup {
         let mut group = Group::new(1, 1, true);
         group.disks.config.snapshot_bytes = usize::MAX;
         group.disks.config.consistency_check_interval = None;
-        let [leader] = group.found();
+        let [leader] = group.bootstrap();
         for _ in 0..ROWS - 2 {
             leader.submit("x".repeat(MIB)).wait().unwrap();
         }

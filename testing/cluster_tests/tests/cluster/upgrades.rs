@@ -156,8 +156,8 @@ fn old_and_new_replicas_elect_a_leader_after_a_power_loss_before_their_first_sna
 
 /// Replica 1 runs the second release, and the other two still run the first.
 fn half_upgraded(disks: &Disks) -> (Handle<second::Account>, [Handle<first::Account>; 2]) {
-    let [founder, old, other] = disks.found::<first::Account, 3>();
-    drop(founder);
+    let [initial_member, old, other] = disks.bootstrap::<first::Account, 3>();
+    drop(initial_member);
     (disks.start(1), [old, other])
 }
 

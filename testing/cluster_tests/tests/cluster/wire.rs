@@ -25,8 +25,8 @@ pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
 }
 
 /// The frame for a packet that has only one piece.
-pub(crate) fn whole_packet(group: &str, founding: u64, packet: &[u8]) -> Vec<u8> {
-    frame(&postcard::to_stdvec(&(PIECE, group, Some(founding), true, true, packet)).unwrap())
+pub(crate) fn whole_packet(group: &str, group_id: u64, packet: &[u8]) -> Vec<u8> {
+    frame(&postcard::to_stdvec(&(PIECE, group, Some(group_id), true, true, packet)).unwrap())
 }
 
 /// Returns the body of the next frame.

@@ -186,7 +186,7 @@ impl Volume {
     }
 
     /// Copies the files in a directory of another volume into a new directory of this one.
-    pub(crate) fn restore(&mut self, other: &Volume, from: &Path, to: &Path) -> io::Result<()> {
+    pub(crate) fn copy_from(&mut self, other: &Volume, from: &Path, to: &Path) -> io::Result<()> {
         for dir in Vec::from_iter(to.ancestors()).into_iter().rev() {
             self.find(dir).or_else(|_| self.create(dir, true))?;
         }

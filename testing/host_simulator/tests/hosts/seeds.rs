@@ -41,7 +41,7 @@ fn hosts_keep_their_promises_under_rare_faults() {
         "failed fsyncs",
         "faults during recovery",
         "lasting faults",
-        "lost folders",
+        "lost directories",
         "panics in apply",
         "recoveries from a quorum",
         "refusals for lack of descriptors",

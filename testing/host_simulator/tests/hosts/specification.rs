@@ -66,7 +66,7 @@ fn number_replicas(records: &[Record]) -> (&[Record], BTreeMap<ReplicaID, Replic
 
 fn validate(records: &[Record], counts: &mut Counts) -> Verdict {
     let (records, numbers) = number_replicas(records);
-    // The first write of the founder with the initial state names all founders.
+    // The first write of the replica with the initial state names all initial members.
     let initial_members = records.iter().find_map(|record| match &record.event {
         Event::Writing(update) if update.base.index == 1 => Some(&update.membership.voters),
         _ => None,
@@ -77,7 +77,7 @@ fn validate(records: &[Record], counts: &mut Counts) -> Verdict {
         return Ok(());
     };
     let mut validator = Validator {
-        raft: Raft { founders: initial_members, without: None },
+        raft: Raft { initial_members, without: None },
         state: State::new(MAX_REPLICAS),
         numbers,
         heard: (1..=MAX_REPLICAS).map(|id| (id, Messages::new())).collect(),

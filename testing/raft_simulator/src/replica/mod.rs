@@ -43,7 +43,7 @@ impl<S: Subject> Simulation<S> {
         applied: Index,
     ) -> Result<Driver<S>, Violation> {
         let mut host = Host::new();
-        let is_founding = stored.is_none() && id < self.faults.voters;
+        let is_bootstrapping = stored.is_none() && id < self.faults.voters;
         host.stored = stored.map(|update| convert_update(update, wrap));
         host.initial_state = machine.get_snapshot().map(wrap);
         host.applied_index = applied;
@@ -53,8 +53,11 @@ impl<S: Subject> Simulation<S> {
         if let Err(error) = replica.start(never(), never()) {
             return violation("start", format!("{id}: {error}"));
         }
-        if is_offered && lock(&host).initial_state.is_none() != is_founding {
-            return broken(id, "must take the initial state if and only if it founds the cluster");
+        if is_offered && lock(&host).initial_state.is_none() != is_bootstrapping {
+            return broken(
+                id,
+                "must take the initial state if and only if it bootstraps the cluster",
+            );
         }
         self.invariants.starts(&replica.raft);
         note!(self, "{id} starts with {:?}, applied {applied}", replica.raft.log.last());
@@ -75,7 +78,7 @@ impl<S: Subject> Simulation<S> {
     ) -> Replica<HostOf<S>, S::Transition, HostOf<S>, Lazy<S::Data>> {
         let peers = (0..self.faults.voters).filter(|peer| *peer != id).collect();
         let noop = self.subject.noop();
-        let heartbeat = self.faults.heartbeat_timeout;
+        let heartbeat = self.faults.heartbeat_interval;
         let election = self.faults.election_timeout_range;
         let mut replica =
             Replica::new(id, peers, host.clone(), host.clone(), noop, heartbeat, election)
@@ -176,7 +179,7 @@ impl<S: Subject> Simulation<S> {
 
         let mut host = lock(shared);
         let fsync_time = self.random.random_range(Duration::ZERO..=self.faults.fsync_time);
-        host.is_disk_slow = fsync_time > self.faults.heartbeat_timeout / 4;
+        host.is_disk_slow = fsync_time > self.faults.heartbeat_interval / 4;
         host.left_in_slice = self.faults.applied_at_once;
         host.alarm.store(false, Relaxed);
         // A replica that has applied its whole log starts no slice, so its last one may be over.

@@ -4,17 +4,18 @@ Raft assumes that a replica is one disk that never forgets, and that everybody a
 voters. Operators wipe disks, copy them, start them at other addresses and mistype lists. This is
 what `little_raft_cluster` adds to Raft to cope with that:
 
-  * An uninitialized folder's replica ID is a hash of a random salt and its address, and an
-    initialized folder that starts at another address draws a fresh ID. So a wiped, moved or copied
-    folder is a joiner with a new ID. It takes no part in Raft until a committed membership names
-    that ID. Then it joins that group.
+  * An uninitialized directory's replica ID is a hash of a random salt and its address, and an
+    initialized directory that starts at another address draws a fresh ID. So a wiped, moved or
+    copied directory is a joiner with a new ID. It takes no part in Raft until a committed
+    membership names that ID. Then it joins that group.
 
   * A group is only bootstrapped if all of its initial members agree, and it gets a random group ID.
 
   * An old copy at the same address has the same ID, so only its peers can give it away. They
     remember its high-water mark, or mark for short: how many committed entries it has held.
 
-  * If a quorum is gone, `recover` turns the stopped folders into the first state of a new group.
+  * If a quorum is gone, `recover` turns the stopped directories into the first state of a new
+    group.
 
 Raft itself is as coarse as it can be here. An election is one step, a follower gets the leader's
 whole log in one step, and an entry is committed as soon as a quorum has it. There is no step for a
@@ -23,24 +24,24 @@ crash or a partition, because a host that is down is one that takes no steps for
 EXTENDS Naturals, Sequences, FiniteSets
 
 CONSTANTS
-    Hosts,          \* The addresses that have a folder at the start, from 1 to 9.
+    Hosts,          \* The addresses that have a directory at the start, from 1 to 9.
     FirstVoters,    \* Those that start out as group 1. The others are uninitialized.
     InitialMembers, \* The list in everybody's configuration.
     Misconfigured,  \* The hosts that may list only themselves instead.
     Wiped, Cloned,  \* The hosts to which this may happen, once each.
-    Moved,          \* The addresses between which folders are carried and copied.
+    Moved,          \* The addresses between which directories are carried and copied.
     Restorers,      \* The hosts that may bootstrap a group with what `recover` returns.
     Watched,        \* The replica ID whose mark we track, or 0. Marks do not affect each other.
     Elections, Writes, Changes, Moves,  \* How often each of these may happen.
     Without         \* Rules and assumptions to leave out, such as {"DialBack"}.
 
 VARIABLES
-    disk,           \* The folder of each machine that has one.
+    disk,           \* The directory of each machine that has one.
     strays,         \* The hosts that do list only themselves.
     left,           \* How often each kind of step may still happen.
     wiped,          \* The hosts that have been wiped.
     committed,      \* The longest logs that each group has committed.
-    rolledBack,     \* For the invariants: the replica IDs whose folder was replaced by an old copy.
+    rolledBack,     \* For the invariants: the replica IDs whose directory was rolled back.
     undetected      \* For the invariants: whether one of those has taken part in Raft unnoticed.
 
 vars == <<disk, strays, left, wiped, committed, rolledBack, undetected>>
@@ -52,14 +53,15 @@ IsPrefix(s, t) == Len(s) <= Len(t) /\ s = SubSeq(t, 1, Len(s))
 Spend(kind) == left[kind] > 0 /\ left' = [left EXCEPT ![kind] = @ - 1]
 
 ---------------------------------------------------------------------------
-(* Folders and IDs *)
+(* Directories and IDs *)
 
-\* Our hash appends the address to the salt as a decimal digit. An uninitialized folder has the salt
-\* 1, or 2 after a wipe, or 3 for a restore. So host 3 starts out as 13, and is 23 after a wipe.
+\* Our hash appends the address to the salt as a decimal digit. An uninitialized directory has the
+\* salt 1, or 2 after a wipe, or 3 for a restore. So host 3 starts out as 13, and is 23 after a
+\* wipe.
 Hash(salt, address) == 10 * salt + address
 
-\* A random ID. Each move leaves fewer moves, so no two get the same one. Without the rule, a folder
-\* that is copied to the same address twice gets the same ID both times.
+\* A random ID. Each move leaves fewer moves, so no two get the same one. Without the rule, a
+\* directory that is copied to the same address twice gets the same ID both times.
 FreshID(address) == Hash(IF Follows("FreshIDOnMove") THEN 3 + left.moves ELSE 4, address)
 
 \* A machine is named after its address. Machine 13 is a clone that runs elsewhere as address 3.
@@ -277,13 +279,13 @@ FenceSuperseded(a, sender) ==
 Restarted(a) == [disk[a] EXCEPT !.leads = FALSE]
 
 \* This stands for a lost disk, and also for `Host::erase`.
-\* Without `FreshResponses`, responses that were meant for the old folder reach the new one.
+\* Without `FreshResponses`, responses that were meant for the old directory reach the new one.
 Wipe(a) ==
     /\ a \in Wiped \ wiped /\ wiped' = wiped \cup {a}
     /\ Becomes(a, [Uninitialized(Hash(IF Follows("NewSaltOnWipe") THEN 2 ELSE 1, a)) EXCEPT
                       !.responses = IF Follows("FreshResponses") THEN {} ELSE disk[a].responses])
 
-\* A folder that returns to the address where it joined keeps its ID. If it replaces a newer
+\* A directory that returns to the address where it joined keeps its ID. If it replaces a newer
 \* version of itself there, that is a rollback.
 Move(from, to, isCopy) ==
     /\ Spend("moves") /\ from \in Moved /\ to # from /\ ~IsUninitialized(from)
@@ -299,11 +301,11 @@ Clone(a) ==
     /\ Follows("FewClones") => ~IsQuorum(IDs({b \in Machines : IsClone(b) \/ b = a}), Latest(a))
     /\ Becomes(a + 10, Restarted(a))
 
-\* `recover` goes by the IDs that the folders have stored, wherever they are now. Then `host` is
+\* `recover` goes by the IDs that the directories have stored, wherever they are now. Then `host` is
 \* erased and bootstraps a group alone. We keep the old entries, which stand for the recovered
 \* state.
-Recover(folders, newest, host) ==
-    LET counted == {a \in folders : Follows("SkipRolledBack") => disk[a].fenced # "RolledBack"}
+Recover(dirs, newest, host) ==
+    LET counted == {a \in dirs : Follows("SkipRolledBack") => disk[a].fenced # "RolledBack"}
         ids == {disk[a].id : a \in counted}
         Count(voters) == IF Follows("DistinctIDs") THEN Cardinality(ids \cap voters)
                          ELSE Cardinality({a \in counted : disk[a].id \in voters})
@@ -311,11 +313,11 @@ Recover(folders, newest, host) ==
         m == Latest(newest)
         log == Append(Log(newest), Snapshot({Hash(3, host)}))
     IN /\ Spend("recoveries")
-       /\ Log(newest) # <<>> /\ \A a \in folders : disk[a].group = disk[newest].group
-       /\ Follows("NewestLog") => \A a \in folders : IsNoNewer(a, newest)
+       /\ Log(newest) # <<>> /\ \A a \in dirs : disk[a].group = disk[newest].group
+       /\ Follows("NewestLog") => \A a \in dirs : IsNoNewer(a, newest)
        /\ Follows("RecoverQuorum") =>
              Suffices(m.voters) /\ (Follows("BothHalves") /\ m.outgoing # {} => Suffices(m.outgoing))
-       /\ Follows("NoOldCopies") => \A a \in folders : disk[a].fenced # "RolledBack" =>
+       /\ Follows("NoOldCopies") => \A a \in dirs : disk[a].fenced # "RolledBack" =>
              /\ disk[a].id \notin rolledBack
              /\ \A b \in Machines : disk[b].id = disk[a].id => IsNoNewer(b, a)
        /\ disk' = [a \in Machines \cup {host} |->

@@ -17,11 +17,12 @@ use stateright::{Model, Property};
 /// A rule of the library, or an assumption about its operator, that a search can leave out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// A folder at another address is a joiner with a new ID.
+    /// A directory at another address is a joiner with a new ID.
     AddressInID,
-    /// An uninitialized folder has a new salt.
+    /// An uninitialized directory has a new salt.
     NewSaltOnWipe,
-    /// A folder with data draws a fresh ID after each move, even to an address that a copy has had.
+    /// A directory with data draws a fresh ID after each move, even to an address that a copy has
+    /// had.
     FreshIDOnMove,
     /// A host only hears the process that answers at the sender's address.
     DialBack,
@@ -31,7 +32,7 @@ pub enum Rule {
     SameList,
     /// Only the lowest address on a list bootstraps the group.
     LowestBootstraps,
-    /// An initial member only counts responses that were given since its folder was created.
+    /// An initial member only counts responses that were given since its directory was created.
     FreshResponses,
     /// Each bootstrap draws a new group ID.
     NewGroupID,
@@ -39,7 +40,7 @@ pub enum Rule {
     SameGroup,
     /// A replica that has joined a group never joins another.
     JoinOnce,
-    /// A moved folder only joins the group whose data it has.
+    /// A moved directory only joins the group whose data it has.
     KeepGroup,
     /// A learner is only promoted once it has the log.
     CatchUpFirst,
@@ -59,13 +60,13 @@ pub enum Rule {
     CountsAddress,
     /// `recover` takes the most up-to-date log.
     NewestLog,
-    /// `recover` needs a quorum. `recover_with_loss` leaves this out.
+    /// `recover` needs a quorum. `Recovery::accepting_loss` leaves this out.
     RecoverQuorum,
     /// During a joint change, `recover` needs a majority of the outgoing voters too.
     BothHalves,
-    /// `recover` counts two folders with the same replica ID once.
+    /// `recover` counts two directories with the same replica ID once.
     DistinctIDs,
-    /// `recover` does not count a folder that is fenced as rolled back.
+    /// `recover` does not count a directory that is fenced as rolled back.
     SkipRolledBack,
     /// We assume that a rollback is detected before the replica takes part in Raft.
     DetectedInTime,

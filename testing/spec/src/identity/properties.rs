@@ -1,6 +1,6 @@
 //! The invariants of `Identity.tla`, and situations that show that a search is not vacuous.
 
-use super::state::{Commit, FenceReason, Folder, Membership, State, is_majority};
+use super::state::{Commit, FenceReason, Membership, ReplicaDir, State, is_majority};
 use super::{Identity, Rule};
 use stateright::Property;
 
@@ -32,10 +32,10 @@ impl Invariant {
                     && initial_members_remember(model, state))
             }),
             Invariant::FencingIsJustified => always("FencingIsJustified", |_, state| {
-                state.disk.values().all(|folder| match folder.fenced {
-                    Some(FenceReason::Removed) => was_removed(state, folder),
-                    Some(FenceReason::RolledBack) => state.rolled_back.contains(&folder.id),
-                    Some(FenceReason::Superseded) => lacks_older_data(state, folder),
+                state.disk.values().all(|dir| match dir.fenced {
+                    Some(FenceReason::Removed) => was_removed(state, dir),
+                    Some(FenceReason::RolledBack) => state.rolled_back.contains(&dir.id),
+                    Some(FenceReason::Superseded) => lacks_older_data(state, dir),
                     Some(FenceReason::Off) | None => true,
                 })
             }),
@@ -70,17 +70,17 @@ fn latest(commit: &Commit) -> &Membership {
     &commit.log[commit.log.len() - 1].membership
 }
 
-fn was_removed(state: &State, folder: &Folder) -> bool {
-    state.committed.iter().filter(|commit| commit.group == folder.group).any(|commit| {
-        let is_member = commit.log.iter().map(|entry| entry.membership.has_member(folder.id));
+fn was_removed(state: &State, dir: &ReplicaDir) -> bool {
+    state.committed.iter().filter(|commit| commit.group == dir.group).any(|commit| {
+        let is_member = commit.log.iter().map(|entry| entry.membership.has_member(dir.id));
         let has_left = is_member.skip_while(|is_member| !is_member).any(|is_member| !is_member);
-        has_left && !latest(commit).has_voter(folder.id)
+        has_left && !latest(commit).has_voter(dir.id)
     })
 }
 
-fn lacks_older_data(state: &State, folder: &Folder) -> bool {
-    let mut older = state.committed.iter().filter(|commit| commit.group < folder.group);
-    older.any(|commit| !folder.log.starts_with(&commit.log))
+fn lacks_older_data(state: &State, dir: &ReplicaDir) -> bool {
+    let mut older = state.committed.iter().filter(|commit| commit.group < dir.group);
+    older.any(|commit| !dir.log.starts_with(&commit.log))
 }
 
 /// What holds in some state.
@@ -88,13 +88,13 @@ fn lacks_older_data(state: &State, folder: &Folder) -> bool {
 pub enum Situation {
     /// A second group has been bootstrapped or restored, and has committed an entry.
     SecondGroupCommits,
-    /// A wiped or moved folder has become a voter in place of one of the first voters.
+    /// A wiped or moved directory has become a voter in place of one of the first voters.
     NewcomerReplacesVoter,
     /// A replica has learned that it was removed.
     RemovalIsLearned,
     /// A replica that was rolled back has been exposed by a peer, and is fenced.
     RollbackIsCaught,
-    /// A lone initial member has been superseded, after it had committed an entry.
+    /// A sole initial member has been superseded, after it had committed an entry.
     LoneBootstrapIsSuperseded,
     /// `recover` has taken a log that ends in a joint membership.
     RecoveredDuringChange,
@@ -131,7 +131,7 @@ impl Situation {
             }),
             Situation::LoneBootstrapIsSuperseded => {
                 sometimes("LoneBootstrapIsSuperseded", |_, state| {
-                    fenced(state, FenceReason::Superseded).any(|folder| folder.log.len() > 1)
+                    fenced(state, FenceReason::Superseded).any(|dir| dir.log.len() > 1)
                 })
             }
             Situation::RecoveredDuringChange => sometimes("RecoveredDuringChange", |_, state| {
@@ -139,7 +139,7 @@ impl Situation {
                 pairs.any(|pair| pair[0].membership.is_joint() && pair[1].term == 0)
             }),
             Situation::LossWithoutDetection => sometimes("LossWithoutDetection", |_, state| {
-                has_loss(state) && state.disk.values().all(|folder| folder.mark == 0)
+                has_loss(state) && state.disk.values().all(|dir| dir.mark == 0)
             }),
             Situation::LossBeforeDetection => sometimes("LossBeforeDetection", |_, state| {
                 has_loss(state) && fenced(state, FenceReason::RolledBack).count() > 0
@@ -152,12 +152,12 @@ impl Situation {
             }
             Situation::ReaddedLearnerIsFenced => sometimes("ReaddedLearnerIsFenced", |_, state| {
                 let is_member = |id| state.committed.iter().any(|it| latest(it).has_member(id));
-                fenced(state, FenceReason::Removed).any(|folder| is_member(folder.id))
+                fenced(state, FenceReason::Removed).any(|dir| is_member(dir.id))
             }),
         }
     }
 }
 
-fn fenced(state: &State, reason: FenceReason) -> impl Iterator<Item = &Folder> {
-    state.disk.values().filter(move |folder| folder.fenced == Some(reason))
+fn fenced(state: &State, reason: FenceReason) -> impl Iterator<Item = &ReplicaDir> {
+    state.disk.values().filter(move |dir| dir.fenced == Some(reason))
 }

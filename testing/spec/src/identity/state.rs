@@ -94,7 +94,7 @@ pub(super) enum FenceReason {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Folder {
+pub(super) struct ReplicaDir {
     pub(super) id: ReplicaID,
     pub(super) group: GroupID,
     pub(super) term: u8,
@@ -112,9 +112,9 @@ pub(super) struct Folder {
     pub(super) responses: Replicas,
 }
 
-impl Folder {
-    pub(super) fn uninitialized(salt: u32, machine: Machine) -> Folder {
-        Folder { id: ReplicaID::new(salt, machine), ..Folder::default() }
+impl ReplicaDir {
+    pub(super) fn uninitialized(salt: u32, machine: Machine) -> ReplicaDir {
+        ReplicaDir { id: ReplicaID::new(salt, machine), ..ReplicaDir::default() }
     }
 
     pub(super) fn is_uninitialized(&self) -> bool {
@@ -131,12 +131,12 @@ impl Folder {
     }
 
     /// How far two logs match, going by terms and indices alone.
-    pub(super) fn common(&self, other: &Folder) -> usize {
+    pub(super) fn common(&self, other: &ReplicaDir) -> usize {
         let mut pairs = self.log.iter().zip(other.log.iter());
         pairs.rposition(|(ours, theirs)| ours.term == theirs.term).map_or(0, |last| last + 1)
     }
 
-    pub(super) fn is_no_newer(&self, other: &Folder) -> bool {
+    pub(super) fn is_no_newer(&self, other: &ReplicaDir) -> bool {
         let last = |log: &Log| (log.last().map_or(0, |entry| entry.term), log.len());
         last(&self.log) <= last(&other.log)
     }
@@ -146,8 +146,8 @@ impl Folder {
         self.log = self.log.iter().cloned().chain([entry]).collect();
     }
 
-    pub(super) fn restarted(&self) -> Folder {
-        Folder { leads: false, ..self.clone() }
+    pub(super) fn restarted(&self) -> ReplicaDir {
+        ReplicaDir { leads: false, ..self.clone() }
     }
 
     pub(super) fn fence(&mut self, reason: FenceReason) {
@@ -175,7 +175,7 @@ pub(super) struct Budget {
 /// A value for each variable of the specification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
-    pub(super) disk: BTreeMap<Machine, Folder>,
+    pub(super) disk: BTreeMap<Machine, ReplicaDir>,
     pub(super) strays: BTreeSet<Machine>,
     pub(super) left: Budget,
     pub(super) wiped: BTreeSet<Machine>,
@@ -190,24 +190,24 @@ impl State {
         let voters = model.first_voters.iter().map(|&host| ReplicaID::new(FIRST_SALT, host));
         let log = Log::from([Entry::snapshot(voters.collect())]);
         for &host in &model.hosts {
-            let mut folder = Folder::uninitialized(FIRST_SALT, host);
+            let mut dir = ReplicaDir::uninitialized(FIRST_SALT, host);
             if model.first_voters.contains(&host) {
-                folder = Folder { group: 1, log: log.clone(), joined_at: 1, ..folder };
+                dir = ReplicaDir { group: 1, log: log.clone(), joined_at: 1, ..dir };
                 state.commit(Commit { group: 1, log: log.clone() });
             }
-            state.disk.insert(host, folder);
+            state.disk.insert(host, dir);
         }
         state
     }
 
-    /// A copy of this state, in which `edit` has changed the folder of one machine.
-    pub(super) fn with(&self, machine: Machine, edit: impl FnOnce(&mut Folder)) -> State {
+    /// A copy of this state, in which `edit` has changed the directory of one machine.
+    pub(super) fn with(&self, machine: Machine, edit: impl FnOnce(&mut ReplicaDir)) -> State {
         let mut next = self.clone();
-        edit(next.folder_mut(machine));
+        edit(next.dir_mut(machine));
         next
     }
 
-    pub(super) fn folder_mut(&mut self, machine: Machine) -> &mut Folder {
+    pub(super) fn dir_mut(&mut self, machine: Machine) -> &mut ReplicaDir {
         self.disk.entry(machine).or_default()
     }
 

@@ -2,8 +2,8 @@
 //! `None` if the step is impossible.
 
 use super::state::{
-    CLONE_OFFSET, Commit, Entry, FIRST_SALT, FenceReason, Folder, GroupID, Log, Machine,
-    Membership, NO_GROUP, ReplicaID, Replicas, SALT_AFTER_WIPE, SALT_FOR_RESTORE, State,
+    CLONE_OFFSET, Commit, Entry, FIRST_SALT, FenceReason, GroupID, Log, Machine, Membership,
+    NO_GROUP, ReplicaDir, ReplicaID, Replicas, SALT_AFTER_WIPE, SALT_FOR_RESTORE, State,
     is_majority,
 };
 use super::{Identity, Rule};
@@ -74,13 +74,13 @@ impl Identity {
             memberships
                 .extend(state.disk.values().flat_map(|it| memberships_in(it.group, &it.log)));
         }
-        for (&a, folder) in &state.disk {
+        for (&a, dir) in &state.disk {
             step(format_args!("Write({a})"), write(state, a));
             step(format_args!("EndChange({a})"), end_change(state, a));
             step(format_args!("Bootstrap({a})"), self.bootstrap(state, a));
             step(format_args!("Wipe({a})"), self.wipe(state, a));
             step(format_args!("Clone({a})"), self.clone_machine(state, a));
-            for id in folder.latest().members() {
+            for id in dir.latest().members() {
                 step(format_args!("Remove({a}, {id:?})"), remove(state, a, id));
             }
             for &b in state.disk.keys() {
@@ -103,8 +103,8 @@ impl Identity {
                 );
             }
             for &b in &self.moved {
-                step(format_args!("Move({a}, {b}, FALSE)"), self.move_folder(state, a, b, false));
-                step(format_args!("Move({a}, {b}, TRUE)"), self.move_folder(state, a, b, true));
+                step(format_args!("Move({a}, {b}, FALSE)"), self.move_dir(state, a, b, false));
+                step(format_args!("Move({a}, {b}, TRUE)"), self.move_dir(state, a, b, true));
             }
             for set in subsets_with(state, a) {
                 step(format_args!("Elect({a}, {set:?})"), self.elect(state, a, &set));
@@ -120,20 +120,20 @@ impl Identity {
 
     fn commits(&self, state: &State) -> Vec<Commit> {
         let mut commits = Vec::new();
-        for (&machine, folder) in &state.disk {
-            if folder.log.last().is_some_and(|entry| entry.term == 0) {
-                commits.push(Commit { group: folder.group, log: folder.log.clone() });
+        for (&machine, dir) in &state.disk {
+            if dir.log.last().is_some_and(|entry| entry.term == 0) {
+                commits.push(Commit { group: dir.group, log: dir.log.clone() });
             }
             let holders = state.disk.iter().filter(|&(&other, theirs)| {
-                folder.leads
+                dir.leads
                     && self.are_peers(state, machine, other)
-                    && theirs.term == folder.term
-                    && folder.latest().has_member(theirs.id)
-                    && folder.common(theirs) == folder.log.len()
+                    && theirs.term == dir.term
+                    && dir.latest().has_member(theirs.id)
+                    && dir.common(theirs) == dir.log.len()
             });
-            if folder.latest().is_quorum(&holders.clone().map(|(_, holder)| holder.id).collect()) {
-                let logs = holders.map(|(_, holder)| holder.log[..folder.log.len()].into());
-                commits.extend(logs.map(|log| Commit { group: folder.group, log }));
+            if dir.latest().is_quorum(&holders.clone().map(|(_, holder)| holder.id).collect()) {
+                let logs = holders.map(|(_, holder)| holder.log[..dir.log.len()].into());
+                commits.extend(logs.map(|log| Commit { group: dir.group, log }));
             }
         }
         commits
@@ -152,14 +152,14 @@ impl Identity {
     }
 
     fn id(&self, state: &State, at: Machine) -> ReplicaID {
-        let folder = &state.disk[&at];
-        folder.fresh_id.filter(|_| self.has_moved(state, at)).unwrap_or(folder.id)
+        let dir = &state.disk[&at];
+        dir.fresh_id.filter(|_| self.has_moved(state, at)).unwrap_or(dir.id)
     }
 
     fn former_ids(&self, state: &State, at: Machine) -> Replicas {
-        let folder = &state.disk[&at];
-        let stored = self.has_moved(state, at).then_some(folder.id);
-        folder.former_ids.iter().copied().chain(stored).collect()
+        let dir = &state.disk[&at];
+        let stored = self.has_moved(state, at).then_some(dir.id);
+        dir.former_ids.iter().copied().chain(stored).collect()
     }
 
     /// A random ID. Each move leaves fewer moves, so no two get the same one.
@@ -193,8 +193,8 @@ impl Identity {
         let mut next = state.clone();
         let mark = machines.iter().map(|machine| state.disk[machine].mark).max().unwrap_or(0);
         for &at in machines {
-            *next.folder_mut(at) =
-                Folder { mark, term, leads: at == leader, ..state.disk[&at].clone() };
+            *next.dir_mut(at) =
+                ReplicaDir { mark, term, leads: at == leader, ..state.disk[&at].clone() };
             let is_exposed = machines.iter().any(|&other| self.exposes(state, other, at));
             next.undetected |= state.rolled_back.contains(&state.disk[&at].id) && !is_exposed;
         }
@@ -202,19 +202,19 @@ impl Identity {
     }
 
     fn elect(&self, state: &State, candidate: Machine, voters: &[Machine]) -> Option<State> {
-        let folder = &state.disk[&candidate];
+        let dir = &state.disk[&candidate];
         require(state.left.elections > 0 && self.is_active(state, candidate))?;
-        require(folder.log.iter().any(|entry| entry.membership.has_voter(folder.id)))?;
+        require(dir.log.iter().any(|entry| entry.membership.has_voter(dir.id)))?;
         for &voter in voters.iter().filter(|&&voter| voter != candidate) {
             let theirs = &state.disk[&voter];
-            require(folder.latest().has_voter(theirs.id) && theirs.is_no_newer(folder))?;
+            require(dir.latest().has_voter(theirs.id) && theirs.is_no_newer(dir))?;
             require(self.talks(state, candidate, voter))?;
         }
-        require(folder.latest().is_quorum(&voters.iter().map(|it| state.disk[it].id).collect()))?;
+        require(dir.latest().is_quorum(&voters.iter().map(|it| state.disk[it].id).collect()))?;
         let term = 1 + voters.iter().map(|voter| state.disk[voter].term).max()?;
         let mut next = self.exchange(state, voters, candidate, term);
         next.left.elections -= 1;
-        next.folder_mut(candidate).append(candidate, folder.latest().clone());
+        next.dir_mut(candidate).append(candidate, dir.latest().clone());
         Some(next)
     }
 
@@ -225,7 +225,7 @@ impl Identity {
         let mut next = self.exchange(state, &[leader, follower], leader, ours.term);
         let common = ours.common(theirs);
         if common < ours.log.len() {
-            next.folder_mut(follower).log =
+            next.dir_mut(follower).log =
                 [&theirs.log[..common], &ours.log[common..]].concat().into();
         }
         Some(next)
@@ -238,7 +238,7 @@ impl Identity {
         let mark = (ours.mark + 1..=ours.common(theirs)).rfind(|&index| {
             self.obeys(Rule::CommittedMarks, state.is_committed(ours.group, &ours.log[..index]))
         })?;
-        Some(state.with(at, |folder| folder.mark = mark))
+        Some(state.with(at, |dir| dir.mark = mark))
     }
 
     fn add(&self, state: &State, leader: Machine, host: Machine) -> Option<State> {
@@ -288,17 +288,17 @@ impl Identity {
         let list = self.may_bootstrap(state, initiator)?;
         require(from != initiator && list.contains(&from) && state.disk[&from].is_uninitialized())?;
         require(self.obeys(Rule::SameList, self.list(state, from) == list))?;
-        Some(state.with(initiator, |folder| {
-            folder.responses.retain(|id| !id.is_at(from));
-            folder.responses.insert(state.disk[&from].id);
+        Some(state.with(initiator, |dir| {
+            dir.responses.retain(|id| !id.is_at(from));
+            dir.responses.insert(state.disk[&from].id);
         }))
     }
 
     fn bootstrapped(
-        &self, state: &State, uninitialized: Folder, log: Log, bootstrapped_alone: bool,
-    ) -> Folder {
+        &self, state: &State, uninitialized: ReplicaDir, log: Log, bootstrapped_alone: bool,
+    ) -> ReplicaDir {
         let youngest = state.committed.last().map_or(NO_GROUP, |commit| commit.group);
-        Folder {
+        ReplicaDir {
             group: if self.follows(Rule::NewGroupID) { youngest + 1 } else { 1 },
             joined_at: log.len(),
             log,
@@ -308,8 +308,8 @@ impl Identity {
         }
     }
 
-    fn leftover_responses(&self, folder: &Folder) -> Replicas {
-        if self.follows(Rule::FreshResponses) { Replicas::new() } else { folder.responses.clone() }
+    fn leftover_responses(&self, dir: &ReplicaDir) -> Replicas {
+        if self.follows(Rule::FreshResponses) { Replicas::new() } else { dir.responses.clone() }
     }
 
     fn bootstrap(&self, state: &State, initiator: Machine) -> Option<State> {
@@ -331,30 +331,30 @@ impl Identity {
         require(state.disk[&at].fenced.is_none() && known.membership.has_member(id))?;
         require(!self.has_joined(state, at) || !(self.follows(Rule::JoinOnce) || is_own_group))?;
         require(!self.has_moved(state, at) || self.obeys(Rule::KeepGroup, is_own_group))?;
-        Some(state.with(at, |folder| {
-            folder.id = id;
-            folder.group = known.group;
-            folder.joined_at = known.index;
-            folder.former_ids = self.former_ids(state, at);
-            folder.fresh_id = None;
-            folder.bootstrapped_alone = false;
-            folder.responses.clear();
+        Some(state.with(at, |dir| {
+            dir.id = id;
+            dir.group = known.group;
+            dir.joined_at = known.index;
+            dir.former_ids = self.former_ids(state, at);
+            dir.fresh_id = None;
+            dir.bootstrapped_alone = false;
+            dir.responses.clear();
         }))
     }
 
     fn fence_removed(
         &self, state: &State, at: Machine, known: &CommittedMembership<'_>,
     ) -> Option<State> {
-        let folder = &state.disk[&at];
-        require(known.group == folder.group && !known.membership.has_member(folder.id))?;
-        require(self.obeys(Rule::RemovalAfterJoin, known.index > folder.joined_at))?;
-        require(self.obeys(Rule::RemovalCoversLog, known.index >= folder.log.len()))?;
+        let dir = &state.disk[&at];
+        require(known.group == dir.group && !known.membership.has_member(dir.id))?;
+        require(self.obeys(Rule::RemovalAfterJoin, known.index > dir.joined_at))?;
+        require(self.obeys(Rule::RemovalCoversLog, known.index >= dir.log.len()))?;
         self.is_active(state, at).then(|| state.with(at, |it| it.fence(FenceReason::Removed)))
     }
 
     fn fence_rolled_back(&self, state: &State, at: Machine, peer: Machine) -> Option<State> {
         require(self.exposes(state, peer, at) && self.are_peers(state, at, peer))?;
-        Some(state.with(at, |folder| folder.fence(FenceReason::RolledBack)))
+        Some(state.with(at, |dir| dir.fence(FenceReason::RolledBack)))
     }
 
     fn fence_superseded(&self, state: &State, at: Machine, sender: Machine) -> Option<State> {
@@ -362,31 +362,31 @@ impl Identity {
         require(ours.bootstrapped_alone && theirs.group != ours.group && self.hears(at, sender))?;
         require(self.is_active(state, at) && self.is_active(state, sender))?;
         require(self.obeys(Rule::CountsAddress, theirs.latest().members().any(|id| id.is_at(at))))?;
-        Some(state.with(at, |folder| folder.fence(FenceReason::Superseded)))
+        Some(state.with(at, |dir| dir.fence(FenceReason::Superseded)))
     }
 
     fn wipe(&self, state: &State, at: Machine) -> Option<State> {
         require(self.wiped.contains(&at) && !state.wiped.contains(&at))?;
         let salt = if self.follows(Rule::NewSaltOnWipe) { SALT_AFTER_WIPE } else { FIRST_SALT };
         let responses = self.leftover_responses(&state.disk[&at]);
-        let mut next =
-            state.with(at, |it| *it = Folder { responses, ..Folder::uninitialized(salt, at) });
+        let mut next = state
+            .with(at, |it| *it = ReplicaDir { responses, ..ReplicaDir::uninitialized(salt, at) });
         next.wiped.insert(at);
         Some(next)
     }
 
-    fn move_folder(&self, state: &State, from: Machine, to: Machine, copy: bool) -> Option<State> {
-        let folder = &state.disk[&from];
+    fn move_dir(&self, state: &State, from: Machine, to: Machine, copy: bool) -> Option<State> {
+        let dir = &state.disk[&from];
         require(state.left.moves > 0 && self.moved.contains(&from))?;
-        require(to != from && !folder.is_uninitialized())?;
-        let fresh_id = (!folder.id.is_at(to)).then(|| self.fresh_id(state, to));
-        let mut next = state.with(to, |it| *it = Folder { fresh_id, ..folder.restarted() });
+        require(to != from && !dir.is_uninitialized())?;
+        let fresh_id = (!dir.id.is_at(to)).then(|| self.fresh_id(state, to));
+        let mut next = state.with(to, |it| *it = ReplicaDir { fresh_id, ..dir.restarted() });
         next.left.moves -= 1;
         next.disk.retain(|&at, _| copy || at != from);
         let overwritten = state.disk.get(&to).filter(|old| {
             self.has_joined(state, to)
-                && old.id == folder.id
-                && (old.log != folder.log || old.term != folder.term)
+                && old.id == dir.id
+                && (old.log != dir.log || old.term != dir.term)
         });
         next.rolled_back.extend(overwritten.map(|old| old.id));
         Some(next)
@@ -401,21 +401,21 @@ impl Identity {
     }
 
     fn recover(
-        &self, state: &State, folders: &[Machine], newest: Machine, host: Machine,
+        &self, state: &State, dirs: &[Machine], newest: Machine, host: Machine,
     ) -> Option<State> {
         let newest = &state.disk[&newest];
         require(state.left.recoveries > 0 && !newest.log.is_empty())?;
         let mut ids = Vec::new();
-        for folder in folders.iter().map(|machine| &state.disk[machine]) {
-            require(folder.group == newest.group)?;
-            require(self.obeys(Rule::NewestLog, folder.is_no_newer(newest)))?;
-            let is_exposed = folder.fenced == Some(FenceReason::RolledBack);
-            let is_old_copy = state.rolled_back.contains(&folder.id)
-                || state.disk.values().any(|it| it.id == folder.id && !it.is_no_newer(folder));
+        for dir in dirs.iter().map(|machine| &state.disk[machine]) {
+            require(dir.group == newest.group)?;
+            require(self.obeys(Rule::NewestLog, dir.is_no_newer(newest)))?;
+            let is_exposed = dir.fenced == Some(FenceReason::RolledBack);
+            let is_old_copy = state.rolled_back.contains(&dir.id)
+                || state.disk.values().any(|it| it.id == dir.id && !it.is_no_newer(dir));
             require(self.obeys(Rule::NoOldCopies, is_exposed || !is_old_copy))?;
-            let is_distinct = self.obeys(Rule::DistinctIDs, !ids.contains(&folder.id));
+            let is_distinct = self.obeys(Rule::DistinctIDs, !ids.contains(&dir.id));
             if is_distinct && self.obeys(Rule::SkipRolledBack, !is_exposed) {
-                ids.push(folder.id);
+                ids.push(dir.id);
             }
         }
         let suffices =
@@ -426,12 +426,12 @@ impl Identity {
 
         let mut next = state.clone();
         next.left.recoveries -= 1;
-        for folder in next.disk.values_mut() {
-            if self.follows(Rule::OldMachinesOff) && ids.contains(&folder.id) {
-                folder.fence(FenceReason::Off);
+        for dir in next.disk.values_mut() {
+            if self.follows(Rule::OldMachinesOff) && ids.contains(&dir.id) {
+                dir.fence(FenceReason::Off);
             }
         }
-        let uninitialized = Folder::uninitialized(SALT_FOR_RESTORE, host);
+        let uninitialized = ReplicaDir::uninitialized(SALT_FOR_RESTORE, host);
         let log = newest
             .log
             .iter()
@@ -445,15 +445,15 @@ impl Identity {
 
 fn write(state: &State, leader: Machine) -> Option<State> {
     require(state.left.writes > 0 && state.disk[&leader].leads)?;
-    let mut next = state.with(leader, |folder| folder.append(leader, folder.latest().clone()));
+    let mut next = state.with(leader, |dir| dir.append(leader, dir.latest().clone()));
     next.left.writes -= 1;
     Some(next)
 }
 
 /// The membership of a leader that has committed its whole log.
 fn settled(state: &State, leader: Machine) -> Option<&Membership> {
-    let folder = &state.disk[&leader];
-    (folder.leads && state.is_committed(folder.group, &folder.log)).then(|| folder.latest())
+    let dir = &state.disk[&leader];
+    (dir.leads && state.is_committed(dir.group, &dir.log)).then(|| dir.latest())
 }
 
 fn change(state: &State, leader: Machine, edit: impl FnOnce(&mut Membership)) -> Option<State> {
@@ -464,7 +464,7 @@ fn change(state: &State, leader: Machine, edit: impl FnOnce(&mut Membership)) ->
     if new.voters != old.voters {
         new.outgoing = old.voters.clone();
     }
-    Some(state.with(leader, |folder| folder.append(leader, new)))
+    Some(state.with(leader, |dir| dir.append(leader, new)))
 }
 
 fn remove(state: &State, leader: Machine, member: ReplicaID) -> Option<State> {
@@ -480,5 +480,5 @@ fn remove(state: &State, leader: Machine, member: ReplicaID) -> Option<State> {
 fn end_change(state: &State, leader: Machine) -> Option<State> {
     let old = settled(state, leader).filter(|old| old.is_joint())?;
     let new = Membership { outgoing: Replicas::new(), ..old.clone() };
-    Some(state.with(leader, |folder| folder.append(leader, new)))
+    Some(state.with(leader, |dir| dir.append(leader, new)))
 }

@@ -15,9 +15,9 @@ is ever compacted, so a snapshot is an Append that starts at the beginning of th
 EXTENDS Naturals, Sequences, FiniteSets
 
 CONSTANTS
-    Replicas,  \* Positive numbers.
-    Founders,  \* The first voters.
-    Without    \* Rules to leave out, such as {"OneVote"}. Each breaks an invariant.
+    Replicas,        \* Positive numbers.
+    InitialMembers,  \* The first voters.
+    Without          \* Rules to leave out, such as {"OneVote"}. Each breaks an invariant.
 
 VARIABLES
     node,       \* What each replica has in memory.
@@ -56,7 +56,8 @@ IsBefore(a, b) == a.term < b.term \/ (a.term = b.term /\ a.index < b.index)
 \* A membership is in effect as soon as it is in the log (§6).
 MembershipIndex(log) == Largest({0} \cup {k \in 1..Len(log) : log[k].membership # Unchanged})
 Members(log) ==
-    IF MembershipIndex(log) = 0 THEN Membership(Founders, {}) ELSE log[MembershipIndex(log)].membership
+    IF MembershipIndex(log) = 0 THEN Membership(InitialMembers, {})
+    ELSE log[MembershipIndex(log)].membership
 
 \* `reached_by_quorum`. A leader that is being removed does not count either (thesis §4.2.2).
 IsMajority(S, group) ==

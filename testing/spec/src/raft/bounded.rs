@@ -30,7 +30,7 @@ impl Bounded {
         let constants = Constants::parse(config);
         let set = |name| Replicas::from_iter(constants.set(name));
         Bounded {
-            raft: Raft { founders: set("Founders"), without: None },
+            raft: Raft { initial_members: set("InitialMembers"), without: None },
             replicas: constants.set::<Replica>("Replicas").len(),
             candidates: ["Term1", "Term2", "Term3", "Term4"].map(set),
             max_log: constants.value("MaxLog"),

@@ -81,7 +81,7 @@ impl Situation {
             }),
             Situation::ChangeIsComplete => {
                 let members = raft.members(&state.committed);
-                members.voters != raft.founders && members.outgoing.is_empty()
+                members.voters != raft.initial_members && members.outgoing.is_empty()
             }
         }
     }

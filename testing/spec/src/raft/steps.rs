@@ -59,7 +59,7 @@ pub enum Step {
 /// The specification, with values for its constants.
 #[derive(Clone, Debug)]
 pub struct Raft {
-    pub founders: Replicas,
+    pub initial_members: Replicas,
     pub without: Option<Rule>,
 }
 
@@ -74,7 +74,7 @@ impl Raft {
 
     pub fn members(&self, log: &Log) -> Membership {
         let latest = log.entries.iter().rev().find_map(|entry| entry.membership);
-        latest.unwrap_or(Membership { voters: self.founders, outgoing: Replicas::default() })
+        latest.unwrap_or(Membership { voters: self.initial_members, outgoing: Replicas::default() })
     }
 
     fn is_majority(&self, set: Replicas, group: Replicas) -> bool {

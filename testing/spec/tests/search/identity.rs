@@ -24,7 +24,7 @@ fn initial_members_bootstrap_one_group_unless_a_majority_is_wiped() {
 }
 
 #[test]
-fn a_lone_initial_member_that_was_wiped_is_superseded() {
+fn a_sole_initial_member_that_was_wiped_is_superseded() {
     search("LoneBootstrap", &[Situation::LoneBootstrapIsSuperseded]);
 }
 
@@ -39,7 +39,7 @@ fn a_wiped_host_comes_back_as_a_new_replica() {
 }
 
 #[test]
-fn a_moved_folder_replaces_its_predecessor() {
+fn a_moved_directory_replaces_its_predecessor() {
     search("Move", &[Situation::NewcomerReplacesVoter]);
 }
 

@@ -11,7 +11,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-const DIR: &str = "LITTLE_RAFT_DISK_DIR";
+const DIR: &str = "LITTLE_RAFT_WAL_DIR";
 
 /// Runs one of this file's tests in a separate process, through the command `launcher` if that is
 /// not empty.

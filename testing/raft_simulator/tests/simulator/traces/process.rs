@@ -51,10 +51,10 @@ pub(crate) struct Process {
 impl Process {
     /// Starts either a `Replica` or a `Raft`, with random limits.
     pub(crate) fn start(
-        id: ReplicaID, founders: &BTreeSet<ReplicaID>, host: Host, random: &mut Random,
+        id: ReplicaID, initial_members: &BTreeSet<ReplicaID>, host: Host, random: &mut Random,
     ) -> Process {
-        let is_founder = founders.contains(&id);
-        let voters = if is_founder { founders.clone() } else { BTreeSet::new() };
+        let is_initial_member = initial_members.contains(&id);
+        let voters = if is_initial_member { initial_members.clone() } else { BTreeSet::new() };
         let noop = Push { value: NOOP };
         let min = 2 * HEARTBEAT;
         let max = 5 * HEARTBEAT;
@@ -68,7 +68,7 @@ impl Process {
                 Replica::new(id, peers, host.clone(), host.clone(), noop, HEARTBEAT, (min, max))
                     .with_storage(Disk { host: host.clone() })
                     .with_snapshots(snapshot_delta);
-            if !is_founder {
+            if !is_initial_member {
                 replica = replica.joining();
             }
             replica.raft.random = Random::seed_from_u64(random.random());

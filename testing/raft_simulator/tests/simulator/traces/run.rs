@@ -15,7 +15,7 @@ pub(crate) type Counts = BTreeMap<&'static str, usize>;
 
 pub(crate) struct Run<'a> {
     random: Random,
-    founders: BTreeSet<ReplicaID>,
+    initial_members: BTreeSet<ReplicaID>,
     processes: BTreeMap<ReplicaID, Process>,
     network: VecDeque<Message>,
     /// Messages that may arrive much later, and any number of times.
@@ -34,15 +34,16 @@ impl<'a> Run<'a> {
         let mut random = Random::seed_from_u64(seed);
         let replicas = *[2, 3, 3, 3, 4, 5].choose(&mut random).unwrap();
         let voters = if random.random() { replicas } else { random.random_range(1..=replicas) };
-        let founders = (1..=voters).collect();
+        let initial_members = (1..=voters).collect();
         let mut processes = BTreeMap::new();
         for id in 1..=replicas {
-            processes.insert(id, Process::start(id, &founders, Host::default(), &mut random));
+            processes
+                .insert(id, Process::start(id, &initial_members, Host::default(), &mut random));
         }
         Run {
-            validator: Validator::new(replicas, &founders),
+            validator: Validator::new(replicas, &initial_members),
             random,
-            founders,
+            initial_members,
             processes,
             network: VecDeque::new(),
             delayed: Vec::new(),
@@ -143,7 +144,8 @@ impl<'a> Run<'a> {
         if self.random.random() {
             host = Host { stored: host.stored, ..Host::default() };
         }
-        self.processes.insert(id, Process::start(id, &self.founders, host, &mut self.random));
+        self.processes
+            .insert(id, Process::start(id, &self.initial_members, host, &mut self.random));
         self.validator.restarted(self.processes[&id].core())
     }
 

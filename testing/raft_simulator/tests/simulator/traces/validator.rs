@@ -33,9 +33,12 @@ pub(crate) struct Validator {
 }
 
 impl Validator {
-    pub(crate) fn new(replicas: usize, founders: &BTreeSet<ReplicaID>) -> Validator {
+    pub(crate) fn new(replicas: usize, initial_members: &BTreeSet<ReplicaID>) -> Validator {
         Validator {
-            raft: Raft { founders: founders.iter().copied().collect(), without: None },
+            raft: Raft {
+                initial_members: initial_members.iter().copied().collect(),
+                without: None,
+            },
             state: State::new(replicas),
             heard: (1..=replicas).map(|id| (id, Messages::new())).collect(),
             stamps: BTreeMap::new(),
@@ -243,7 +246,7 @@ impl Validator {
         for index in log.base.index + 1..=log.last().index {
             same("an entry", log.entry(index).map(entry), Some(node.log.entries[index - 1]))?;
         }
-        // A replica that joins only learns about the founders from the log.
+        // A replica that joins only learns about the initial members from the log.
         if log.last().index > 0 {
             same("the membership", membership(log.membership()), self.raft.members(&node.log))?;
         }

@@ -1,4 +1,4 @@
-//! Founders that disagree, and founders that have lost their disks.
+//! Initial members that disagree, or that have lost their disks.
 
 use crate::operator::*;
 use crate::streams::Switchboard;
@@ -10,7 +10,7 @@ use little_raft_cluster::{Error, Host};
 use std::time::Duration;
 
 #[test]
-fn founders_wait_for_all_of_them_and_their_calls_say_who_is_missing() {
+fn initial_members_wait_for_each_other_and_their_calls_say_who_is_missing() {
     let disks = Disks::new(3, 0).impatient();
     let [one, two] = [1, 2].map(|id| disks.boot(id));
     let missing = NotMemberReason::NoAnswer { addresses: disks.addresses_of(&[3]) };
@@ -24,7 +24,7 @@ fn founders_wait_for_all_of_them_and_their_calls_say_who_is_missing() {
 }
 
 #[test]
-fn nobody_founds_a_group_without_being_told_to() {
+fn nobody_bootstraps_a_group_without_being_told_to() {
     let disks = Disks::new(2, 0);
     let mut passive = disks.config.clone();
     passive.bootstrap = Bootstrap::Never;
@@ -38,11 +38,11 @@ fn nobody_founds_a_group_without_being_told_to() {
 }
 
 #[test]
-fn one_founder_brings_the_state_if_all_others_consent() {
+fn one_initial_member_brings_the_state_if_all_others_consent() {
     let disks = Disks::new(3, 0);
-    let config = |founding, consent| {
+    let config = |bootstrap, consent| {
         let mut config = disks.config.clone();
-        config.bootstrap = founding;
+        config.bootstrap = bootstrap;
         config.consent = consent;
         config
     };
@@ -52,7 +52,7 @@ fn one_founder_brings_the_state_if_all_others_consent() {
     let three = offer(config(Bootstrap::New, Consent::Never));
     wait_for_reason(&three, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[2]) });
 
-    // A restore also wins over an offer to found an empty group.
+    // A restore also wins over an offer to bootstrap an empty group.
     drop((two, three));
     let two = disks.boot_with(2, config(Bootstrap::New, Consent::ToRestore));
     assert_eq!(two.group_id(), None);
@@ -64,7 +64,7 @@ fn one_founder_brings_the_state_if_all_others_consent() {
 }
 
 #[test]
-fn a_wrong_list_of_founders_is_named_and_can_be_mended() {
+fn a_wrong_list_of_initial_members_is_named_and_can_be_mended() {
     let disks = Disks::new(3, 1);
     let [one, two] = [1, 2].map(|id| disks.boot(id));
     let three = disks.boot_with(3, disks.listing(&[1, 3, 4]));
@@ -83,9 +83,9 @@ fn a_wrong_list_of_founders_is_named_and_can_be_mended() {
 }
 
 #[test]
-fn the_list_of_founders_no_longer_matters_once_the_group_exists() {
+fn the_list_of_initial_members_no_longer_matters_once_the_group_exists() {
     let disks = Disks::new(2, 1);
-    let [one, two] = disks.found();
+    let [one, two] = disks.bootstrap();
     write(&one, 0..5);
     drop((one, two));
     let one = disks.boot_with(1, disks.listing(&[1]));
@@ -95,7 +95,7 @@ fn the_list_of_founders_no_longer_matters_once_the_group_exists() {
 }
 
 #[test]
-fn founders_that_lack_the_backup_cannot_make_the_group_start_empty() {
+fn initial_members_that_lack_the_backup_cannot_make_the_group_start_empty() {
     for lacking in [&[3][..], &[1, 2]] {
         let disks = Disks::new(3, 0);
         let file = disks.dir(1).with_file_name("backup");
@@ -126,7 +126,7 @@ fn founders_that_lack_the_backup_cannot_make_the_group_start_empty() {
 }
 
 #[test]
-fn founders_with_a_timestamp_in_their_states_work_once_it_is_gone() {
+fn initial_members_with_a_timestamp_in_their_states_work_once_it_is_gone() {
     let disks = Disks::new(3, 0);
     let stamped = [1, 2, 3].map(|id| disks.try_start(id, numbers(0..id as u32)).unwrap());
     wait_for_reason(&stamped[0], NotMemberReason::OtherState { address: disks.address(2).into() });
@@ -138,9 +138,10 @@ fn founders_with_a_timestamp_in_their_states_work_once_it_is_gone() {
 }
 
 #[test]
-fn a_founding_survives_a_restart_before_the_other_founder_has_heard_of_it() {
+fn a_bootstrap_survives_a_restart_before_the_other_initial_member_has_heard_of_it() {
     let disks = Disks::new(2, 0);
-    // This founder answers at once, but seldom asks, so it is slow to find that the group exists.
+    // This replica responds at once, but seldom sends a discovery request, so it is slow to find
+    // that the group exists.
     let mut sleepy = disks.config.clone();
     sleepy.heartbeat_interval = Duration::from_millis(900);
     sleepy.election_timeout_range = (Duration::from_secs(1), Duration::from_secs(2));
@@ -154,9 +155,9 @@ fn a_founding_survives_a_restart_before_the_other_founder_has_heard_of_it() {
 }
 
 #[test]
-fn a_majority_of_wiped_founders_does_not_found_a_second_group() {
+fn a_majority_of_wiped_initial_members_does_not_bootstrap_a_second_group() {
     let disks = Disks::new(3, 0);
-    write(&disks.found::<Numbers, 3>()[2], 0..20);
+    write(&disks.bootstrap::<Numbers, 3>()[2], 0..20);
     disks.wipe(1);
     disks.wipe(2);
     let [one, two] = [1, 2].map(|id| disks.boot(id));
@@ -169,9 +170,9 @@ fn a_majority_of_wiped_founders_does_not_found_a_second_group() {
 }
 
 #[test]
-fn a_rollout_that_gives_every_founder_an_empty_volume_founds_no_second_group() {
+fn a_rollout_that_gives_every_replica_an_empty_volume_bootstraps_no_second_group() {
     let disks = Disks::new(3, 0);
-    let mut pods: [Replica; 3] = disks.found();
+    let mut pods: [Replica; 3] = disks.bootstrap();
     for id in [1, 2, 3] {
         pods[id - 1].stop().unwrap();
         disks.wipe(id);
@@ -180,7 +181,7 @@ fn a_rollout_that_gives_every_founder_an_empty_volume_founds_no_second_group() {
             wait_for_reason(&pods[id - 1], NotMemberReason::Wiped);
         }
     }
-    wait_until("the first founder to miss the group", || {
+    wait_until("the first initial member to miss the group", || {
         matches!(
             pods[0].read_stale(|_| ()),
             Err(Error::NotMember(NotMemberReason::EarlierGroup { .. }))
@@ -190,7 +191,7 @@ fn a_rollout_that_gives_every_founder_an_empty_volume_founds_no_second_group() {
 }
 
 #[test]
-fn wiped_founders_rejoin_the_members_that_joined_after_them() {
+fn wiped_initial_members_rejoin_the_members_that_joined_after_them() {
     let mut disks = Disks::new(2, 3);
     disks.config = disks.config.replacing();
     disks.config.heartbeat_interval *= 3;
@@ -201,7 +202,7 @@ fn wiped_founders_rejoin_the_members_that_joined_after_them() {
     disks.wipe(1);
     disks.wipe(2);
 
-    // However busy the machine is, this gives the others enough time to reach the founders.
+    // However busy the machine is, this gives the others enough time to reach the initial members.
     disks.config.election_timeout_range = (DEADLINE, DEADLINE);
     let [one, two] = [1, 2].map(|id| disks.boot(id));
     wait_for_voters(&[&one, &two, &three, &four, &five]);
@@ -209,7 +210,7 @@ fn wiped_founders_rejoin_the_members_that_joined_after_them() {
     assert_has(&two, 0..5);
 }
 
-/// A single founder grows to three voters, takes 20 writes, and is stopped along with its peers.
+/// A group of one grows to three voters, takes 20 writes, and is stopped.
 fn grown_cluster() -> Disks {
     let disks = Disks::new(1, 2);
     let replicas = disks.grow_to_three();
@@ -218,7 +219,7 @@ fn grown_cluster() -> Disks {
 }
 
 #[test]
-fn a_wiped_lone_founder_that_its_peers_reach_in_time_waits_to_be_added() {
+fn a_wiped_sole_initial_member_that_its_peers_reach_in_time_waits_to_be_added() {
     let disks = grown_cluster();
     disks.wipe(1);
     let [two, three] = [2, 3].map(|id| disks.boot(id));
@@ -235,10 +236,10 @@ fn a_wiped_lone_founder_that_its_peers_reach_in_time_waits_to_be_added() {
 }
 
 #[test]
-fn a_wiped_lone_founder_that_has_founded_again_ends_when_its_peers_reach_it() {
+fn a_wiped_replica_that_has_bootstrapped_alone_again_is_fenced_when_its_peers_reach_it() {
     let disks = grown_cluster();
     disks.wipe(1);
-    // The peers are healthy throughout, but at first nobody can dial the founder's new machine.
+    // The peers are healthy throughout, but at first nobody can dial the new machine of replica 1.
     let board = Switchboard::default();
     let hosts = [1, 2, 3].map(|id| {
         Host::open_with(disks.dir(id), CLUSTER, disks.address(id), board.transport()).unwrap()
@@ -249,8 +250,8 @@ fn a_wiped_lone_founder_that_has_founded_again_ends_when_its_peers_reach_it() {
     write(&two, 20..30);
 
     let _plug = board.plug(&hosts[0]);
-    wait_for_end(&one, FenceReason::Superseded);
-    wait_for_end(&run(&hosts[0], "main", &disks.config), FenceReason::Superseded);
+    wait_until_fenced(&one, FenceReason::Superseded);
+    wait_until_fenced(&run(&hosts[0], "main", &disks.config), FenceReason::Superseded);
     assert_has(&three, 0..30);
 
     // The operator saves what the second group has acknowledged, and decides for the first.
@@ -268,14 +269,14 @@ fn a_wiped_lone_founder_that_has_founded_again_ends_when_its_peers_reach_it() {
 }
 
 #[test]
-fn a_superseded_founder_is_a_member_again_if_its_old_directory_turns_up() {
+fn a_superseded_initial_member_is_a_member_again_if_its_old_directory_turns_up() {
     let disks = grown_cluster();
     let original = Image::of(&disks.dir(1));
     disks.wipe(1);
     let one = disks.boot(1);
     write(&one, 100..105);
     let two = disks.boot(2);
-    wait_for_end(&one, FenceReason::Superseded);
+    wait_until_fenced(&one, FenceReason::Superseded);
 
     original.write_to(&disks.dir(1));
     assert_has(&disks.boot(1), 0..20);
@@ -296,7 +297,7 @@ fn an_explicit_restore_ignores_the_former_peers() {
 }
 
 #[test]
-fn a_lone_founder_does_not_yield_to_the_group_that_it_founded_on_a_wrong_volume() {
+fn a_sole_initial_member_does_not_yield_to_the_group_that_it_bootstrapped_on_a_wrong_volume() {
     keep_warnings();
     let disks = Disks::new(1, 1);
     write(&disks.boot(1), 0..5);
@@ -315,23 +316,23 @@ fn a_lone_founder_does_not_yield_to_the_group_that_it_founded_on_a_wrong_volume(
 }
 
 #[test]
-fn a_lone_founder_that_was_once_removed_and_added_again_still_yields() {
+fn a_sole_initial_member_that_was_once_removed_and_added_again_still_yields() {
     let disks = Disks::new(1, 2);
     let [one, two, three] = disks.grow_to_three();
     insist(|| two.remove_member(one.address()).wait());
-    wait_for_end(&one, FenceReason::Removed);
+    wait_until_fenced(&one, FenceReason::Removed);
     disks.host(1).erase("main").unwrap();
     let one = disks.boot_with(1, disks.listing(&[2]));
     add(&two, &one);
     wait_for_voters(&[&one, &two, &three]);
     drop((one, two, three));
 
-    std::fs::remove_dir_all(disks.folder(1)).unwrap();
+    std::fs::remove_dir_all(disks.group_dir(1)).unwrap();
     disks.host(1).erase("main").unwrap();
     let one = disks.boot(1);
     write(&one, 100..105);
     let _two = disks.boot(2);
-    wait_for_end(&one, FenceReason::Superseded);
+    wait_until_fenced(&one, FenceReason::Superseded);
 }
 
 #[test]
@@ -354,7 +355,7 @@ fn an_operator_can_decide_for_a_superseded_group() {
     let one = disks.boot(1);
     write(&one, 100..105);
     let _two = disks.boot(2);
-    wait_for_end(&one, FenceReason::Superseded);
+    wait_until_fenced(&one, FenceReason::Superseded);
 
     let one = disks.boot_with(1, disks.config.clone().restoring());
     write(&one, 105..110);
@@ -363,10 +364,10 @@ fn an_operator_can_decide_for_a_superseded_group() {
 }
 
 #[test]
-fn a_founder_that_lists_only_itself_waits_if_others_count_on_it() {
+fn an_initial_member_that_lists_only_itself_waits_if_others_count_on_it() {
     let disks = Disks::new(2, 0);
     let two = disks.boot(2);
-    // However busy the machine is, this gives the other founder enough time.
+    // However busy the machine is, this gives the other initial member enough time.
     let mut config = disks.listing(&[1]);
     config.election_timeout_range = (Duration::from_secs(3), DEADLINE);
     let one = disks.boot_with(1, config);
@@ -381,7 +382,7 @@ fn a_founder_that_lists_only_itself_waits_if_others_count_on_it() {
 }
 
 #[test]
-fn a_founder_with_a_backup_does_not_join_a_group_that_lacks_it() {
+fn an_initial_member_with_a_backup_does_not_join_a_group_that_lacks_it() {
     let disks = Disks::new(1, 1);
     let one = disks.boot(1);
     write(&one, 100..105);
@@ -397,5 +398,5 @@ fn a_mistyped_cluster_name_can_be_corrected_until_there_is_data() {
     let two = run(&mistyped, "main", &disks.config);
     wait_for_reason(&two, NotMemberReason::NoAnswer { addresses: disks.addresses_of(&[1]) });
     drop((two, mistyped));
-    write(&disks.found::<Numbers, 2>()[1], 0..5);
+    write(&disks.bootstrap::<Numbers, 2>()[1], 0..5);
 }

@@ -1,4 +1,4 @@
-//! Replicas compare their states.
+//! The consistency check, in which replicas compare their states.
 
 use crate::rows::*;
 use crate::support::{wait_for_status, *};
@@ -53,9 +53,9 @@ fn tamper(group: &Group, id: usize, replica: Handle<Rows>) -> Handle<Rows> {
 }
 
 #[test]
-fn a_store_that_differs_from_a_quorum_ends_for_good_even_if_nobody_writes() {
+fn a_store_that_differs_from_a_quorum_is_fenced_for_good_even_if_nobody_writes() {
     let group = Group::new(3, 0, true);
-    let [first, second, third] = group.found();
+    let [first, second, third] = group.bootstrap();
     first.submit("row".into()).wait().unwrap();
     let third = tamper(&group, 3, third);
     wait_until_diverged(&third);
@@ -74,11 +74,11 @@ fn a_store_that_differs_from_a_quorum_ends_for_good_even_if_nobody_writes() {
 }
 
 #[test]
-fn a_leader_that_differs_ends_rather_than_pass_its_state_on() {
+fn a_leader_that_differs_is_fenced_before_it_passes_its_state_on() {
     let mut group = Group::new(3, 1, true);
-    // Only the snapshot can cause a comparison.
+    // Only the snapshot can cause a consistency check.
     group.disks.config.consistency_check_interval = Some(100 * DEADLINE);
-    let [first, second, _third] = group.found();
+    let [first, second, _third] = group.bootstrap();
     write_and_compact(&first);
     let first = tamper(&group, 1, first);
     make_leader(&first);
@@ -96,7 +96,7 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     // A dispute is measured in the longest election timeout.
     group.disks.config.election_timeout_range =
         (Duration::from_secs(1), Duration::from_millis(1100));
-    let [first, second, third] = group.found();
+    let [first, second, third] = group.bootstrap();
     first.submit("row".into()).wait().unwrap();
     drop(third);
     let second = tamper(&group, 2, second);
@@ -107,7 +107,7 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     assert_eq!(insist(|| second.submit("row".into()).wait()), 6);
 
     // With either one's snapshot, the third would settle the dispute for no good reason.
-    let imports = group.machine(3).restore.calls();
+    let restores = group.machine(3).restore.calls();
     let third = group.start(3);
     let is_waiting = |status: &Status| match &status.role {
         Role::Leader { peers, .. } => peers[&third.id()].snapshot_sent_at.is_some(),
@@ -116,7 +116,7 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     let commit = wait_for_status(&first, is_waiting).commit;
     // With three more entries, a whole round has begun and ended since.
     wait_for_status(&first, |status| status.applied >= commit + 3);
-    assert_eq!(group.machine(3).restore.calls(), imports);
+    assert_eq!(group.machine(3).restore.calls(), restores);
     assert_eq!(first.remove_member(second.address()).wait(), Err(Error::NoQuorum));
     drop(second);
     assert_eq!(insist(|| third.read(|rows| rows.table[&0].clone()).wait()), "row");
@@ -126,7 +126,7 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
 fn different_releases_are_not_compared() {
     keep_warnings();
     let mut group = Group::new(3, 0, true);
-    let [first, second, third] = group.found();
+    let [first, second, third] = group.bootstrap();
     first.submit("row".into()).wait().unwrap();
     group.disks.config.release = Some("the next one".into());
     let third = tamper(&group, 3, third);
@@ -136,7 +136,7 @@ fn different_releases_are_not_compared() {
 #[test]
 fn an_idle_group_stops_comparing() {
     let group = Group::new(3, 0, true);
-    let replicas: [_; 3] = group.found();
+    let replicas: [_; 3] = group.bootstrap();
     let interval = group.disks.config.consistency_check_interval.unwrap();
     wait_until("the log to stand still", || {
         let commit = replicas[0].status().unwrap().commit;
@@ -174,10 +174,10 @@ impl State for Jobs {
 }
 
 #[test]
-fn a_state_that_behaves_differently_after_a_restart_ends_and_cannot_be_recovered_from() {
+fn a_state_that_behaves_differently_after_a_restart_is_fenced_and_cannot_be_recovered_from() {
     let mut disks = Disks::new(3, 0).calm();
     disks.config.snapshot_bytes = usize::MAX;
-    let [first, second, third] = disks.found::<Jobs, 3>();
+    let [first, second, third] = disks.bootstrap::<Jobs, 3>();
     for job in 0..15 {
         third.submit(JobCommand::Add { job, priority: job % 2 }).wait().unwrap();
     }
@@ -234,7 +234,7 @@ fn order_and_what_a_value_loses_when_it_is_stored_raise_no_alarm() {
     keep_warnings();
     let mut disks = Disks::new(3, 0).calm();
     disks.config.snapshot_bytes = usize::MAX;
-    let [first, second, third] = disks.found::<Harmless, 3>();
+    let [first, second, third] = disks.bootstrap::<Harmless, 3>();
     for number in 0..8 {
         third.submit(number).wait().unwrap();
     }
@@ -265,14 +265,14 @@ impl State for StampedSum {
 fn an_upgrade_that_makes_the_replicas_differ_is_noticed() {
     keep_warnings();
     let disks = Disks::new(3, 0).calm();
-    let old = disks.found::<Sum, 3>();
+    let old = disks.bootstrap::<Sum, 3>();
     // The upgrade must be noticed although the log ends with a round, or with the first half of
     // one.
     let commit = old[0].status().unwrap().commit;
     old[0].submit(1).wait().unwrap();
     wait_for_status(&old[0], |status| status.commit >= commit + 2);
     drop(old);
-    let replicas = disks.found::<StampedSum, 3>();
+    let replicas = disks.bootstrap::<StampedSum, 3>();
     replicas.iter().for_each(wait_for_dispute);
     insist(|| replicas[0].submit(1).wait());
 }

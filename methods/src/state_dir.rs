@@ -1,8 +1,8 @@
 //! The directory of a durable state.
 //!
-//! An import must replace all data, and a crash must not leave half of it. So each import fills a
-//! new *generation*, which is a directory with the next number. A marker beside it says that it is
-//! not complete yet:
+//! Restoring a snapshot must replace all data, and a crash must not leave half of it. So each
+//! restore fills a new *generation*, which is a directory with the next number. A marker beside it
+//! says that it is not complete yet:
 //!
 //! ```text
 //! lock   1/   2/   2.incomplete
@@ -21,40 +21,40 @@ const MARKER: &str = "incomplete";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-pub(crate) struct Folder {
+pub(crate) struct StateDir {
     path: PathBuf,
     /// The number of the current generation, or 0 if there is none yet.
     current: u64,
     _lock: File,
 }
 
-impl Folder {
+impl StateDir {
     /// Opens the current generation with `open`, and deletes all others.
     pub(crate) fn open<S>(
         path: &Path, open: impl FnOnce(&Path) -> StoreResult<S>,
-    ) -> StoreResult<(Folder, S)> {
+    ) -> StoreResult<(StateDir, S)> {
         let path = absolute(path)?;
         create_dir(&path)?;
-        let mut folder = Folder { _lock: lock(&path)?, path, current: 0 };
+        let mut state_dir = StateDir { _lock: lock(&path)?, path, current: 0 };
         // A process may have been killed between deleting a marker and making that durable.
-        sync_dir(&folder.path)?;
+        sync_dir(&state_dir.path)?;
         let mut numbers = Vec::new();
-        for entry in fs::read_dir(&folder.path)? {
+        for entry in fs::read_dir(&state_dir.path)? {
             numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
         }
         for number in &numbers {
-            if !folder.marker(*number).try_exists()? {
-                folder.current = folder.current.max(*number);
+            if !state_dir.marker(*number).try_exists()? {
+                state_dir.current = state_dir.current.max(*number);
             }
         }
-        for number in numbers.into_iter().filter(|number| *number != folder.current) {
-            fs::remove_dir_all(folder.generation(number))?;
+        for number in numbers.into_iter().filter(|number| *number != state_dir.current) {
+            fs::remove_dir_all(state_dir.generation(number))?;
         }
-        let state = match folder.current {
-            0 => folder.fill_next(open)?,
-            current => open(&folder.generation(current))?,
+        let state = match state_dir.current {
+            0 => state_dir.fill_next(open)?,
+            current => open(&state_dir.generation(current))?,
         };
-        Ok((folder, state))
+        Ok((state_dir, state))
     }
 
     /// Lets `fill` make a durable state in an empty directory, which then replaces `state`. If
@@ -123,21 +123,21 @@ mod tests {
     }
 
     #[test]
-    fn an_import_that_fails_or_is_interrupted_leaves_the_old_data() {
+    fn a_restore_that_fails_or_is_interrupted_leaves_the_old_data() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut folder, mut state) = Folder::open(dir.path(), write("old")).unwrap();
+        let (mut state_dir, mut state) = StateDir::open(dir.path(), write("old")).unwrap();
         let fail = |dir: &Path| write("failed")(dir).and(Err("the disk is full".into()));
-        assert!(folder.replace(&mut state, fail).is_err());
+        assert!(state_dir.replace(&mut state, fail).is_err());
         // After a panic, nothing is cleaned up, just as after a crash.
         let crash = |dir: &Path| panic!("{:?}", write("half")(dir));
-        assert!(catch_unwind(AssertUnwindSafe(|| folder.replace(&mut state, crash))).is_err());
-        drop(folder);
+        assert!(catch_unwind(AssertUnwindSafe(|| state_dir.replace(&mut state, crash))).is_err());
+        drop(state_dir);
 
-        let (mut folder, mut state) = Folder::open(dir.path(), read).unwrap();
+        let (mut state_dir, mut state) = StateDir::open(dir.path(), read).unwrap();
         assert_eq!(state, "old");
-        folder.replace(&mut state, write("new")).unwrap();
-        drop(folder);
-        let (_, state) = Folder::open(dir.path(), read).unwrap();
+        state_dir.replace(&mut state, write("new")).unwrap();
+        drop(state_dir);
+        let (_, state) = StateDir::open(dir.path(), read).unwrap();
         assert_eq!(state, "new");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "the lock and one generation");
     }
