@@ -90,7 +90,7 @@ fn links_lead_somewhere() {
 
 #[test]
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
-    let sources = ["library", "methods", "examples/box_office"];
+    let sources = ["library", "methods", "testing", "examples/box_office"];
     let sources = sources.iter().flat_map(|dir| files(&root().join(dir), ".rs"));
     let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
     let page = read("docs/guarantees.md");
