@@ -57,7 +57,13 @@ impl Client<'_> {
                     "no program is running there. Start it, check the path, or try `inspect`"
                 }
                 ErrorKind::PermissionDenied => "only the directory's owner may give commands",
-                _ => "its program has not answered. Check that it is still running",
+                _ if matches!(request, AdminRequest::Health) => {
+                    "its program has not answered. Check that it is still running"
+                }
+                _ => {
+                    "its program has not answered, so the command may or may not have taken effect. \
+                     Check that it is still running, and see `status`"
+                }
             };
             let dir = self.dir.display();
             io::Error::new(error.kind(), format!("cannot reach {dir}: {advice}"))

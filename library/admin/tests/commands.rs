@@ -432,3 +432,12 @@ fn the_readme_has_each_command() {
         assert!(README.contains(&format!("| `{command}")), "{command}");
     }
 }
+
+#[test]
+fn a_command_that_gets_no_answer_says_that_its_outcome_is_unknown() {
+    let dir = tempfile::tempdir().unwrap();
+    let admin = Admin::open(Host::open(&dir, "test", "127.0.0.1:0").unwrap()).unwrap();
+    admin.on_request(|(): ()| panic!("the program dies in the middle of the command"));
+    let error = little_raft_admin::ask(dir.path(), &()).unwrap_err();
+    assert!(error.to_string().contains("may or may not"), "{error}");
+}

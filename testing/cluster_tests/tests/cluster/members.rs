@@ -101,7 +101,7 @@ fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
     let _gate = storage.close();
     let replica = cluster.at_leader().unwrap();
     let adding = replica.add_voter("4");
-    wait_for_status(&replica, |status| status.membership.learners.contains(&4));
+    wait_for_status(replica, |status| status.membership.learners.contains(&4));
     let removing = replica.remove_member("4");
     assert_eq!(adding.wait(), Err(Error::Removed));
     assert_eq!(removing.wait(), Ok(()));
