@@ -15,7 +15,7 @@ use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, NEVER, check, count, machine, trace};
 use crate::os::volume::{SECTOR, Volume};
 use crate::os::{self, disk, network};
-use crate::program::{self, CLUSTER, group_dir};
+use crate::program::{CLUSTER, group_dir};
 use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{DATA, GroupID, STRANGER, group_name, scenario};
 use little_raft_cluster::backup::Recovery;
@@ -152,7 +152,6 @@ impl Audit {
         for result in [self.read_backup::<S>(), self.recover::<S>(), self.start::<S>(is_damaged)] {
             if let Err(error) = result {
                 trace!("refuses: {error}");
-                program::check_no_panic(&error);
                 check!(is_damaged || is_outdated, DURABLE, "{error}");
             }
         }

@@ -3,18 +3,19 @@
 
 use crate::history::DEFINITE;
 use crate::ledger::{Ledger, New};
-use crate::nemesis::{inject, trap};
+use crate::nemesis::inject;
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, check, count, now, trace};
 use crate::scenario::{Fault, GroupID, is_stormy, scenario};
-use crate::{program, replicas};
+use crate::{os, program, replicas};
 use little_raft_cluster::{Error, backup};
+use little_raft_testkit::engine::faults::trap;
 
 pub(crate) fn begin() {
     let scenario = scenario();
     if scenario.initial_members > 1 && chance(0.7) {
         let after_first_call = scenario.config.call_timeout + 2 * scenario.election_timeout();
-        program::with(2, |machine| {
+        os::machines::with(2, |machine| {
             machine.off_until = after_first_call.min(scenario.faults_end / 2)
         });
     }

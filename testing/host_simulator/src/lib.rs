@@ -37,12 +37,12 @@
 
 // Read the modules in this order:
 //
-// 1. `os` models threads, disks and the network, and `scenario` says what kind of run this is.
+// 1. The testkit's `engine` models threads, disks and the network. `scenario` draws a kind of run.
 // 2. `history` checks the order of commands, and `ledger` is the state that reports to it.
 //    `database` turns that into a `Store`.
 // 3. `replicas`, `logs` and `members` check the rest. `clients` make calls, and `program` runs them
 //    on a host.
-// 4. `system` and `replica_loop` connect the library to the models. `traffic` records its messages.
+// 4. `replica_loop` looks at the cores, and `traffic` records their messages.
 // 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, `service` demands a recovery,
 //    `stories` and `situations` make more trouble, and `phases` directs them all.
 mod audit;
@@ -56,7 +56,6 @@ mod members;
 mod mistakes;
 mod nemesis;
 mod operator;
-mod os;
 mod phases;
 mod program;
 mod replica_loop;
@@ -65,13 +64,14 @@ mod scenario;
 mod service;
 mod situations;
 mod stories;
-mod system;
 mod traffic;
 
 pub use os::scheduler::Report;
 pub use scenario::Situation;
 pub use traffic::{Event, Record};
 
+use little_raft_testkit::engine::settings::Settings;
+use little_raft_testkit::engine::{self, os};
 use std::panic::resume_unwind;
 
 /// One run of a cluster. The same settings always give the same [`Report`].
@@ -113,8 +113,18 @@ impl Run {
             if is_recorded {
                 traffic::start();
             }
-            system::take_over(self.is_traced);
-            (os::scheduler::run(self.is_traced, phases::run), traffic::finish())
+            let scenario = scenario::scenario();
+            let settings = Settings {
+                observer: &replica_loop::Checks,
+                is_traced: self.is_traced,
+                last_machine: *scenario.machines().end(),
+                election_timeout: scenario.election_timeout(),
+                faults_end: scenario.faults_end,
+                locks_per_preemption: scenario.locks_per_preemption,
+                longest_preemption: scenario.config.heartbeat_interval,
+                small_limits: scenario.small_limits,
+            };
+            (engine::run(settings, phases::run), traffic::finish())
         });
         thread.join().unwrap_or_else(|panic| resume_unwind(panic))
     }

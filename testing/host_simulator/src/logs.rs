@@ -8,14 +8,14 @@ use crate::ledger::NewCommand;
 use crate::os::scheduler::{self, MachineID, ThreadID, Time, check, count, machine, now};
 use crate::scenario::{GroupID, scenario};
 use little_raft::{Index, LogId, Membership, ReplicaID, Term};
-use little_raft_cluster::{SnapshotData, Transition};
+use little_raft_cluster::Transition;
 use little_raft_simulator::invariants::{ELECTION_SAFETY, LOG_MATCHING, STATE_MACHINE_SAFETY};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-pub(crate) type Raft = little_raft::raft::Raft<Transition, SnapshotData>;
+pub(crate) use little_raft_testkit::engine::settings::Raft;
 
 /// Every log begins with a snapshot of the initial state, which ends here.
 const ORIGIN: LogId = LogId { term: 0, index: 1 };

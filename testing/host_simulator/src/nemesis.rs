@@ -1,19 +1,16 @@
 //! The faults of processes, disks and the network. Each knows from the start when it will end.
 
-use crate::audit;
 use crate::history::MISTAKES;
-use crate::logs;
-use crate::mistakes;
-use crate::operator;
-use crate::os;
 use crate::os::dice::{self, chance, one_of};
-use crate::os::disk::{self, Call, Trap};
-use crate::os::network::{self, Link};
+use crate::os::disk::{self, Call};
+use crate::os::network;
 use crate::os::scheduler::{self, MachineID, Time, check, count, now, trace};
 use crate::program::{self, CLUSTER};
 use crate::replica_loop::APPLY_PANICS_ON;
 use crate::scenario::{DATA, Fault, GroupID, STRANGER, is_stormy, scenario};
+use crate::{audit, logs, mistakes, operator, os};
 use little_raft_cluster::Host;
+use little_raft_testkit::engine::faults::{self, each_link, extend, trap, trap_anywhere};
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -73,30 +70,15 @@ fn await_victim() -> MachineID {
 pub(crate) fn inject(fault: Fault, victim: MachineID, until: Time) {
     trace!("FAULT: {fault:?} at m{victim} until {until:.3?}");
     let scenario = scenario();
-    let processes = scheduler::processes_on(victim).into_iter();
+    let processes = scheduler::processes_on(victim);
     let group = dice::within(0..scenario.groups);
-    let is_lossy = chance(0.5);
-    let cut = |link: &mut Link| {
-        extend(&mut link.cut_until, until);
-        link.is_lossy = is_lossy;
-    };
-    let keep_off = || program::with(victim, |machine| extend(&mut machine.off_until, until));
     match fault {
-        Fault::Kill => {
-            count("kills");
-            keep_off();
-            processes.for_each(os::kill);
-        }
-        Fault::PowerCut => {
-            count("power cuts");
-            keep_off();
-            os::cut_power(victim);
-            each_link(|from, to| from == victim || to == victim, cut);
-        }
+        Fault::Kill => faults::kill(victim, until),
+        Fault::PowerCut => faults::cut_power(victim, until),
         Fault::Blackout => scenario.machines().for_each(os::cut_power),
         Fault::CrashLoop => trap_anywhere(victim, move || crash_repeatedly(victim)),
         Fault::Shutdown => {
-            keep_off();
+            faults::keep_off(victim, until);
             program::shut_down(victim);
         }
         Fault::GroupStops => program::call(victim, group, "nemesis", |client| client.stop()),
@@ -104,7 +86,7 @@ pub(crate) fn inject(fault: Fault, victim: MachineID, until: Time) {
             program::with(victim, |machine| machine.has_new_release = !machine.has_new_release);
             program::shut_down(victim);
         }
-        Fault::Pause => processes.for_each(|process| scheduler::pause(process, until)),
+        Fault::Pause => faults::pause(victim, until),
         Fault::OutOfThreads => {
             for process in processes {
                 scheduler::with_process(process, |it| extend(&mut it.out_of_threads_until, until));
@@ -120,24 +102,21 @@ pub(crate) fn inject(fault: Fault, victim: MachineID, until: Time) {
         Fault::SecondProcess => {
             program::call(victim, group, "nemesis", move |_| open_again(victim))
         }
-        Fault::SlowDisk => disk::with(victim, |disk| {
-            disk.slowdown = dice::up_to(2 * scenario.election_timeout());
-            extend(&mut disk.slow_until, until);
-        }),
-        Fault::HungDisk => disk::with(victim, |disk| extend(&mut disk.hung_until, until)),
-        Fault::FullDisk => disk::with(victim, |disk| extend(&mut disk.full_until, until)),
+        Fault::SlowDisk => faults::slow_down_disk(victim, until),
+        Fault::HungDisk => faults::hang_disk(victim, until),
+        Fault::FullDisk => faults::fill_disk(victim, until),
         Fault::LowSpace => disk::with(victim, |disk| extend(&mut disk.low_until, until)),
         Fault::DiskError => disk::with(victim, |disk| disk.fails_next = true),
         Fault::FlakyFsyncs => fail_fsyncs(victim, until),
         Fault::MountOver => mount_over(victim),
-        Fault::Isolation => each_link(|from, to| from == victim || to == victim, cut),
+        Fault::Isolation => faults::isolate(victim, until),
         Fault::Partition => {
             // A machine on neither side can still reach both.
             let sides = Vec::from_iter(scenario.machines().map(|_| one_of([-1, -1, 0, 1, 1])));
-            each_link(|from, to| sides[from - 1] * sides[to - 1] < 0, cut);
+            faults::cut_links(|from, to| sides[from - 1] * sides[to - 1] < 0, until);
         }
-        Fault::Deaf => each_link(|_, to| to == victim, cut),
-        Fault::Mute => each_link(|from, _| from == victim, cut),
+        Fault::Deaf => faults::cut_incoming(victim, until),
+        Fault::Mute => faults::cut_outgoing(victim, until),
         Fault::SlowLinks => each_link(
             |from, to| from == victim || to == victim,
             |link| {
@@ -145,13 +124,7 @@ pub(crate) fn inject(fault: Fault, victim: MachineID, until: Time) {
                 extend(&mut link.slow_until, until);
             },
         ),
-        Fault::Lag => each_link(
-            |from, to| from == victim || to == victim,
-            |link| {
-                link.lag = dice::up_to(4 * scenario.election_timeout());
-                extend(&mut link.lags_until, until);
-            },
-        ),
+        Fault::Lag => faults::delay_packets(victim, until),
         Fault::Corruption => {
             each_link(|from, _| from == victim, |link| extend(&mut link.corrupts_until, until));
         }
@@ -172,18 +145,6 @@ pub(crate) fn inject(fault: Fault, victim: MachineID, until: Time) {
         Fault::CopiedDisk => mistakes::copy(victim),
         Fault::MistypedAddress => mistakes::mistype_address(victim, until),
         Fault::Clones => mistakes::start_clones(until),
-    }
-}
-
-fn extend(end: &mut Time, until: Time) {
-    *end = until.max(*end);
-}
-
-fn each_link(is_hit: impl Fn(MachineID, MachineID) -> bool, harm: impl Fn(&mut Link)) {
-    for from in scenario().machines() {
-        for to in scenario().machines().filter(|to| *to != from && is_hit(from, *to)) {
-            network::with(|wires| harm(wires.link(from, to)));
-        }
     }
 }
 
@@ -275,20 +236,6 @@ fn kill_after_rename(machine: MachineID, skip: usize) {
         0 => inject(Fault::Kill, machine, now()),
         _ => kill_after_rename(machine, skip - 1),
     });
-}
-
-pub(crate) fn trap(
-    machine: MachineID, after: Option<Call>, skip: usize, action: impl FnOnce() + 'static,
-) {
-    disk::with(machine, |disk| disk.traps.push(Trap { after, skip, action: Box::new(action) }));
-}
-
-/// Runs `action` in the middle of a machine's work on its files.
-fn trap_anywhere(machine: MachineID, action: impl FnOnce() + 'static) {
-    use Call::*;
-    let after = one_of([Write, Sync, Create, Rename, RareRename, Remove]);
-    let skip = dice::within(0..one_of([1, 4, 16]));
-    trap(machine, Some(after), skip, action);
 }
 
 /// Crashes a machine now, and probably again while it recovers.

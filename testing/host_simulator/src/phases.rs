@@ -60,8 +60,8 @@ fn set_up() {
     let has_upgrades = scenario.faults.contains(&Fault::OtherRelease);
     for id in scenario.machines() {
         disk::with(id, |disk| disk.fsync = dice::around(scenario.fsync));
-        program::with(id, |machine| {
-            machine.has_new_release = !has_upgrades;
+        program::with(id, |machine| machine.has_new_release = !has_upgrades);
+        os::machines::with(id, |machine| {
             let spread = if scenario.has_calm_start { 32 } else { 4 };
             machine.off_until = dice::up_to(scenario.faults_end / spread);
         });

@@ -1,4 +1,4 @@
-//! The program that each machine runs, and the supervisor that restarts it, like systemd.
+//! The program that each machine runs.
 
 use crate::clients::{AnyClient, Client, spell};
 use crate::database::for_release;
@@ -28,8 +28,6 @@ pub(crate) fn group_dir(group: GroupID) -> PathBuf {
 
 #[derive(Default)]
 pub(crate) struct Machine {
-    /// The supervisor starts no process before then.
-    pub(crate) off_until: Time,
     /// Which release it starts next, and which it has started last.
     pub(crate) has_new_release: bool,
     pub(crate) runs_new_release: bool,
@@ -88,23 +86,15 @@ pub(crate) fn shut_down(machine: MachineID) {
 
 /// Keeps the program running until the caller's own process ends.
 pub(crate) fn supervise(id: MachineID) {
-    while is_alive() {
-        if now() >= with(id, |machine| machine.off_until) {
-            let is_new = with(id, |machine| {
-                machine.is_shutting_down = false;
-                machine.runs_new_release = machine.has_new_release;
-                machine.has_new_release
-            });
-            count("starts");
-            trace!("starts the {} release on m{id}", if is_new { "new" } else { "old" });
-            let process = scheduler::start_process(id, move || for_release!(is_new, main(is_new)));
-            while scheduler::is_running(process) && is_alive() {
-                scheduler::park(NEVER);
-            }
-            os::kill(process);
-        }
-        scheduler::sleep(dice::up_to(scenario().election_timeout()));
-    }
+    os::machines::supervise(id, scenario().election_timeout(), || {
+        let is_new = with(id, |machine| {
+            machine.is_shutting_down = false;
+            machine.runs_new_release = machine.has_new_release;
+            machine.has_new_release
+        });
+        trace!("starts the {} release on m{id}", if is_new { "new" } else { "old" });
+        move || for_release!(is_new, main(is_new))
+    });
 }
 
 fn main<S: Release>(is_new: bool) {
@@ -300,14 +290,8 @@ fn forget_promises(machine: MachineID, group: GroupID) {
     });
 }
 
-/// The library catches a panic on a replica's thread, and only the text of its error says so.
-pub(crate) fn check_no_panic(error: &io::Error) {
-    check!(!error.to_string().contains("panicked: "), "nothing panics", "{error}");
-}
-
 fn check_excused(error: &io::Error, earlier_errors: usize) {
     trace!("fails: {error}");
-    check_no_panic(error);
     // None of our faults damages the files of a live machine.
     let is_excused = scheduler::errors() > earlier_errors && error.kind() != ErrorKind::InvalidData;
     check!(is_excused, HEALTHY, "{error}");

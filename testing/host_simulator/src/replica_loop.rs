@@ -1,46 +1,53 @@
-//! The loop of `Replica::run` in virtual time: it sleeps, begins a time slice, and runs an
-//! iteration.
+//! Looks at each core when it has loaded its log, and around each iteration.
 
 use crate::ledger::{DOOMED, PlannedPanic};
 use crate::logs::{self, Persisted, Raft};
-use crate::os::dice;
 use crate::os::scheduler::{self, MachineID, Time, count, is_alive, machine, now, trace};
 use crate::replicas;
-use crate::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
+use crate::scenario::{GroupID, STRANGER, is_stormy, scenario};
 use crate::traffic::{self, Event};
-use little_raft_simulator::Random;
-use little_raft_system::Limit;
-use little_raft_system::simulator::LoadedReplica;
-use rand::SeedableRng;
+use little_raft_system::simulator::{LoadedReplica, Observation};
+use little_raft_testkit::engine::replica_loop::raft_of;
+use little_raft_testkit::engine::settings::Observer;
 use std::cell::Cell;
 use std::io;
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
 
 thread_local! {
     /// The machine on which the next command is going to panic.
     pub(crate) static APPLY_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
 }
 
-fn raft_of(replica: &mut dyn LoadedReplica) -> &mut Raft {
-    replica.raft().downcast_mut().expect("only a Handle starts replicas here")
+pub(crate) struct Checks;
+
+impl Observer for Checks {
+    fn on_loaded(&self, raft: &Raft) -> ControlFlow<()> {
+        on_loaded(raft, group_of(raft))
+    }
+
+    fn iterate(&self, replica: &mut dyn LoadedReplica, alarm: &AtomicBool) -> io::Result<Time> {
+        let group = group_of(raft_of(replica));
+        iterate(replica, group, alarm)
+    }
+
+    fn observe(&self, observation: Observation<'_>) {
+        traffic::on_traffic(observation);
+    }
 }
 
-pub(crate) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
-    let raft = raft_of(replica);
-    let group = (0..scenario().groups).find(|group| raft.name.ends_with(&group_name(*group)));
-    let group = group.expect("a replica is named after its group");
-    // The core has drawn these two from the real generator.
-    raft.random = Random::seed_from_u64(dice::number());
-    raft.election_at = dice::within(Time::ZERO..=*raft.election_timeout.end());
-    raft.max_batch = Limit::new("transitions in a message", raft.max_batch, 1).get();
-    raft.max_inflight = Limit::new("entries in flight", raft.max_inflight, 2).get();
+fn group_of(raft: &Raft) -> GroupID {
+    let number = raft.name.rsplit('g').next().and_then(|number| number.parse().ok());
+    number.expect("a replica is named after its group")
+}
+
+fn on_loaded(raft: &Raft, group: GroupID) -> ControlFlow<()> {
     trace!("has loaded {}", Persisted::of(raft));
     // An audit only wants to know what its copy loads.
     if machine() > STRANGER {
         logs::with(group, |logs| logs.check_loaded(raft));
-        return Ok(());
+        return ControlFlow::Break(());
     }
     if is_ours() && is_alive() {
         traffic::on_core(raft, Some(Event::Loaded));
@@ -53,46 +60,13 @@ pub(crate) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
             replicas.dir(machine()).is_idle_copy = false;
         });
     }
-
-    let began = now();
-    let mut alarm = Rc::new(AtomicBool::new(true));
-    let mut slice_ends_at = Time::ZERO;
-    let mut wake_at = Time::ZERO;
-    while !replica.should_halt() {
-        // Even a replica that never sleeps has to let time pass.
-        if raft_of(replica).next_to_apply().is_some() || replica.is_notified() {
-            scheduler::park(now());
-        } else {
-            scheduler::watch(began + wake_at, || replica.is_notified() || !is_alive());
-        }
-        if !is_alive() {
-            break;
-        }
-        let raft = raft_of(replica);
-        raft.now = raft.now.max(now() - began);
-        if now() >= slice_ends_at && raft.applied < raft.log.last().index {
-            slice_ends_at = now() + raft.heartbeat_timeout / 4;
-            alarm = begin_slice(slice_ends_at);
-        }
-        wake_at = iterate(replica, group, &alarm)?;
-    }
-    Ok(())
+    ControlFlow::Continue(())
 }
 
 /// The replicas of other machines are no part of the history. Their entries must never show up in
 /// it, which the usual checks make sure of.
 fn is_ours() -> bool {
     scenario().machines().contains(&machine())
-}
-
-fn begin_slice(end: Time) -> Rc<AtomicBool> {
-    let alarm = Rc::new(AtomicBool::new(false));
-    let flag = alarm.clone();
-    scheduler::spawn("timer", move || {
-        scheduler::sleep_until(end);
-        flag.store(true, Relaxed);
-    });
-    alarm
 }
 
 fn iterate(
@@ -130,8 +104,6 @@ fn iterate_or_panic(replica: &mut dyn LoadedReplica, alarm: &AtomicBool) -> io::
             count("panics in apply");
             APPLY_PANICS_ON.set(None);
             scheduler::with_process(scheduler::process(), |process| process.errors += 1);
-        } else {
-            scheduler::report_panic(&*panic);
         }
         Err(io::Error::other("the iteration has panicked"))
     })

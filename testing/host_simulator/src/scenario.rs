@@ -12,6 +12,8 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
+pub(crate) use little_raft_testkit::engine::settings::is_stormy;
+
 /// Each host's directory. Its parent does not exist at first either.
 pub(crate) const DATA: &str = "/srv/data";
 
@@ -338,9 +340,4 @@ pub(crate) fn is_quiet() -> bool {
 
 pub(crate) fn set_quiet(is_quiet: bool) {
     IS_QUIET.set(is_quiet);
-}
-
-/// Whether faults may still begin.
-pub(crate) fn is_stormy() -> bool {
-    super::os::scheduler::now() < scenario().faults_end
 }

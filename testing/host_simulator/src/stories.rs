@@ -46,12 +46,12 @@ pub(crate) fn tell_one() {
 }
 
 fn switch_off(machine: MachineID) {
-    program::with(machine, |machine| machine.off_until = NEVER);
+    os::machines::with(machine, |machine| machine.off_until = NEVER);
     scheduler::processes_on(machine).into_iter().for_each(os::kill);
 }
 
 fn switch_on(machine: MachineID) {
-    program::with(machine, |machine| machine.off_until = Time::ZERO);
+    os::machines::with(machine, |machine| machine.off_until = Time::ZERO);
 }
 
 /// Waits until the replicas on these machines are fenced.

@@ -10,31 +10,30 @@
 //! does nothing else.
 //!
 //! We cannot free the threads of a killed process without running their destructors, which may
-//! block. So we let them run to their end, but all their I/O fails, and `check!` ignores them.
+//! block. So we let them run to their end, but all their I/O fails, and `check!` ignores them. A
+//! user's thread might retry forever, so that one is *interruptible*: we unwind it instead.
 
-use super::dice;
+use super::{dice, panics};
 use generator::{Generator, Gn};
-use little_raft_simulator::{Violation, panic_message};
-use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
-use std::fmt::Arguments;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::fmt::{self, Arguments};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 /// The time since the run began.
-pub(crate) type Time = Duration;
+pub type Time = Duration;
 /// Later than any run ends.
-pub(crate) const NEVER: Time = Duration::from_secs(1 << 30);
+pub const NEVER: Time = Duration::from_secs(1 << 30);
 
 /// Machine 0 runs the simulator's own threads.
-pub(crate) type MachineID = usize;
-pub(crate) type ProcessID = usize;
-pub(crate) type ThreadID = usize;
+pub type MachineID = usize;
+pub type ProcessID = usize;
+pub type ThreadID = usize;
 
-/// Plenty for our flat state, even in an unoptimized build. Only what is used takes memory.
-const STACK_WORDS: usize = 128 << 10;
+/// As much as a thread of `std` gets. Only what is used takes memory.
+const STACK_WORDS: usize = 256 << 10;
 /// The longest time that a thread takes to wake up, unless it is preempted.
 const WAKE_UP: Duration = Duration::from_micros(100);
 /// Far more than the longest sound run takes.
@@ -76,6 +75,22 @@ pub struct Report {
     pub trace: Vec<String>,
 }
 
+/// An invariant that does not hold, and the evidence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    pub invariant: &'static str,
+    pub detail: String,
+    pub at: Time,
+    pub machine: MachineID,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Violation { invariant, detail, at, machine } = self;
+        write!(f, "\"{invariant}\": at {at:.3?} on machine {machine}, {detail}")
+    }
+}
+
 #[derive(Default)]
 struct Thread {
     name: String,
@@ -84,6 +99,7 @@ struct Thread {
     job: Option<Box<dyn FnOnce()>>,
     /// When it runs next. Any other entries for it in `due` are out of date.
     due_at: Option<Time>,
+    is_interruptible: bool,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -93,22 +109,22 @@ struct WakeUp {
 }
 
 #[derive(Default)]
-pub(crate) struct Process {
+pub struct Process {
     machine: MachineID,
     parent: ThreadID,
     is_dead: bool,
     paused_until: Time,
     watchers: Vec<ThreadID>,
     /// The sum of its pauses and preemptions, by which its timeouts may be late.
-    pub(crate) delays: Duration,
+    pub delays: Duration,
     /// How many errors we have made it see. They excuse the replicas that were running then.
-    pub(crate) errors: usize,
+    pub errors: usize,
     /// Its disk was mounted over, so no replica can start in it any more.
-    pub(crate) has_lost_its_disk: bool,
+    pub has_lost_its_disk: bool,
     /// The library cannot start a thread until then.
-    pub(crate) out_of_threads_until: Time,
+    pub out_of_threads_until: Time,
     /// Until then, it has too few file descriptors left for another group.
-    pub(crate) out_of_files_until: Time,
+    pub out_of_files_until: Time,
 }
 
 impl Scheduler {
@@ -147,8 +163,9 @@ fn with<R>(use_it: impl FnOnce(&mut Scheduler) -> R) -> R {
 }
 
 /// Runs `main` and all threads that it starts, until they have ended or a promise is broken.
-pub(crate) fn run(is_tracing: bool, main: impl FnOnce() + 'static) -> Report {
+pub fn run(is_tracing: bool, main: impl FnOnce() + 'static) -> Report {
     with(|scheduler| scheduler.is_tracing = is_tracing);
+    panics::record();
     start_process(0, main);
     let mut coroutines: Vec<Coroutine> = Vec::new();
     let mut watchers = Vec::new();
@@ -157,6 +174,9 @@ pub(crate) fn run(is_tracing: bool, main: impl FnOnce() + 'static) -> Report {
             coroutines.push(Gn::new_opt(STACK_WORDS, run_jobs));
         }
         coroutines[thread].resume();
+        if let Some(panic) = panics::take() {
+            violate("nothing panics", panic);
+        }
         with_process(process(), |process| watchers.clone_from(&process.watchers));
         IS_PROBING.set(true);
         for &watcher in watchers.iter().filter(|watcher| **watcher != thread) {
@@ -200,16 +220,11 @@ fn running_threads() -> Vec<String> {
 /// The body of a coroutine. It returns when it is resumed without a new job.
 fn run_jobs() {
     while let Some(job) = with(|scheduler| scheduler.threads[scheduler.current].job.take()) {
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(job)) {
-            report_panic(&*panic);
-        }
+        // If it is a panic, and not just an interruption, our hook has recorded it.
+        let _ = catch_unwind(AssertUnwindSafe(job));
         with(|scheduler| scheduler.ended.push(scheduler.current));
         suspend();
     }
-}
-
-pub(crate) fn report_panic(panic: &(dyn Any + Send)) {
-    violate("nothing panics", panic_message(panic));
 }
 
 // The replacement needs a handle to the coroutine, which we cannot pass down through the library.
@@ -218,51 +233,51 @@ fn suspend() {
     generator::yield_with(());
 }
 
-pub(crate) fn now() -> Time {
+pub fn now() -> Time {
     NOW.get()
 }
 
-pub(crate) fn thread() -> ThreadID {
+pub fn thread() -> ThreadID {
     with(|scheduler| scheduler.current)
 }
 
-pub(crate) fn thread_name() -> String {
+pub fn thread_name() -> String {
     with(|scheduler| scheduler.threads[scheduler.current].name.clone())
 }
 
-pub(crate) fn process() -> ProcessID {
+pub fn process() -> ProcessID {
     with(|scheduler| scheduler.threads[scheduler.current].process)
 }
 
-pub(crate) fn machine() -> MachineID {
+pub fn machine() -> MachineID {
     with_process(process(), |process| process.machine)
 }
 
-pub(crate) fn with_process<R>(id: ProcessID, use_it: impl FnOnce(&mut Process) -> R) -> R {
+pub fn with_process<R>(id: ProcessID, use_it: impl FnOnce(&mut Process) -> R) -> R {
     with(|scheduler| use_it(&mut scheduler.processes[id]))
 }
 
 /// How many errors we have made the caller's process see.
-pub(crate) fn errors() -> usize {
+pub fn errors() -> usize {
     with_process(process(), |process| process.errors)
 }
 
-pub(crate) fn is_running(id: ProcessID) -> bool {
+pub fn is_running(id: ProcessID) -> bool {
     with_process(id, |process| !process.is_dead)
 }
 
 /// Whether the caller's own process is still running.
-pub(crate) fn is_alive() -> bool {
+pub fn is_alive() -> bool {
     is_running(process())
 }
 
-pub(crate) fn processes_on(machine: MachineID) -> Vec<ProcessID> {
+pub fn processes_on(machine: MachineID) -> Vec<ProcessID> {
     let all = 0..with(|scheduler| scheduler.processes.len());
     all.filter(|id| with_process(*id, |it| it.machine == machine && !it.is_dead)).collect()
 }
 
 /// The caller is unparked when the new process is killed.
-pub(crate) fn start_process(machine: MachineID, main: impl FnOnce() + 'static) -> ProcessID {
+pub fn start_process(machine: MachineID, main: impl FnOnce() + 'static) -> ProcessID {
     let id = with(|scheduler| {
         let parent = scheduler.current;
         scheduler.processes.push(Process { machine, parent, ..Process::default() });
@@ -272,12 +287,13 @@ pub(crate) fn start_process(machine: MachineID, main: impl FnOnce() + 'static) -
     id
 }
 
-pub(crate) fn spawn(name: &str, job: impl FnOnce() + 'static) {
+pub fn spawn(name: &str, job: impl FnOnce() + 'static) {
     spawn_in(process(), name, job);
 }
 
-pub(crate) fn spawn_in(process: ProcessID, name: &str, job: impl FnOnce() + 'static) {
-    let thread = Thread { name: name.into(), process, job: Some(Box::new(job)), due_at: None };
+pub fn spawn_in(process: ProcessID, name: &str, job: impl FnOnce() + 'static) {
+    let thread =
+        Thread { name: name.into(), process, job: Some(Box::new(job)), ..Thread::default() };
     let id = with(|scheduler| {
         let id = scheduler.ended.pop().unwrap_or(scheduler.threads.len());
         scheduler.threads.resize_with(scheduler.threads.len().max(id + 1), Thread::default);
@@ -299,8 +315,23 @@ pub(super) fn kill(id: ProcessID) {
     });
 }
 
+pub fn become_interruptible() {
+    with(|scheduler| scheduler.threads[scheduler.current].is_interruptible = true);
+}
+
+pub fn is_interruptible() -> bool {
+    with(|scheduler| scheduler.threads[scheduler.current].is_interruptible)
+}
+
+/// Ends the calling thread if it is interruptible, and its process is dead.
+pub fn unwind_if_killed() {
+    if is_interruptible() && !is_alive() && !std::thread::panicking() {
+        resume_unwind(Box::new("the process is dead"));
+    }
+}
+
 /// Stops all threads of a process for a while, as `kill -STOP` does.
-pub(crate) fn pause(id: ProcessID, until: Time) {
+pub fn pause(id: ProcessID, until: Time) {
     with_process(id, |process| {
         process.paused_until = process.paused_until.max(until);
         process.delays += until.saturating_sub(now());
@@ -308,29 +339,29 @@ pub(crate) fn pause(id: ProcessID, until: Time) {
 }
 
 /// Blocks until the deadline or an unpark. It may also return for no reason.
-pub(crate) fn park(deadline: Time) {
+pub fn park(deadline: Time) {
     unpark_at(thread(), deadline);
     suspend();
 }
 
-pub(crate) fn unpark_at(thread: ThreadID, at: Time) {
+pub fn unpark_at(thread: ThreadID, at: Time) {
     let at = at.max(now()) + dice::up_to(WAKE_UP);
     with(|scheduler| scheduler.wake(thread, at));
 }
 
 /// Returns early if the process is killed.
-pub(crate) fn sleep_until(deadline: Time) {
+pub fn sleep_until(deadline: Time) {
     while now() < deadline && is_alive() {
         park(deadline);
     }
 }
 
-pub(crate) fn sleep(duration: Duration) {
+pub fn sleep(duration: Duration) {
     sleep_until(now() + duration);
 }
 
 /// Holds the calling thread up, as if it had lost its core.
-pub(crate) fn preempt(duration: Duration) {
+pub fn preempt(duration: Duration) {
     // Rust counts panics by real thread, so all others would seem to be panicking too.
     if !std::thread::panicking() {
         with_process(process(), |process| process.delays += duration + WAKE_UP);
@@ -339,9 +370,10 @@ pub(crate) fn preempt(duration: Duration) {
 }
 
 /// Blocks until `is_ready` or the deadline, and returns whether it was the former.
-pub(crate) fn watch(deadline: Time, mut is_ready: impl FnMut() -> bool) -> bool {
+pub fn watch(deadline: Time, mut is_ready: impl FnMut() -> bool) -> bool {
     let watcher = thread();
     while !is_ready() {
+        unwind_if_killed();
         if now() >= deadline {
             return false;
         }
@@ -359,23 +391,23 @@ pub(crate) fn watch(deadline: Time, mut is_ready: impl FnMut() -> bool) -> bool 
 }
 
 /// Ends the run as soon as the calling thread blocks.
-pub(crate) fn violate(invariant: &'static str, detail: String) {
-    let detail = format!("at {:.3?} on machine {}, {detail}", now(), machine());
+pub fn violate(invariant: &'static str, detail: String) {
+    let violation = Violation { invariant, detail, at: now(), machine: machine() };
     with(|scheduler| {
-        scheduler.report.violation.get_or_insert(Violation { invariant, detail });
+        scheduler.report.violation.get_or_insert(violation);
     });
 }
 
-pub(crate) fn count(event: &'static str) {
+pub fn count(event: &'static str) {
     with(|scheduler| *scheduler.report.counts.entry(event).or_default() += 1);
 }
 
 /// How often an event has been counted so far.
-pub(crate) fn counted(event: &'static str) -> u64 {
+pub fn counted(event: &'static str) -> u64 {
     with(|scheduler| scheduler.report.counts.get(event).copied().unwrap_or(0))
 }
 
-pub(crate) fn add_to_trace(text: Arguments<'_>) {
+pub fn add_to_trace(text: Arguments<'_>) {
     if with(|scheduler| scheduler.is_tracing) && is_alive() {
         let name = thread_name();
         let line = format!("{:10.6} m{:<3} {name:<16} {text}", now().as_secs_f64(), machine());
@@ -384,17 +416,21 @@ pub(crate) fn add_to_trace(text: Arguments<'_>) {
 }
 
 /// Adds a line to the trace, if there is one.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! trace {
-    ($($text:tt)+) => { $crate::os::scheduler::add_to_trace(format_args!($($text)+)) };
+    ($($text:tt)+) => { $crate::engine::os::scheduler::add_to_trace(format_args!($($text)+)) };
 }
 
 /// Reports a violation of the invariant unless the condition holds, or the process is dead.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! check {
     ($condition:expr, $invariant:expr, $($detail:tt)+) => {
-        if !$condition && $crate::os::scheduler::is_alive() {
-            $crate::os::scheduler::violate($invariant, format!($($detail)+));
+        if !$condition && $crate::engine::os::scheduler::is_alive() {
+            $crate::engine::os::scheduler::violate($invariant, format!($($detail)+));
         }
     };
 }
 
-pub(crate) use {check, trace};
+pub use {check, trace};

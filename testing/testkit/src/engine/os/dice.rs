@@ -1,7 +1,7 @@
 //! All choices of a run, which follow from its seed.
 
-use little_raft_simulator::Random;
 use rand::distr::uniform::{SampleRange, SampleUniform};
+use rand::rngs::Xoshiro256PlusPlus as Random;
 use rand::{RngExt, SeedableRng};
 use std::cell::RefCell;
 use std::time::Duration;
@@ -10,24 +10,24 @@ thread_local! {
     static RANDOM: RefCell<Random> = RefCell::new(Random::seed_from_u64(0));
 }
 
-pub(crate) fn seed(seed: u64) {
+pub fn seed(seed: u64) {
     RANDOM.set(Random::seed_from_u64(seed));
 }
 
-pub(crate) fn number() -> u64 {
+pub fn number() -> u64 {
     RANDOM.with_borrow_mut(|random| random.random())
 }
 
-pub(crate) fn within<T: SampleUniform>(range: impl SampleRange<T>) -> T {
+pub fn within<T: SampleUniform>(range: impl SampleRange<T>) -> T {
     RANDOM.with_borrow_mut(|random| random.random_range(range))
 }
 
-pub(crate) fn chance(probability: f64) -> bool {
+pub fn chance(probability: f64) -> bool {
     probability > 0.0 && RANDOM.with_borrow_mut(|random| random.random_bool(probability))
 }
 
 /// Keeps each item with this probability.
-pub(crate) fn sample<T>(items: impl IntoIterator<Item = T>, probability: f64) -> Vec<T> {
+pub fn sample<T>(items: impl IntoIterator<Item = T>, probability: f64) -> Vec<T> {
     let mut kept = Vec::new();
     for item in items {
         if chance(probability) {
@@ -38,29 +38,29 @@ pub(crate) fn sample<T>(items: impl IntoIterator<Item = T>, probability: f64) ->
 }
 
 /// Keeps the item with this probability.
-pub(crate) fn maybe<T>(item: Option<T>, probability: f64) -> Option<T> {
+pub fn maybe<T>(item: Option<T>, probability: f64) -> Option<T> {
     sample(item, probability).pop()
 }
 
 /// `None` if there are no choices.
-pub(crate) fn any<T>(choices: impl IntoIterator<Item = T>) -> Option<T> {
+pub fn any<T>(choices: impl IntoIterator<Item = T>) -> Option<T> {
     let mut choices = Vec::from_iter(choices);
     if choices.is_empty() { None } else { Some(choices.swap_remove(within(0..choices.len()))) }
 }
 
-pub(crate) fn one_of<T: Copy, const COUNT: usize>(choices: [T; COUNT]) -> T {
+pub fn one_of<T: Copy, const COUNT: usize>(choices: [T; COUNT]) -> T {
     choices[within(0..COUNT)]
 }
 
 /// A time of at most `max`. Each of the eight halvings below that is about equally likely, so
 /// that we see both what is over in a moment and what outlasts a timeout.
-pub(crate) fn up_to(max: Duration) -> Duration {
+pub fn up_to(max: Duration) -> Duration {
     let nanos = max.as_nanos() as u64 >> within(0..8);
     Duration::from_nanos(within(nanos / 2..=nanos))
 }
 
 /// Between half and one and a half times `usual`.
-pub(crate) fn around(usual: Duration) -> Duration {
+pub fn around(usual: Duration) -> Duration {
     let nanos = usual.as_nanos() as u64;
     Duration::from_nanos(nanos / 2 + within(0..=nanos))
 }

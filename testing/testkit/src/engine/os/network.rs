@@ -25,15 +25,15 @@ thread_local! {
 }
 
 #[derive(Default)]
-pub(crate) struct Wires {
-    pub(crate) latency: Duration,
+pub struct Wires {
+    pub latency: Duration,
     /// How many bytes can be on their way in one direction of a connection.
-    pub(crate) buffer_bytes: usize,
+    pub buffer_bytes: usize,
     /// The names that point at another machine than their own, and until when.
-    pub(crate) stale_names: BTreeMap<MachineID, (MachineID, Time)>,
+    pub stale_names: BTreeMap<MachineID, (MachineID, Time)>,
     /// For the machines in `private_network`, these names point at other machines than for the rest.
-    pub(crate) private_names: BTreeMap<MachineID, MachineID>,
-    pub(crate) private_network: Range<MachineID>,
+    pub private_names: BTreeMap<MachineID, MachineID>,
+    pub private_network: Range<MachineID>,
     /// By sender and receiver.
     links: BTreeMap<(MachineID, MachineID), Link>,
     listeners: BTreeMap<MachineID, Listener>,
@@ -42,21 +42,21 @@ pub(crate) struct Wires {
 
 /// One direction between two machines.
 #[derive(Default)]
-pub(crate) struct Link {
-    pub(crate) cut_until: Time,
+pub struct Link {
+    pub cut_until: Time,
     /// Whether the connections that are used during that cut are reset at its end.
-    pub(crate) is_lossy: bool,
+    pub is_lossy: bool,
     /// Until `lags_until`, everything takes this much longer to arrive.
-    pub(crate) lag: Duration,
-    pub(crate) lags_until: Time,
+    pub lag: Duration,
+    pub lags_until: Time,
     /// Until `slow_until`, each byte takes this long to send.
-    pub(crate) time_per_byte: Duration,
-    pub(crate) slow_until: Time,
+    pub time_per_byte: Duration,
+    pub slow_until: Time,
     /// Until then, it flips bits that TCP does not notice.
-    pub(crate) corrupts_until: Time,
+    pub corrupts_until: Time,
     /// Until then, a receiver's thread may stall with bytes in its hands, while the sender dials
     /// again. That is the only way in which packets overtake each other.
-    pub(crate) stalls_until: Time,
+    pub stalls_until: Time,
 }
 
 struct Listener {
@@ -91,11 +91,11 @@ struct Segment {
     bytes: Vec<u8>,
 }
 
-pub(crate) fn with<R>(use_it: impl FnOnce(&mut Wires) -> R) -> R {
+pub fn with<R>(use_it: impl FnOnce(&mut Wires) -> R) -> R {
     NETWORK.with_borrow_mut(use_it)
 }
 
-pub(crate) fn name_of(machine: MachineID) -> String {
+pub fn name_of(machine: MachineID) -> String {
     format!("m{machine}:{PORT}")
 }
 
@@ -121,12 +121,12 @@ pub(super) fn fall_silent(machine: MachineID) {
 }
 
 impl Wires {
-    pub(crate) fn link(&mut self, from: MachineID, to: MachineID) -> &mut Link {
+    pub fn link(&mut self, from: MachineID, to: MachineID) -> &mut Link {
         self.links.entry((from, to)).or_default()
     }
 
     /// Resets some of a machine's connections, which loses what is on its way.
-    pub(crate) fn reset_some(&mut self, machine: MachineID) {
+    pub fn reset_some(&mut self, machine: MachineID) {
         for end in dice::sample(self.open_ends(|end| end.machine == machine), 0.5) {
             self.reset(end, now());
             self.reset(end ^ 1, now() + dice::up_to(RETRANSMISSION));
@@ -135,7 +135,7 @@ impl Wires {
 
     /// Lets one of a machine's connections swallow everything, like a firewall that has forgotten
     /// it.
-    pub(crate) fn swallow_one(&mut self, machine: MachineID) {
+    pub fn swallow_one(&mut self, machine: MachineID) {
         if let Some(end) = dice::any(self.open_ends(|end| end.machine == machine)) {
             self.ends[end].is_muted = true;
             self.ends[end ^ 1].is_muted = true;
@@ -206,7 +206,7 @@ impl Wires {
     }
 }
 
-pub(crate) struct Tcp;
+pub struct Tcp;
 
 impl Network for Tcp {
     fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {

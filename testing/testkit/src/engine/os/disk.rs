@@ -18,42 +18,42 @@ thread_local! {
 }
 
 #[derive(Default)]
-pub(crate) struct Disk {
-    pub(crate) volume: Volume,
+pub struct Disk {
+    pub volume: Volume,
     /// The disk does one fsync at a time, and each takes about this long.
-    pub(crate) fsync: Duration,
+    pub fsync: Duration,
     busy_until: Time,
     /// Until `slow_until`, they take this much longer.
-    pub(crate) slowdown: Duration,
-    pub(crate) slow_until: Time,
-    pub(crate) hung_until: Time,
-    pub(crate) full_until: Time,
+    pub slowdown: Duration,
+    pub slow_until: Time,
+    pub hung_until: Time,
+    pub full_until: Time,
     /// Until then, it has room for a log, but for nothing large.
-    pub(crate) low_until: Time,
+    pub low_until: Time,
     /// Makes the next call fail. A trap can set this for the call that has sprung it.
-    pub(crate) fails_next: bool,
+    pub fails_next: bool,
     /// Until then, the fsyncs of paths that end like this fail now and then.
-    pub(crate) flaky_until: Time,
-    pub(crate) flaky_suffix: &'static str,
-    pub(crate) traps: Vec<Trap>,
+    pub flaky_until: Time,
+    pub flaky_suffix: &'static str,
+    pub traps: Vec<Trap>,
     /// How many threads are blocked in a call.
-    pub(crate) waiting: usize,
+    pub waiting: usize,
     /// How many there have been, by thread and extension.
-    pub(crate) renames: BTreeMap<String, usize>,
+    pub renames: BTreeMap<String, usize>,
     locks: Vec<Lock>,
 }
 
 /// Something that happens just before a certain call takes effect. The moments that matter are so
 /// short that a fault at a random time would hardly ever hit one.
-pub(crate) struct Trap {
+pub struct Trap {
     /// We wait for a call of this kind, and then let `skip` calls of any kind pass.
-    pub(crate) after: Option<Call>,
-    pub(crate) skip: usize,
-    pub(crate) action: Box<dyn FnOnce()>,
+    pub after: Option<Call>,
+    pub skip: usize,
+    pub action: Box<dyn FnOnce()>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Call {
+pub enum Call {
     Read,
     Write,
     Resize,
@@ -72,7 +72,7 @@ struct Lock {
     is_shared: bool,
 }
 
-pub(crate) fn with<R>(machine: MachineID, use_it: impl FnOnce(&mut Disk) -> R) -> R {
+pub fn with<R>(machine: MachineID, use_it: impl FnOnce(&mut Disk) -> R) -> R {
     DISKS.with_borrow_mut(|disks| use_it(disks.entry(machine).or_default()))
 }
 
@@ -179,7 +179,7 @@ fn create(path: &Path, is_dir: bool) -> io::Result<Inode> {
     })
 }
 
-pub(crate) struct Files;
+pub struct Files;
 
 impl FileSystem for Files {
     fn open(&self, path: &Path, access: Access) -> io::Result<File> {

@@ -1,9 +1,9 @@
 //! Answers the library's calls to `little_raft_system`, and its logging, from our models.
 
-use crate::os::scheduler::{self, NEVER, ProcessID, check, count, now, trace};
-use crate::os::{dice, disk, network};
-use crate::scenario::{is_stormy, scenario};
-use crate::{replica_loop, traffic};
+use super::os::scheduler::{self, NEVER, ProcessID, check, count, now, trace};
+use super::os::{dice, disk, machines, network};
+use super::replica_loop;
+use super::settings::{is_stormy, settings};
 use little_raft_system::Descriptors;
 use little_raft_system::files::FileSystem;
 use little_raft_system::simulator::{
@@ -40,7 +40,7 @@ impl Simulator for System {
     }
 
     fn unix_time(&self) -> Duration {
-        now()
+        machines::wall_clock()
     }
 
     fn random(&self) -> u64 {
@@ -67,7 +67,7 @@ impl Simulator for System {
     }
 
     fn observe(&self, observed: Observation<'_>) {
-        traffic::on_traffic(observed);
+        settings().observer.observe(observed);
     }
 
     fn spawn(&self, name: String, run: Box<dyn FnOnce() + Send>) -> io::Result<()> {
@@ -82,13 +82,20 @@ impl Simulator for System {
     }
 
     fn preempt(&self) {
+        if scheduler::is_interruptible() {
+            // A user's thread may retry a call that fails at once, and time has to pass meanwhile.
+            if dice::chance(0.01) {
+                scheduler::preempt(Duration::from_millis(10));
+            }
+            return scheduler::unwind_if_killed();
+        }
         if LOCKS_LEFT.get() > 0 {
             return LOCKS_LEFT.set(LOCKS_LEFT.get() - 1);
         }
-        LOCKS_LEFT.set(dice::within(0..2 * scenario().locks_per_preemption));
+        LOCKS_LEFT.set(dice::within(0..2 * settings().locks_per_preemption));
         if is_stormy() {
             count("preemptions");
-            scheduler::preempt(dice::up_to(dice::up_to(scenario().config.heartbeat_interval)));
+            scheduler::preempt(dice::up_to(dice::up_to(settings().longest_preemption)));
         }
     }
 
@@ -105,7 +112,7 @@ impl Simulator for System {
     fn limit(&self, name: &'static str, range: RangeInclusive<usize>) -> usize {
         let (smallest, usual) = range.into_inner();
         let draw = || {
-            if !dice::chance(scenario().small_limits) {
+            if !dice::chance(settings().small_limits) {
                 return usual;
             }
             let value = dice::within(smallest..=smallest << dice::within(0..6)).min(usual);

@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 
-pub(crate) const SECTOR: usize = 512;
+pub const SECTOR: usize = 512;
 
-pub(crate) type Inode = usize;
+pub type Inode = usize;
 
 #[derive(Clone)]
-pub(crate) struct Volume {
+pub struct Volume {
     root: Inode,
     nodes: Vec<Node>,
 }
@@ -76,7 +76,7 @@ impl Default for Volume {
 }
 
 impl Volume {
-    pub(crate) fn find(&self, path: &Path) -> io::Result<Inode> {
+    pub fn find(&self, path: &Path) -> io::Result<Inode> {
         let mut inode = self.root;
         for component in path.components() {
             if let Component::Normal(name) = component {
@@ -92,16 +92,16 @@ impl Volume {
         Ok((self.find(dir)?, name.to_string_lossy().into()))
     }
 
-    pub(crate) fn bytes(&self, file: Inode) -> &[u8] {
+    pub fn bytes(&self, file: Inode) -> &[u8] {
         &self.nodes[file].cached.bytes
     }
 
-    pub(crate) fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+    pub fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         Ok(self.nodes[self.find(dir)?].cached.names.keys().cloned().collect())
     }
 
     /// All files at or below `path`, in order.
-    pub(crate) fn files(&self, path: &Path) -> Vec<(PathBuf, Inode)> {
+    pub fn files(&self, path: &Path) -> Vec<(PathBuf, Inode)> {
         let Ok(inode) = self.find(path) else { return Vec::new() };
         if !self.nodes[inode].is_dir {
             return vec![(path.into(), inode)];
@@ -117,27 +117,27 @@ impl Volume {
         node.unsynced.push((node.changes_made, change));
     }
 
-    pub(crate) fn create(&mut self, path: &Path, is_dir: bool) -> io::Result<Inode> {
+    pub fn create(&mut self, path: &Path, is_dir: bool) -> io::Result<Inode> {
         let inode = self.nodes.len();
         self.link(path, inode)?;
         self.nodes.push(Node { is_dir, ..Node::default() });
         Ok(inode)
     }
 
-    pub(crate) fn link(&mut self, path: &Path, inode: Inode) -> io::Result<()> {
+    pub fn link(&mut self, path: &Path, inode: Inode) -> io::Result<()> {
         let (dir, name) = self.dir_and_name(path)?;
         self.change(dir, Change::Names { removed: None, added: Some((name, inode)) });
         Ok(())
     }
 
-    pub(crate) fn remove(&mut self, path: &Path) -> io::Result<()> {
+    pub fn remove(&mut self, path: &Path) -> io::Result<()> {
         self.find(path)?;
         let (dir, name) = self.dir_and_name(path)?;
         self.change(dir, Change::Names { removed: Some(name), added: None });
         Ok(())
     }
 
-    pub(crate) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+    pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let inode = self.find(from)?;
         let (dir, old) = self.dir_and_name(from)?;
         let (new_dir, new) = self.dir_and_name(to)?;
@@ -146,7 +146,7 @@ impl Volume {
         Ok(())
     }
 
-    pub(crate) fn write(&mut self, file: Inode, mut offset: usize, mut bytes: &[u8]) {
+    pub fn write(&mut self, file: Inode, mut offset: usize, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let (part, rest) = bytes.split_at(bytes.len().min(SECTOR - offset % SECTOR));
             self.change(file, Change::Write { offset, bytes: part.to_vec() });
@@ -155,16 +155,16 @@ impl Volume {
         }
     }
 
-    pub(crate) fn resize(&mut self, file: Inode, len: usize) {
+    pub fn resize(&mut self, file: Inode, len: usize) {
         self.change(file, Change::Resize(len));
     }
 
     /// An fsync only covers the changes from before it began. This returns the number of the last.
-    pub(crate) fn begin_sync(&self, inode: Inode) -> u64 {
+    pub fn begin_sync(&self, inode: Inode) -> u64 {
         self.nodes[inode].changes_made
     }
 
-    pub(crate) fn finish_sync(&mut self, inode: Inode, last: u64) {
+    pub fn finish_sync(&mut self, inode: Inode, last: u64) {
         let node = &mut self.nodes[inode];
         for (_, change) in node.unsynced.extract_if(.., |(number, _)| *number <= last) {
             node.durable.apply(&change);
@@ -173,20 +173,20 @@ impl Volume {
 
     /// When an fsync fails, Linux marks the pages as clean. They can still be read, but no later
     /// fsync writes them (Rebello et al., "Can applications recover from fsync failures?", 2020).
-    pub(crate) fn fail_sync(&mut self, inode: Inode) {
+    pub fn fail_sync(&mut self, inode: Inode) {
         let is_lost = |change: &Change| matches!(change, Change::Write { .. }) && dice::chance(0.7);
         self.nodes[inode].unsynced.retain(|(_, change)| !is_lost(change));
     }
 
     /// Makes everything durable.
-    pub(crate) fn sync_all(&mut self) {
+    pub fn sync_all(&mut self) {
         for inode in 0..self.nodes.len() {
             self.finish_sync(inode, u64::MAX);
         }
     }
 
     /// Copies the files in a directory of another volume into a new directory of this one.
-    pub(crate) fn copy_from(&mut self, other: &Volume, from: &Path, to: &Path) -> io::Result<()> {
+    pub fn copy_from(&mut self, other: &Volume, from: &Path, to: &Path) -> io::Result<()> {
         for dir in Vec::from_iter(to.ancestors()).into_iter().rev() {
             self.find(dir).or_else(|_| self.create(dir, true))?;
         }
@@ -198,7 +198,7 @@ impl Volume {
     }
 
     /// Mounts an exact and durable copy over the volume. Open files stay with the original.
-    pub(crate) fn mount_copy(&mut self) {
+    pub fn mount_copy(&mut self) {
         self.root = self.copy(self.root);
     }
 
@@ -220,12 +220,12 @@ impl Volume {
         self.nodes.len() - 1
     }
 
-    pub(crate) fn cut_power(&mut self) {
+    pub fn cut_power(&mut self) {
         *self = self.after_power_cut();
     }
 
     /// One of the volumes that we could find if the power were cut now.
-    pub(crate) fn after_power_cut(&self) -> Volume {
+    pub fn after_power_cut(&self) -> Volume {
         let mut image = Volume { root: 0, nodes: Vec::new() };
         image.root = self.copy_survivor(self.root, &mut image);
         image
