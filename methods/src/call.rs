@@ -10,11 +10,12 @@ use crate::service_store::{ServiceStore, failed_in};
 use crate::shared::Shared;
 use crate::views;
 use little_raft_cluster::{Error, Handle, Index, Pending, STACK_BYTES};
+use little_raft_system as system;
+use little_raft_system::thread;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::thread;
 use std::time::{Duration, Instant};
 
 /// A linearizable read accepts a time that is this old, so reads cause at most ten writes a second.
@@ -78,7 +79,7 @@ impl<R> Call<R> {
     /// # Errors
     /// If the call has failed. [`CallError::is_definite`] says whether it is safe to repeat.
     pub fn wait(self) -> Result<R, CallError> {
-        pollster::block_on(self)
+        thread::block_on(self)
     }
 }
 
@@ -103,7 +104,7 @@ impl<S: Service> Node<S> {
         self: &Arc<Self>, command: F,
     ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
         let node = self.clone();
-        let began = Instant::now();
+        let began = system::now();
         let mut attempt = node.handle.submit(command());
         async move {
             loop {
@@ -121,13 +122,13 @@ impl<S: Service> Node<S> {
 
     /// Waits for a moment, and then until the state is neither new nor frozen.
     async fn wait_until_running(&self, call_began: Instant) -> Result<(), CallError> {
-        let began = Instant::now();
+        let began = system::now();
         let look = || {
             let header = self.shared.header();
             let reason = match &header.migration_error {
                 Some(error) if header.enabled.is_none() && header.version < S::VERSION => error,
-                _ if call_began.elapsed() < self.call_timeout => {
-                    return (header.running().is_some() && began.elapsed() >= TICK)
+                _ if system::now() - call_began < self.call_timeout => {
+                    return (header.running().is_some() && system::now() - began >= TICK)
                         .then_some(Ok(()));
                 }
                 _ if header.trial.is_some() => "a migration is running: try again later",
@@ -151,7 +152,7 @@ impl<S: Service> Node<S> {
         self: Arc<Self>, consistency: Consistency, permission: Option<Pending<()>>,
         query: Arc<Query<S, R>>,
     ) -> Result<R, CallError> {
-        let began = Instant::now();
+        let began = system::now();
         if let Some(permission) = permission {
             permission.await?;
         }
@@ -188,9 +189,9 @@ impl<S: Service> Node<S> {
 
     /// Waits until a blocking query should run again. It only fails if the replica stops.
     async fn wait_for_change(&self, changes: u64) -> Result<(), Error> {
-        let ran_at = Instant::now();
+        let ran_at = system::now();
         let has_changed = || self.shared.summary.lock().changes != changes;
-        let is_due = || has_changed() || ran_at.elapsed() >= RERUN_INTERVAL;
+        let is_due = || has_changed() || system::now() - ran_at >= RERUN_INTERVAL;
         self.shared.wait_for(|| is_due().then_some(())).await
     }
 
@@ -199,7 +200,7 @@ impl<S: Service> Node<S> {
         if consistency != Consistency::Linearizable {
             return 0;
         }
-        let stamp = self.shared.clock.lock().stamp(Instant::now());
+        let stamp = self.shared.clock.lock().stamp(system::now());
         stamp.map_or(u64::MAX, |stamp| stamp.time.saturating_sub(MAX_TIME_LAG_MICROS))
     }
 
@@ -214,7 +215,7 @@ impl<S: Service> Node<S> {
         if !matches!(run, Run::Yielded) {
             return Ok(run);
         }
-        let has_room = || self.shared.views.lock().try_begin(Instant::now()).then_some(());
+        let has_room = || self.shared.views.lock().try_begin(system::now()).then_some(());
         self.shared.wait_for(has_room).await?;
         let slot = ViewSlot { shared: self.shared.clone() };
         let (sender, receiver) = oneshot::async_channel();
@@ -228,10 +229,10 @@ impl<S: Service> Node<S> {
             let view = handle.read_stale(ServiceStore::view);
             drop(handle);
             let shared = slot.shared.clone();
-            let began = Instant::now();
+            let began = system::now();
             let must_yield = move || {
                 let is_wanted = watched.strong_count() > 0 && shared.stop.get().is_none();
-                !is_wanted || began.elapsed() > views::MAX_AGE
+                !is_wanted || system::now() - began > views::MAX_AGE
             };
             let run = view.map(|view| match view {
                 Ok((state, header)) => {
@@ -241,8 +242,7 @@ impl<S: Service> Node<S> {
             });
             let _ = sender.send(run);
         };
-        let thread = thread::Builder::new().name("slow query".into()).stack_size(STACK_BYTES);
-        if let Err(error) = thread.spawn(on_view) {
+        if let Err(error) = thread::spawn_with_stack("slow query", STACK_BYTES, on_view) {
             return Ok(Run::no_view(&error));
         }
         let run = receiver.await.unwrap_or(Ok(Run::Over(Err(CallError::Panicked))));

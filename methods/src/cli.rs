@@ -26,7 +26,7 @@ use little_raft_admin::Admin;
 use little_raft_cluster::config::Consent;
 use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Host, StoreResult};
-use parking_lot::Mutex;
+use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs;

@@ -56,9 +56,11 @@ pub(crate) enum Step {
 pub enum Outcome {
     /// It was not a call, and has been applied.
     Applied,
+    /// What the method has returned.
     Returned(Box<dyn Reply>),
     /// The encoded result of an earlier call with the same key.
     Remembered(Bytes),
+    /// The call has no result.
     Failed(CallError),
     /// It has done nothing, because the state is new or frozen, or because the time is unknown.
     TooEarly,
@@ -69,6 +71,12 @@ pub enum Outcome {
 impl Command {
     pub(crate) fn new(action: &Action<'_>) -> Command {
         Command(encode(action).into())
+    }
+
+    /// For the simulator: the method, the arguments and the key, if this is a call.
+    pub fn as_call(&self) -> Option<(&str, &[u8], Option<&str>)> {
+        let Action::Call { method, arguments, key } = self.action().ok()? else { return None };
+        Some((method, arguments, key.map(|key| key.text)))
     }
 
     pub(crate) fn action(&self) -> postcard::Result<Action<'_>> {

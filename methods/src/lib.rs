@@ -2,11 +2,13 @@
 // Markdown, the first definition of a link wins.
 //! [cluster]: little_raft_cluster
 //! [sqlite]: https://docs.rs/little_raft_sqlite
+//! [testkit]: https://docs.rs/little_raft_testkit
 //! [types]: little_raft_cluster::State#changing-your-types
 //!
 #![doc = include_str!("../README.md")]
 
-// This package only uses the documented API of the library. Read the modules in this order:
+// This package only uses the documented API of the library. Time, threads and locks come from
+// `little_raft_system`, so that the simulator can replace them. Read the modules in this order:
 //
 // 1. `context`, `state`, `service` and `error` are what a user's methods see and provide.
 // 2. `header`, `keys`, `records` and `command` are what we add to the state and to the log.
@@ -62,9 +64,10 @@ pub mod testing {
     pub use crate::timers::run_timers;
 }
 
-/// For the code that `#[replicated]` generates, and for `little_raft_sqlite`.
+/// For the code that `#[replicated]` generates, for `little_raft_sqlite`, and for the simulator.
 #[doc(hidden)]
 pub mod macros {
+    pub use crate::command::{Command, Outcome};
     pub use crate::context::{migration_target, peek_at_time};
     pub use crate::replicated::Caller;
     pub use crate::service::{Methods, Migrate, NoResult, Reply, decode};

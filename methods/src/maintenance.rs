@@ -13,12 +13,13 @@ use crate::state::Kind;
 use crate::upgrade::{Member, Situation};
 use little_raft_cluster::health::Status;
 use little_raft_cluster::{Error, Handle, Pending, ReplicaID};
+use little_raft_system as system;
+use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 /// A timer fires up to this much late, and a call notices this late that its time is up.
@@ -72,7 +73,7 @@ impl<S: Service> Maintenance<S> {
         let for_stamps = shared.clone();
         handle.stamp_entries(move || {
             let clock = for_stamps.clock.lock();
-            Command::new(&Action::Stamp(clock.stamp(Instant::now())))
+            Command::new(&Action::Stamp(clock.stamp(system::now())))
         });
         Maintenance {
             handle,
@@ -89,10 +90,11 @@ impl<S: Service> Maintenance<S> {
         }
     }
 
-    /// Runs until the replica has stopped. Unpark the thread to have it notice that at once.
+    /// Runs until the replica has stopped.
     pub(crate) fn run(mut self) {
         let mut subscription = self.handle.subscribe();
         let mut has_state = false;
+        let idle = Mutex::new(());
         let reason = loop {
             match poll_once(&mut subscription.changed()) {
                 Poll::Ready(Ok(update)) => has_state = update.applied > 0,
@@ -104,9 +106,9 @@ impl<S: Service> Maintenance<S> {
                 let _ = self.handle.stop();
                 break Error::Stopped;
             }
-            self.do_what_is_due(has_state, Instant::now());
+            self.do_what_is_due(has_state, system::now());
             self.shared.announce();
-            thread::park_timeout(TICK);
+            self.shared.stopping.wait(&mut idle.lock(), Some(system::now() + TICK));
         };
         let _ = self.shared.stop.set(reason);
         self.shared.announce();
@@ -216,7 +218,7 @@ impl<S: Service> Maintenance<S> {
         for (id, address) in self.handle.members() {
             let Some(note) = notes.get(&id) else {
                 let is_silent =
-                    self.known_since.get(&id).is_some_and(|it| it.elapsed() > MAX_NOTE_AGE);
+                    self.known_since.get(&id).is_some_and(|it| system::now() - *it > MAX_NOTE_AGE);
                 if is_waiting && is_silent {
                     self.handle.warn(&format!(
                         "is at version {version}, and cannot use all of its release until \

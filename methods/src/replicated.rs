@@ -12,14 +12,15 @@ use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
 use little_raft_cluster::{Config, Error, Handle, Host, Term};
 use little_raft_codec::{decode, digest_exactly, encode_command};
+use little_raft_system as system;
+use little_raft_system::thread::{self, JoinHandle};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::Poll;
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fmt, io};
 
 /// A key is kept in memory, and often comes from a stranger. This is plenty for any ID.
@@ -34,7 +35,7 @@ pub struct Replicated<S: Service> {
 
 struct Running<S: Service> {
     node: Arc<Node<S>>,
-    maintenance: Option<JoinHandle<()>>,
+    maintenance: Option<JoinHandle>,
 }
 
 /// Where a host with this directory keeps a group's durable state.
@@ -74,8 +75,7 @@ impl<S: Service> Replicated<S> {
         let call_timeout = config.call_timeout;
         let handle = start(config, store)?.into();
         let maintenance = Maintenance::new(handle.clone(), shared.clone(), wall_clock, release);
-        let maintenance =
-            thread::Builder::new().name("maintenance".into()).spawn(|| maintenance.run())?;
+        let maintenance = thread::spawn("maintenance", || maintenance.run())?;
         let node = Arc::new(Node { handle, shared, call_timeout });
         Ok(Replicated { running: Arc::new(Running { node, maintenance: Some(maintenance) }) })
     }
@@ -170,7 +170,7 @@ impl<S: Service> Replicated<S> {
         Call::new(async move {
             // This has the leader's time, and shows whether the clocks are known.
             node.write(|| Command::new(&Action::Tick)).await?;
-            let to = node.shared.clock.lock().without_lead(Instant::now()).ok_or(Error::Timeout)?;
+            let to = node.shared.clock.lock().without_lead(system::now()).ok_or(Error::Timeout)?;
             if node.shared.header().time.saturating_sub(to.time) > TOLERANCE {
                 node.write(move || Command::new(&Action::ResetTime(to))).await?;
             }
@@ -218,8 +218,8 @@ impl<S: Service> Drop for Running<S> {
         // If the replica has failed, that has been logged already.
         let _ = self.node.handle.stop();
         if let Some(maintenance) = self.maintenance.take() {
-            maintenance.thread().unpark();
-            let _ = maintenance.join();
+            self.node.shared.stopping.notify_one();
+            maintenance.join();
         }
     }
 }

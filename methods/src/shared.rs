@@ -7,7 +7,8 @@ use crate::migration::Verdict;
 use crate::views::Views;
 use event_listener::Event;
 use little_raft_cluster::Error;
-use parking_lot::Mutex;
+use little_raft_system as system;
+use little_raft_system::sync::{Condvar, Mutex};
 use std::sync::OnceLock;
 
 pub(crate) struct Shared {
@@ -23,6 +24,8 @@ pub(crate) struct Shared {
     pub(crate) failure: OnceLock<String>,
     /// Why the replica has stopped, once it has.
     pub(crate) stop: OnceLock<Error>,
+    /// Lets the maintenance thread notice that before its next tick.
+    pub(crate) stopping: Condvar,
     /// It fires after each log entry, and at each tick of the maintenance thread. The latter lets a
     /// call notice that its time is up, without an async runtime.
     pub(crate) changed: Event,
@@ -43,13 +46,14 @@ impl Shared {
     pub(crate) fn new(header: Header) -> Shared {
         let summary = Summary { header, next_timer: None, has_room_for_keys: true, changes: 0 };
         Shared {
-            incarnation: rand::random(),
+            incarnation: system::random(),
             summary: Mutex::new(summary),
             verdict: Mutex::default(),
             clock: Mutex::default(),
             views: Mutex::default(),
             failure: OnceLock::new(),
             stop: OnceLock::new(),
+            stopping: Condvar::default(),
             changed: Event::new(),
         }
     }

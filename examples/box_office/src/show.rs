@@ -9,7 +9,7 @@ pub(crate) struct Show {
     pub(crate) sold: BTreeMap<String, usize>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Command {
     Buy { order: String },
 }

@@ -20,6 +20,29 @@ fn no_seat_is_sold_twice() -> Result<()> {
     Ok(())
 }
 
+#[should_panic = "has two seats"]
+#[test]
+fn a_customer_who_retries_gets_one_seat() {
+    use little_raft_testkit::{simulate, unique_id};
+
+    simulate(Show::new(1000))
+        .client(|replica| {
+            let customer = unique_id();
+            for attempt in 1..=5 {
+                if replica.submit(buy(&format!("{customer}/{attempt}"))).wait().is_ok() {
+                    break;
+                }
+            }
+        })
+        .invariant(|show| {
+            let mut customers = std::collections::BTreeSet::new();
+            for customer in show.sold.keys().filter_map(|order| order.split('/').next()) {
+                assert!(customers.insert(customer), "customer {customer} has two seats");
+            }
+        })
+        .run();
+}
+
 #[test]
 fn each_show_has_a_group_of_its_own() -> Result<()> {
     use little_raft_cluster::{Config, Host};

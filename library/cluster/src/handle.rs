@@ -16,6 +16,7 @@ use crate::replica::subscription::Subscription;
 use bytes::Bytes;
 use little_raft::{Index, ReplicaID, Status};
 use little_raft_system as system;
+use little_raft_system::simulator::simulator;
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::path::Path;
@@ -411,16 +412,21 @@ impl Shared {
             Ok(bytes) => bytes,
             Err(reason) => return Pending::failed(Error::Unserializable(reason)),
         };
+        let for_simulator = simulator().map(|_| command.clone());
         let mut calls = self.calls.lock();
         // If other commands are waiting, the replica knows, and will send this one with them.
         let is_first = !calls.writes.has_waiting();
         let admitted = self.lifecycle().admit_store_call();
         let pending = admitted.and_then(|()| calls.writes.begin(command, self.config.deadline()));
         drop(calls);
+        let pending = pending.unwrap_or_else(Pending::failed);
+        if let Some(command) = for_simulator {
+            pending.show_to_simulator(&command);
+        }
         if is_first {
             self.wake_for_calls();
         }
-        pending.unwrap_or_else(Pending::failed)
+        pending
     }
 
     fn read_barrier(&self) -> Pending<()> {

@@ -56,9 +56,17 @@ pub enum Between {
     RoundTrip,
     /// Like `RoundTrip`, but all numbers and all texts count as the same.
     Shapes,
-    /// Like `RoundTrip`, but even the bytes of a text may be in any order, because a type may write
-    /// its `HashSet` as one text.
+    /// The states of two replicas, which may run different releases. Like `Versions`, but `Some(0)`
+    /// is not empty, and order does not count. Even the bytes of a text may be in any order, because
+    /// a type may write its `HashSet` as one text.
     Replicas,
+}
+
+impl Between {
+    #[inline(always)]
+    fn may_types_differ(self) -> bool {
+        matches!(self, Between::Versions | Between::Replicas)
+    }
 }
 
 /// Walks a value that may be nested at most `depth` levels deep.
@@ -142,7 +150,7 @@ impl Hasher {
     /// that distinguishes two variants of an `untagged` enum.
     #[inline(always)]
     fn of_type(self, name: &str, structure: Structure) -> Structure {
-        if self.between == Between::Versions {
+        if self.between.may_types_differ() {
             return structure;
         }
         Structure { digest: mix(structure.digest, mix_bytes(name.as_bytes())), ..structure }
@@ -159,7 +167,7 @@ impl Hasher {
             hasher: self.inside()?,
             structure: self.of_type(name, Structure::new(kind).empty_if(true)),
             key: 0,
-            skips_empty: self.between == Between::Versions,
+            skips_empty: self.between.may_types_differ(),
         })
     }
 }
@@ -181,7 +189,7 @@ impl Parts {
     #[inline(always)]
     fn field<V: Serialize + ?Sized>(&mut self, name: &'static str, value: &V) -> Result<(), Error> {
         let name = mix_bytes(name.as_bytes());
-        if self.hasher.between == Between::Versions {
+        if self.hasher.between.may_types_differ() {
             let part = self.hash(value)?;
             self.in_any_order(name, part);
             return Ok(());
@@ -245,6 +253,9 @@ impl ser::Serializer for Hasher {
 
     // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself.
     fn serialize_f32(self, value: f32) -> Result<Structure, Error> {
+        if self.between == Between::Replicas {
+            return self.serialize_f64(value.into());
+        }
         Ok(self.of_type("f32", self.serialize_u32(value.to_bits())?))
     }
 
@@ -270,11 +281,12 @@ impl ser::Serializer for Hasher {
         let inner = value.serialize(self.inside()?)?;
         let has_nested_none = inner.has_nested_none || inner.is_none;
         let digest =
-            if self.between == Between::Versions { inner.digest } else { mix(inner.digest, 5) };
+            if self.between.may_types_differ() { inner.digest } else { mix(inner.digest, 5) };
         // We inherit `is_empty`, because a field with the value 0 may have become `Some(0)` in
         // another version. The price is that `Between::Versions` cannot tell a field that is
         // `Some(0)` from one that is `None`.
-        Ok(Structure { digest, has_nested_none, ..inner })
+        let is_empty = inner.is_empty && self.between != Between::Replicas;
+        Ok(Structure { digest, has_nested_none, is_empty, ..inner })
     }
 
     fn serialize_unit(self) -> Result<Structure, Error> {
@@ -306,7 +318,7 @@ impl ser::Serializer for Hasher {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts, Error> {
-        self.parts(9, "")
+        Ok(Parts { skips_empty: false, ..self.parts(9, "")? })
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Parts, Error> {
@@ -335,7 +347,7 @@ impl ser::Serializer for Hasher {
         let mut parts = self.serialize_seq(None)?;
         if is_byte::<I::Item>() && self.between == Between::RoundTrip {
             let sum = sum_of_bytes(list.into_iter(), &BYTE_HASHES);
-            // Only `Between::Versions` cares whether it is empty.
+            // This mode does not care whether it is empty.
             return Ok(Structure::new(parts.structure.digest.wrapping_add(sum)));
         }
         for entry in list {
@@ -358,7 +370,7 @@ impl ser::Serializer for Hasher {
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts, Error> {
         // Another version may use `#[serde(flatten)]`, which turns this struct into a map.
-        self.parts(if self.between == Between::Versions { MAP } else { 13 }, name)
+        self.parts(if self.between.may_types_differ() { MAP } else { 13 }, name)
     }
 
     fn serialize_struct_variant(

@@ -8,6 +8,7 @@ use crate::files::FileSystem;
 use crate::streams::Network;
 use std::any::Any;
 use std::cell::Cell;
+use std::fmt::Debug;
 use std::io;
 use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicBool;
@@ -29,7 +30,7 @@ pub fn simulator() -> Option<&'static dyn Simulator> {
     SIMULATOR.get()
 }
 
-/// What passes between a replica's core and the outside. This package does not know its types.
+/// What a replica does. This package does not know its types.
 #[derive(Clone, Copy, Debug)]
 pub enum Observation<'a> {
     /// The core is about to get this message.
@@ -40,6 +41,15 @@ pub enum Observation<'a> {
     Writing(&'a dyn Any),
     /// That update is durable.
     Written,
+    /// The store has just applied the log up to this index, or has restored a snapshot up to there.
+    #[allow(missing_docs)]
+    Applied { index: usize, store: &'a dyn Any },
+    /// The calling thread has submitted an encoded command. `call` is a random number.
+    #[allow(missing_docs)]
+    Submitted { call: u64, command: &'a [u8] },
+    /// The caller of that command is about to get its outcome or an error.
+    #[allow(missing_docs)]
+    Returning { call: u64, result: Result<&'a dyn Any, &'a dyn Debug> },
 }
 
 /// Shows the simulator what the caller's replica is doing. Does nothing in a real process.

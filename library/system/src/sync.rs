@@ -32,6 +32,11 @@ impl<T> Mutex<T> {
         Mutex { inner: parking_lot::Mutex::new(value) }
     }
 
+    /// The value, which needs no lock, because nobody else can have it.
+    pub fn get_mut(&mut self) -> &mut T {
+        self.inner.get_mut()
+    }
+
     /// Blocks until it has the lock.
     #[inline]
     pub fn lock(&self) -> MutexGuard<'_, T> {

@@ -29,7 +29,8 @@ use crate::state_dir::StateDir;
 use crate::timers::{call_due, stays_due};
 use little_raft_cluster::store::outdated;
 use little_raft_cluster::{Position, SnapshotWriter, Store, StoreError, StoreResult, Term};
-use parking_lot::Mutex;
+use little_raft_system as system;
+use little_raft_system::sync::Mutex;
 use std::fmt;
 use std::io::{self, Read};
 use std::mem::replace;
@@ -84,7 +85,11 @@ impl<S: Service> ServiceStore<S> {
         })?;
         let shared = Arc::new(Shared::new(inner.own.header.clone()));
         inner.publish(&shared);
-        Ok(ServiceStore { inner: Mutex::new(inner), shared, wall_clock: SystemTime::now })
+        Ok(ServiceStore {
+            inner: Mutex::new(inner),
+            shared,
+            wall_clock: || SystemTime::UNIX_EPOCH + system::unix_time(),
+        })
     }
 
     /// While idempotency keys and their results take about this much memory, calls with new keys
@@ -109,6 +114,16 @@ impl<S: Service> ServiceStore<S> {
     pub(crate) fn show<R>(&self, look: impl FnOnce(&S, &Header) -> R) -> R {
         let inner = self.inner.lock();
         look(&inner.state, &inner.own.header)
+    }
+
+    /// Not part of the public API. Shows the state to the simulator, unless nobody may see it yet.
+    #[doc(hidden)]
+    pub fn inspect(&self, look: impl FnOnce(&S)) {
+        self.show(|state, header| {
+            if header.enabled.is_some() {
+                let _ = header.context().run(|| look(state));
+            }
+        });
     }
 
     /// Takes a view for a slow query.
@@ -159,8 +174,8 @@ impl<S: Service> Store for ServiceStore<S> {
         check_not_failed(&self.shared)?;
         let inner = self.inner.get_mut();
         inner.position = S::Kind::IS_DURABLE.then_some(position);
-        let unsaved_since = *inner.unsaved_since.get_or_insert_with(Instant::now);
-        if sync || unsaved_since.elapsed() >= CHECKPOINT_DELAY {
+        let unsaved_since = *inner.unsaved_since.get_or_insert_with(system::now);
+        if sync || system::now() - unsaved_since >= CHECKPOINT_DELAY {
             inner.checkpoint()?;
         }
         inner.publish(&self.shared);
@@ -222,7 +237,7 @@ impl<S: Service> Inner<S> {
             own,
             position,
             // `Durable::open` may have created tables, and `adopt` may fill them.
-            unsaved_since: Some(Instant::now()),
+            unsaved_since: Some(system::now()),
             next_timer: None,
             changes: 0,
             max_key_bytes: DEFAULT_MAX_KEY_BYTES,

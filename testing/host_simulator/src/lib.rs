@@ -45,6 +45,7 @@
 // 4. `replica_loop` looks at the cores, and `traffic` records their messages.
 // 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, `service` demands a recovery,
 //    `stories` and `situations` make more trouble, and `phases` directs them all.
+// 6. `services` stand apart from all that, and only use the testkit's public API.
 mod audit;
 mod bootstrap;
 mod clients;
@@ -62,12 +63,14 @@ mod replica_loop;
 mod replicas;
 mod scenario;
 mod service;
+mod services;
 mod situations;
 mod stories;
 mod traffic;
 
 pub use os::scheduler::Report;
 pub use scenario::Situation;
+pub use services::Service;
 pub use traffic::{Event, Record};
 
 use little_raft_testkit::engine::settings::Settings;
@@ -85,16 +88,22 @@ pub struct Run {
     pub is_traced: bool,
     /// A situation to play in the place of random faults. Some seeds draw one by themselves.
     pub situation: Option<Situation>,
+    /// A service to run in the place of the ledger. Some seeds choose one by themselves.
+    pub service: Option<Service>,
 }
 
 impl Run {
     /// A run without a trace, in which the seed decides everything.
     pub fn new(seed: u64) -> Run {
-        Run { seed, is_traced: false, situation: None }
+        Run { seed, is_traced: false, situation: None, service: None }
     }
 
     /// Runs to the end, or to the first violation. In that case, it leaks a few megabytes.
     pub fn finish(self) -> Report {
+        let by_seed = if self.situation.is_none() { Service::of_seed(self.seed) } else { None };
+        if let Some(service) = self.service.or(by_seed) {
+            return service.run(self.seed, self.is_traced);
+        }
         let (report, _) = self.run(false);
         report
     }

@@ -1,7 +1,7 @@
 //! Runs seeds of the simulator for whole hosts.
 
 use clap::{Parser, ValueEnum};
-use host_simulator::{Run, Situation};
+use host_simulator::{Run, Service, Situation};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -28,6 +28,9 @@ struct Arguments {
     /// Plays this situation in every run, in the place of random faults.
     #[arg(long)]
     situation: Option<Situation>,
+    /// Runs this service in every run, in the place of the ledger.
+    #[arg(long, conflicts_with = "situation")]
+    service: Option<Service>,
 }
 
 fn main() -> ExitCode {
@@ -40,8 +43,8 @@ fn main() -> ExitCode {
 /// Returns how many seeds have failed.
 fn run(arguments: &Arguments, out: &mut impl Write) -> io::Result<usize> {
     let began = Instant::now();
-    let situation = arguments.situation.and_then(|situation| situation.to_possible_value());
-    let option = situation.map(|it| format!(" --situation {}", it.get_name())).unwrap_or_default();
+    let option =
+        as_option("situation", arguments.situation) + &as_option("service", arguments.service);
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     let mut simulated = Duration::ZERO;
     let mut passed = 0;
@@ -51,6 +54,7 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> io::Result<usize> {
         let mut run = Run::new(seed);
         run.is_traced = arguments.seed.is_some();
         run.situation = arguments.situation;
+        run.service = arguments.service;
         let report = run.finish();
         for line in &report.trace {
             writeln!(out, "{line}")?;
@@ -76,4 +80,9 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> io::Result<usize> {
     writeln!(out, "{simulated:.0?} of simulated time took {:.1?}", began.elapsed())?;
     writeln!(out, "{passed} passed, {failed} failed")?;
     Ok(failed)
+}
+
+fn as_option(name: &str, value: Option<impl ValueEnum>) -> String {
+    let value = value.and_then(|value| value.to_possible_value());
+    value.map(|value| format!(" --{name} {}", value.get_name())).unwrap_or_default()
 }

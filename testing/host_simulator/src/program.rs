@@ -4,17 +4,18 @@ use crate::clients::{AnyClient, Client, spell};
 use crate::database::for_release;
 use crate::history::{self, Floors, HEALTHY, MISTAKES};
 use crate::ledger::{Ledger, Release};
+use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
-use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, now, trace};
-use crate::os::{self, scheduler::machine};
+use crate::os::scheduler::trace;
+use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, machine, now};
 use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use crate::{logs, replicas};
 use little_raft::ReplicaID;
 use little_raft_cluster::config::{Bootstrap, Consent, Joining};
 use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::{Config, Error, Host};
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -63,17 +64,9 @@ pub(crate) fn call(
 pub(crate) fn ask<R: 'static>(
     machine: MachineID, group: GroupID, question: impl FnOnce(&dyn AnyClient) -> R + 'static,
 ) -> Option<R> {
-    let answer = Rc::new(Cell::new(None));
-    let slot = answer.clone();
-    let asker = scheduler::thread();
-    call(machine, group, "question", move |client| {
-        slot.set(Some(question(client)));
-        scheduler::unpark_at(asker, now());
-    });
-    while Rc::strong_count(&answer) > 1 {
-        scheduler::park(now() + scenario().config.heartbeat_interval);
-    }
-    answer.take()
+    let client = with(machine, |machine| machine.clients.get(&group).cloned())?;
+    let process = client.upgrade()?.process();
+    scheduler::run_in(process, move || Some(question(&*client.upgrade()?)))?
 }
 
 /// Asks a machine's program to stop its replicas and exit.

@@ -81,6 +81,7 @@ pub(crate) fn on_traffic(traffic: Observation<'_>) {
             Observation::Sending(it) => Event::Sent(it.downcast_ref().cloned().expect(TYPES)),
             Observation::Writing(it) => Event::Writing(it.downcast_ref().cloned().expect(TYPES)),
             Observation::Written => Event::Written,
+            _ => return,
         });
     });
 }

@@ -1,4 +1,29 @@
 #![doc = include_str!("../README.md")]
 
+// Read the modules in this order:
+//
+// 1. `simulation` is the builder, and `plan` what it builds. `methods` adds `#[replicated]`.
+// 2. `client` is what the user's closures can call.
+// 3. `program` runs on each machine. `nemesis` injects faults, and `operator` directs the run.
+// 4. `observer` checks what the replicas apply, and `story` records what has happened.
+// 5. `seeds` runs one seed after the other, and explains a failure.
+mod client;
 #[doc(hidden)]
 pub mod engine;
+#[cfg(feature = "methods")]
+mod methods;
+mod nemesis;
+mod observer;
+mod operator;
+mod plan;
+mod program;
+mod seeds;
+mod simulation;
+mod story;
+
+pub use client::{elapsed, is_upgraded, note, outside, random, sleep, unique_id, wall_clock};
+pub use little_raft_system::thread::block_on;
+#[cfg(feature = "methods")]
+pub use methods::simulate_methods;
+pub use seeds::Failure;
+pub use simulation::{Simulation, simulate, simulate_store};

@@ -5,6 +5,7 @@
 
 use super::dyn_store::AnyOutcome;
 use super::error::Error;
+use little_raft_system::simulator::{Observation, observe};
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::block_on;
 use std::fmt;
@@ -31,6 +32,8 @@ pub(crate) struct Promise {
 struct Slot {
     result: Option<Result<AnyOutcome, Error>>,
     waker: Option<Waker>,
+    /// The number by which a simulator knows this call.
+    call: Option<u64>,
 }
 
 /// The callers whose results are ready. They are woken when this is dropped, so that it can be done
@@ -64,6 +67,13 @@ impl Pending<()> {
         let (promise, pending) = promise();
         promise.resolve(Err(error), &mut Wakers::default());
         pending
+    }
+
+    /// Lets the simulator follow this write.
+    pub(crate) fn show_to_simulator(&self, command: &[u8]) {
+        let call = little_raft_system::random();
+        observe(Observation::Submitted { call, command });
+        self.slot.lock().call = Some(call);
     }
 
     /// Names the type of the outcome that a write is going to get. Only the handle knows it.
@@ -102,6 +112,10 @@ fn wait_for(slot: &Mutex<Slot>) -> Result<AnyOutcome, Error> {
 fn poll_slot(slot: &Mutex<Slot>, context: &Context<'_>) -> Poll<Result<AnyOutcome, Error>> {
     let mut slot = slot.lock();
     if let Some(result) = slot.result.take() {
+        if let Some(call) = slot.call {
+            let result = result.as_deref().map(|outcome| outcome as _).map_err(|error| error as _);
+            observe(Observation::Returning { call, result });
+        }
         return Poll::Ready(result);
     }
     slot.waker = Some(context.waker().clone());

@@ -72,8 +72,9 @@ impl SnapshotWriter {
     }
 
     /// A hash that ignores order, because two equal `HashMap`s are written in different ones. Fails
-    /// if the data cannot be written.
-    pub(crate) fn fingerprint(self) -> io::Result<u64> {
+    /// if the data cannot be written. Not part of the public API.
+    #[doc(hidden)]
+    pub fn fingerprint(self) -> io::Result<u64> {
         match self.data {
             Data::Stream(write) => {
                 let mut fingerprint = Fingerprint::default();

@@ -29,6 +29,8 @@ const CHECKSUM_BYTES: usize = size_of::<u32>();
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SnapshotData {
     pub(crate) size: u64,
+    /// It has a fixed width, or the order of a `HashMap` could change the course of a simulation.
+    #[serde(with = "postcard::fixint::le")]
     pub(crate) checksum: u32,
     #[serde(skip)]
     location: Option<Location>,
@@ -195,6 +197,7 @@ impl fmt::Debug for SnapshotData {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotID {
     pub(crate) last: LogId,
+    #[serde(with = "postcard::fixint::le")]
     pub(crate) checksum: u32,
 }
 

@@ -1,6 +1,6 @@
 //! Whole hosts in the simulator. `host_simulator --seed N` shows what happens in a seed that fails.
 
-use host_simulator::{Run, Situation};
+use host_simulator::{Run, Service, Situation};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -71,6 +71,27 @@ fn a_seed_repeats_exactly_with_or_without_a_trace() {
         report.trace.clear();
         assert_eq!(report, untraced);
     }
+}
+
+#[test]
+fn methods_keep_their_promises_about_timers_keys_time_and_migrations() {
+    let events = serve(Service::Methods, 6);
+    for event in ["timers", "deduplicated calls", "wrong clocks", "migrations", "upgrades"] {
+        assert!(events.contains(event), "there were no {event}");
+    }
+}
+
+/// Returns the kinds of events that have happened.
+fn serve(service: Service, seeds: u64) -> BTreeSet<&'static str> {
+    let mut events = BTreeSet::new();
+    for seed in 0..seeds {
+        let mut run = Run::new(seed);
+        run.service = Some(service);
+        let report = run.finish();
+        assert_eq!(report.violation, None, "seed {seed}");
+        events.extend(report.counts.keys());
+    }
+    events
 }
 
 /// The seeds draw the kind of store, the load and the details.

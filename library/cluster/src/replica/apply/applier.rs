@@ -24,6 +24,7 @@ use crate::util::stack::STACK_BYTES;
 use crossbeam_channel::Sender;
 use little_raft::{LogId, Membership, Snapshot, Term};
 use little_raft_system as system;
+use little_raft_system::simulator::{Observation, observe, simulator};
 use little_raft_system::sync::Latch;
 use little_raft_system::thread::{self, JoinHandle};
 use std::io;
@@ -190,6 +191,11 @@ impl Applier {
         if self.crash_marker.is_some() && self.is_applying() {
             self.crash_marker =
                 self.crash_marker.take().and_then(|crash_marker| crash_marker.advance(id.index));
+        }
+        if simulator().is_some() && self.is_applying() {
+            self.shared
+                .state
+                .inspect(|store| observe(Observation::Applied { index: id.index, store }));
         }
         if let Some(round) = self.round.take() {
             self.report_digest(round);

@@ -9,12 +9,12 @@ thread_local! {
     static LATEST: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// From now on, a panic in a simulation is only printed if its backtrace is wanted.
+/// From now on, a panic in a simulation is only printed with `RUST_BACKTRACE=full`.
 pub(super) fn record() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let print = take_hook();
-        let wants_backtrace = std::env::var("RUST_BACKTRACE").is_ok_and(|value| value != "0");
+        let wants_backtrace = std::env::var("RUST_BACKTRACE").is_ok_and(|value| value == "full");
         set_hook(Box::new(move |panic| {
             if simulator().is_some() {
                 let text = panic.payload_as_str().unwrap_or("a panic without a message");

@@ -20,6 +20,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::fmt::{self, Arguments};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::rc::Rc;
 use std::time::Duration;
 
 /// The time since the run began.
@@ -301,6 +302,24 @@ pub fn spawn_in(process: ProcessID, name: &str, job: impl FnOnce() + 'static) {
         id
     });
     unpark_at(id, now());
+}
+
+/// Runs a job on a new thread of a process, and waits for it. `None` if that process is dead.
+pub fn run_in<R: 'static>(process: ProcessID, job: impl FnOnce() -> R + 'static) -> Option<R> {
+    if !is_running(process) {
+        return None;
+    }
+    let result = Rc::new(Cell::new(None));
+    let slot = result.clone();
+    let caller = thread();
+    spawn_in(process, "question", move || {
+        slot.set(Some(job()));
+        unpark_at(caller, now());
+    });
+    while Rc::strong_count(&result) > 1 {
+        park(NEVER);
+    }
+    result.take()
 }
 
 pub(super) fn kill(id: ProcessID) {

@@ -1,0 +1,201 @@
+//! Checks each state as a replica reaches it, and passes elections, calls and commits to the story.
+
+use crate::engine::os::panics::caught;
+use crate::engine::os::scheduler::violate;
+use crate::engine::os::scheduler::{self, MachineID, Time, check, count, is_alive, machine};
+use crate::engine::replica_loop::raft_of;
+use crate::engine::settings::{Observer, Raft};
+use crate::plan::{Closure, ReleaseID, Replica, downcast, plan};
+use crate::program::{REPLICAS_AGREE, name_of_release, own_release};
+use crate::story;
+use little_raft::{Entry, LogUpdate};
+use little_raft_cluster::{Index, SnapshotData, Term, Transition};
+use little_raft_system::simulator::{LoadedReplica, Observation};
+use std::any::Any;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::mem::replace;
+use std::sync::atomic::AtomicBool;
+
+/// We compare the states at every this many entries. At each, it would take most of a run's time.
+const COMPARISON_PERIOD: Index = 16;
+
+pub(crate) struct Checks;
+
+#[derive(Default)]
+struct Seen {
+    term: Term,
+    leader: Option<MachineID>,
+    logs: BTreeMap<MachineID, BTreeMap<Index, Entry<Transition>>>,
+    /// The last entry that the story has, and the last whose state we have checked.
+    committed: Index,
+    applied: Index,
+    /// The first state that we have seen at each index.
+    states: BTreeMap<Index, State>,
+    /// At the end of a run, we compare all entries after this one.
+    compares_after: Option<Index>,
+    last_compared: BTreeMap<MachineID, Index>,
+}
+
+#[derive(Clone, Copy)]
+struct State {
+    digest: u64,
+    machine: MachineID,
+    release: ReleaseID,
+}
+
+thread_local! {
+    static SEEN: RefCell<Seen> = RefCell::default();
+}
+
+/// The machine that has won the latest election.
+pub(crate) fn leader() -> Option<MachineID> {
+    SEEN.with_borrow(|seen| seen.leader)
+}
+
+impl Observer for Checks {
+    fn iterate(&self, replica: &mut dyn LoadedReplica, alarm: &AtomicBool) -> io::Result<Time> {
+        let earlier_commit = raft_of(replica).commit;
+        let result = replica.iterate(alarm);
+        let raft = raft_of(replica);
+        if is_alive() {
+            if raft.log.base.index > earlier_commit.max(1) {
+                count("installed snapshots");
+                story::add_event(machine(), "gets a snapshot from the leader".into());
+            }
+            SEEN.with_borrow_mut(|seen| seen.follow(raft));
+        }
+        result
+    }
+
+    fn observe(&self, observation: Observation<'_>) {
+        match observation {
+            _ if !is_alive() => {}
+            Observation::Writing(update) => {
+                SEEN.with_borrow_mut(|seen| seen.on_writing(downcast(update)))
+            }
+            Observation::Applied { index, store } => {
+                SEEN.with_borrow_mut(|seen| seen.on_applied(index));
+                show(store, &mut |state| check_state(index, state));
+            }
+            Observation::Submitted { call, command } if scheduler::is_interruptible() => {
+                story::begin_call(call, command, own_release());
+            }
+            Observation::Returning { call, result } => story::end_call(call, result),
+            _ => {}
+        }
+    }
+}
+
+impl Seen {
+    fn follow(&mut self, raft: &Raft) {
+        if raft.leader == Some(raft.id) && raft.term > self.term {
+            count("elections");
+            self.term = raft.term;
+            self.leader = Some(machine());
+            story::add_event(machine(), "becomes the leader".into());
+        }
+    }
+
+    fn on_writing(&mut self, update: &LogUpdate<Transition, SnapshotData>) {
+        let entries = (update.first..).zip(update.entries.iter().cloned());
+        self.logs.entry(machine()).or_default().extend(entries);
+    }
+
+    fn on_applied(&mut self, index: Index) {
+        let log = self.logs.entry(machine()).or_default();
+        for index in self.committed + 1..=index {
+            self.committed = index;
+            for transition in log.get(&index).iter().flat_map(|it| it.transitions.iter()) {
+                if let Transition::Command { command, .. } = transition {
+                    story::add_commit(index, command);
+                }
+            }
+        }
+    }
+}
+
+fn show(store: &dyn Any, look: &mut dyn FnMut(&dyn Any)) {
+    plan().releases[own_release()].service.show(store, look);
+}
+
+fn assert_all(assertions: &[Closure], state: &dyn Any) -> Result<(), String> {
+    caught(|| assertions.iter().for_each(|assert| assert(state)))
+}
+
+fn check_state(index: Index, state: &dyn Any) {
+    if !is_alive() {
+        return;
+    }
+    let release = &plan().releases[own_release()];
+    let furthest = SEEN.with_borrow(|seen| seen.applied);
+    SEEN.with_borrow_mut(|seen| seen.applied = furthest.max(index));
+    let is_last = SEEN.with_borrow(|seen| seen.compares_after.is_some_and(|after| index > after));
+    if (index > furthest || (index == furthest && is_last))
+        && let Err(message) = assert_all(&release.invariants, state)
+    {
+        violate("your invariant", message);
+    }
+    if is_last || index.is_multiple_of(COMPARISON_PERIOD) {
+        match (release.digest)(state) {
+            Ok(digest) => compare(index, digest),
+            Err(error) => violate("the state can be stored", error),
+        }
+    }
+    if is_last && index > furthest && story::is_going_to_be_compared() {
+        story::add_digest(index, (release.ordered_digest)(state).unwrap_or_default());
+    }
+}
+
+fn compare(index: Index, digest: u64) {
+    count("compared states");
+    story::add_digest(index, digest);
+    let own = State { digest, machine: machine(), release: own_release() };
+    let (first, agreed_at) = SEEN.with_borrow_mut(|seen| {
+        let previous = replace(seen.last_compared.entry(own.machine).or_default(), index);
+        (*seen.states.entry(index).or_insert(own), previous)
+    });
+    let since = match agreed_at {
+        1.. if agreed_at < index => format!(" It still agreed after entry {agreed_at}."),
+        _ => String::new(),
+    };
+    let cause = if first.release == own.release {
+        "Look for an `apply` that is not deterministic, as with the real clock or the order of a \
+         `HashMap`, and for data that a snapshot leaves out."
+            .into()
+    } else {
+        format!(
+            "That was the {} release, and this is the {} one. A release must not change what an \
+             existing command does.",
+            name_of_release(first.release),
+            name_of_release(own.release)
+        )
+    };
+    check!(
+        first.digest == own.digest,
+        REPLICAS_AGREE,
+        "after entry {index}, its state differs from the one that m{} had there.{since}\n{cause}",
+        first.machine
+    );
+}
+
+/// Fails with the message of the first `eventually` that does not hold at this replica.
+pub(crate) fn check_goals(replica: &dyn Replica) -> Result<(), String> {
+    let release = &plan().releases[own_release()];
+    let mut result = Err("it has no state".into());
+    let mut assert = |state: &dyn Any| result = assert_all(&release.goals, state);
+    replica.read(&mut |store| show(store, &mut assert)).map_err(|error| error.to_string())?;
+    result
+}
+
+pub(crate) fn compare_from_now_on() {
+    SEEN.with_borrow_mut(|seen| seen.compares_after = Some(seen.applied));
+}
+
+/// Fails until the machine has been compared since [`compare_from_now_on`].
+pub(crate) fn check_compared(machine: MachineID) -> Result<(), String> {
+    let is_compared =
+        SEEN.with_borrow(|seen| seen.last_compared.get(&machine) > seen.compares_after.as_ref());
+    if is_compared { Ok(()) } else { Err("it does not apply the last entry".into()) }
+}

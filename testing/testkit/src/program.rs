@@ -1,0 +1,177 @@
+//! The program that each machine runs: a host with one replica, and the user's clients and tasks.
+
+use crate::engine::os::network::name_of;
+use crate::engine::os::scheduler::{self, MachineID, NEVER, ProcessID, check, is_alive, machine};
+use crate::engine::os::{self, dice};
+use crate::engine::settings::is_stormy;
+use crate::plan::{Closure, NEW, OLD, ReleaseID, Replica, plan};
+use crate::story;
+use little_raft_cluster::error::FenceReason;
+use little_raft_cluster::health::Phase;
+use little_raft_cluster::{Config, Error, Host};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+pub(crate) const REPLICAS_AGREE: &str = "replicas agree";
+
+#[derive(Clone, Default)]
+pub(crate) struct Machine {
+    /// Which release it starts next, and which it has started last.
+    pub(crate) installed: ReleaseID,
+    pub(crate) running: ReleaseID,
+    /// How many of its clients are in the middle of a step.
+    pub(crate) busy_clients: usize,
+    replica: Option<(ProcessID, Weak<dyn Replica>)>,
+}
+
+thread_local! {
+    static MACHINES: RefCell<BTreeMap<MachineID, Machine>> = RefCell::default();
+    pub(crate) static IS_BOOTSTRAPPED: Cell<bool> = const { Cell::new(false) };
+    pub(crate) static IS_UPGRADED: Cell<bool> = const { Cell::new(false) };
+    pub(crate) static HAVE_CLIENTS_ENDED: Cell<bool> = const { Cell::new(false) };
+    /// Set by the nemesis, for the next client that touches something outside.
+    pub(crate) static IS_CRASH_DUE: Cell<bool> = const { Cell::new(false) };
+}
+
+pub(crate) fn with<R>(machine: MachineID, use_it: impl FnOnce(&mut Machine) -> R) -> R {
+    MACHINES.with_borrow_mut(|machines| use_it(machines.entry(machine).or_default()))
+}
+
+/// The release of the caller's process, as long as that is alive.
+pub(crate) fn own_release() -> ReleaseID {
+    with(machine(), |machine| machine.running)
+}
+
+pub(crate) fn name_of_release(release: ReleaseID) -> &'static str {
+    if release == NEW { "new" } else { "old" }
+}
+
+/// Uses a replica on a thread of its process, and waits for the result.
+pub(crate) fn ask<R: 'static>(
+    machine: MachineID, question: impl FnOnce(&dyn Replica) -> Result<R, String> + 'static,
+) -> Result<R, String> {
+    let answer = with(machine, |machine| machine.replica.clone()).and_then(|(process, replica)| {
+        let ask = move || Some(question(&*replica.upgrade()?));
+        let answer = scheduler::run_in(process, ask)?;
+        if scheduler::is_running(process) { answer } else { None }
+    });
+    answer.unwrap_or_else(|| Err("it is not running".into()))
+}
+
+/// Ends a machine's process, cleanly if it has got as far as starting its replica.
+pub(crate) fn shut_down(machine: MachineID) {
+    let processes = scheduler::processes_on(machine);
+    let _ = ask(machine, |replica| {
+        replica.stop();
+        Ok(())
+    });
+    processes.into_iter().for_each(os::kill);
+}
+
+pub(crate) fn crash_now_and_then() {
+    if scheduler::is_interruptible() && is_stormy() && dice::chance(0.5) && IS_CRASH_DUE.take() {
+        story::add_event(machine(), "is killed right after it has used `outside`".into());
+        os::kill(scheduler::process());
+        scheduler::unwind_if_killed();
+    }
+}
+
+/// Keeps the program running. Its clients rest for about `think_time` between two steps.
+pub(crate) fn supervise(id: MachineID, config: &Config, think_time: Duration) {
+    let (election_timeout, _) = config.election_timeout_range;
+    os::machines::supervise(id, election_timeout, || {
+        let release = with(id, |machine| {
+            machine.running = machine.installed;
+            machine.busy_clients = 0;
+            machine.running
+        });
+        let mut config = config.clone();
+        config.release = Some(name_of_release(release).into());
+        move || {
+            if let Err(error) = serve(release, config, think_time) {
+                check_excused(error);
+            }
+            os::kill(scheduler::process());
+        }
+    });
+}
+
+fn serve(release: ReleaseID, config: Config, think_time: Duration) -> io::Result<()> {
+    let host = Host::open("/srv/data", "simulated", &name_of(machine()))?;
+    let config = if IS_BOOTSTRAPPED.get() { config } else { config.bootstrapping() };
+    let replica = plan().releases[release].service.start(&host, config)?;
+    if !is_alive() {
+        return Ok(());
+    }
+    let running = (scheduler::process(), Rc::downgrade(&replica));
+    with(machine(), |machine| machine.replica = Some(running));
+    for number in 0..plan().releases[release].clients.len() {
+        repeat(&replica, think_time, move |replica| {
+            if IS_BOOTSTRAPPED.get() && !HAVE_CLIENTS_ENDED.get() {
+                with(machine(), |machine| machine.busy_clients += 1);
+                take_step(&plan().releases[release].clients[number], replica);
+                with(machine(), |machine| machine.busy_clients -= 1);
+            }
+        });
+    }
+    for number in 0..plan().releases[release].tasks.len() {
+        repeat(&replica, think_time, move |it| {
+            take_step(&plan().releases[release].tasks[number], it)
+        });
+    }
+    repeat(&replica, Duration::from_millis(300), move |replica| check_health(replica, release));
+    scheduler::spawn("reaper", {
+        let replica = replica.clone();
+        move || {
+            scheduler::sleep_until(NEVER);
+            replica.stop();
+            // Dropping a replica blocks, which the clients must not do while they unwind.
+            scheduler::watch(NEVER, || Rc::strong_count(&replica) == 1);
+        }
+    });
+    replica.wait_until_stopped()
+}
+
+/// Starts a thread that calls `step` until its process dies.
+fn repeat(replica: &Rc<dyn Replica>, pause: Duration, step: impl Fn(&dyn Replica) + 'static) {
+    let replica = replica.clone();
+    scheduler::spawn("client", move || {
+        scheduler::become_interruptible();
+        loop {
+            scheduler::sleep(dice::around(pause));
+            scheduler::unwind_if_killed();
+            step(&*replica);
+        }
+    });
+}
+
+fn take_step(step: &Closure, replica: &dyn Replica) {
+    step(replica.for_clients());
+    scheduler::unwind_if_killed();
+}
+
+fn check_health(replica: &dyn Replica, release: ReleaseID) {
+    let health = replica.health();
+    let is_too_late_to_roll_back = release == OLD && IS_UPGRADED.get();
+    check!(
+        health.phase != Phase::Outdated || is_too_late_to_roll_back,
+        "each release can read what the group has written",
+        "{}\nUntil the rollout is complete, the new release must write nothing that the old one \
+         lacks. Give a new field `#[serde(default, skip_serializing_if = ..)]`, and only use a new \
+         command once `is_upgraded()`.",
+        health.reason
+    );
+}
+
+fn check_excused(error: io::Error) {
+    story::add_event(machine(), format!("exits: {error}"));
+    let has_diverged = error.get_ref().and_then(|inner| inner.downcast_ref())
+        == Some(&Error::Fenced(FenceReason::Diverged));
+    check!(!has_diverged, REPLICAS_AGREE, "{error}");
+    // None of our faults damages a file.
+    let is_excused = scheduler::errors() > 0 && error.kind() != ErrorKind::InvalidData;
+    check!(is_excused, "replicas only stop for a fault", "{error}");
+}

@@ -1,0 +1,183 @@
+//! Runs one seed after the other, makes sure that they repeat, and explains a failure.
+
+use crate::engine::os::dice;
+use crate::engine::os::scheduler::{self, Report, Violation};
+use crate::engine::settings::Settings;
+use crate::plan::Plan;
+use crate::story::{self, Story};
+use crate::{engine, observer, operator};
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::time::Duration;
+use std::{env, fmt, thread};
+
+/// If a simulated second takes this much real time, the user's code must have blocked our thread.
+const MAX_STALL: Duration = Duration::from_secs(60);
+
+/// A seed that has failed. It displays as the whole explanation.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Failure {
+    /// The seed.
+    pub seed: u64,
+    /// The name of the check that has failed, such as `"your invariant"` or `"replicas agree"`.
+    pub check: &'static str,
+    /// What went wrong, and the faults and calls that led there.
+    pub explanation: String,
+    /// The shell command that runs this seed again.
+    pub replay: String,
+}
+
+struct Run {
+    report: Report,
+    story: Story,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Plain,
+    Traced,
+    /// We are going to compare the run with another of the same seed.
+    Repeated,
+}
+
+pub(crate) fn run_all(plan: &Arc<Plan>) -> Result<(), Failure> {
+    assert!(plan.last_voter() > 0, "a simulation needs a voter");
+    assert!(plan.releases.iter().all(|it| !it.clients.is_empty()), "each release needs a `client`");
+    let chosen = number_in("SEED");
+    let mut seeds = number_in("SEEDS").map(|end| 0..end).or(plan.seeds.clone()).unwrap_or(0..20);
+    let first_seed = chosen.or(seeds.next()).expect("a simulation needs a seed");
+    let first = run(plan, first_seed, Mode::Repeated);
+    if chosen.is_some() {
+        println!("{}", first.story.in_full());
+    }
+    check_passed(plan, first_seed, &first)?;
+    if chosen.is_none() {
+        seeds.try_for_each(|seed| check_passed(plan, seed, &run(plan, seed, Mode::Plain)))?;
+    }
+    // This comes last, so that even a coarse clock has moved on since the first run.
+    match first.story.difference(&run(plan, first_seed, Mode::Repeated).story) {
+        Some(difference) => {
+            Err(Failure::new(first_seed, "a seed repeats", unrepeatable(&difference)))
+        }
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn report(plan: &Arc<Plan>, seed: u64, is_traced: bool) -> Report {
+    run(plan, seed, if is_traced { Mode::Traced } else { Mode::Plain }).report
+}
+
+fn number_in(variable: &str) -> Option<u64> {
+    let text = env::var(variable).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")))
+}
+
+fn check_passed(plan: &Arc<Plan>, seed: u64, Run { report, story }: &Run) -> Result<(), Failure> {
+    let Some(Violation { invariant, detail, at, machine }) = &report.violation else {
+        return Ok(());
+    };
+    let place = if *machine == 0 { String::new() } else { format!(" on m{machine}") };
+    let mut explanation = format!(
+        "At {:.3} s{place}: {detail}\n\nAmong other things, this had happened:\n\n{}",
+        at.as_secs_f64(),
+        story.in_short(detail)
+    );
+    let mode = if story.is_going_to_be_compared { Mode::Repeated } else { Mode::Plain };
+    if let Some(difference) = story.difference(&run(plan, seed, mode).story) {
+        explanation += &format!("\n{}", unrepeatable(&difference));
+    }
+    Err(Failure::new(seed, invariant, explanation))
+}
+
+fn unrepeatable(difference: &str) -> String {
+    format!(
+        "A second run of this seed went differently, so your code depends on something that we \
+         don't control. Look for the real clock, real random numbers, the order of a `HashMap`, and \
+         variables that outlive a run. Clients can use `wall_clock`, `random`, `unique_id` and \
+         `outside` instead. {difference}"
+    )
+}
+
+fn run(plan: &Arc<Plan>, seed: u64, mode: Mode) -> Run {
+    let (signs_of_life, watchdog) = channel();
+    let plan = plan.clone();
+    let thread = thread::spawn(move || run_on_this_thread(plan, seed, mode, signs_of_life));
+    loop {
+        match watchdog.recv_timeout(MAX_STALL) {
+            Ok(()) => {}
+            Err(RecvTimeoutError::Disconnected) => break,
+            Err(RecvTimeoutError::Timeout) => panic!(
+                "seed {seed} hangs. All simulated threads share one real thread, so your code must \
+                 not loop without a call, block on a lock or a channel of `std`, or use a replica \
+                 from a thread of its own"
+            ),
+        }
+    }
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+fn run_on_this_thread(plan: Arc<Plan>, seed: u64, mode: Mode, signs_of_life: Sender<()>) -> Run {
+    dice::seed(seed);
+    plan.clone().install();
+    story::begin(mode == Mode::Repeated);
+    let config = operator::draw_config();
+    let (election_timeout, _) = config.election_timeout_range;
+    // It takes about this long to bootstrap a group.
+    let bootstrap_time = 3 * election_timeout;
+    let settings = Settings {
+        observer: &observer::Checks,
+        is_traced: mode == Mode::Traced,
+        last_machine: plan.last_machine(),
+        election_timeout,
+        faults_end: bootstrap_time + plan.duration(),
+        locks_per_preemption: dice::one_of([200, 10_000]),
+        longest_preemption: config.heartbeat_interval,
+        small_limits: 0.0,
+    };
+    // A failed run leaks its threads, so they must not keep the channel open.
+    let signs_of_life = Arc::new(signs_of_life);
+    let borrowed = Arc::downgrade(&signs_of_life);
+    let report = engine::run(settings, move || {
+        scheduler::spawn("watchdog", move || {
+            while scheduler::is_alive() && borrowed.upgrade().is_some_and(|it| it.send(()).is_ok())
+            {
+                scheduler::sleep(Duration::from_secs(1));
+            }
+        });
+        operator::run(&config);
+    });
+    Run { report, story: story::finish() }
+}
+
+impl Failure {
+    fn new(seed: u64, check: &'static str, explanation: String) -> Failure {
+        let mut replay = format!("SEED={seed} cargo test");
+        if let Ok(package) = env::var("CARGO_PKG_NAME") {
+            replay += &format!(" -p {package}");
+        }
+        // The test harness names each thread after its test.
+        if let Some(test) = thread::current().name().filter(|name| *name != "main") {
+            replay += &format!(" -- --include-ignored --exact {test}");
+        }
+        Failure { seed, check, explanation, replay }
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Failure { seed, check, explanation, replay } = self;
+        writeln!(f, "Seed {seed} fails the check \"{check}\".\n\n{explanation}")?;
+        writeln!(f, "To replay it with the whole story: {replay}")
+    }
+}
+
+/// This is what users see when a test returns the error, so it is the message.
+impl fmt::Debug for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Failure {}

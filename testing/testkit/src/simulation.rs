@@ -1,0 +1,218 @@
+//! How a user describes a simulation.
+
+use crate::engine::os::scheduler::Report;
+use crate::plan::{Plan, Release, Service, StoreService, erase};
+use crate::seeds::{self, Failure};
+use little_raft_cluster::{Config, Handle, State, Store, StoreResult};
+use little_raft_codec::{decode, digest, digest_exactly, digest_of_loaded_copy, encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fmt::{self, Debug};
+use std::marker::PhantomData;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A test that is being put together. Its clients get an `R`, and its assertions an `S`. See the
+/// [front page](crate) for examples.
+#[must_use = "nothing happens until you call `run`"]
+pub struct Simulation<R, S> {
+    plan: Plan,
+    types: PhantomData<fn(&R, &S)>,
+}
+
+/// Begins a simulation of a [`State`]. We need `Debug` to tell the story of a failure.
+pub fn simulate<S>(initial_state: S) -> Simulation<Handle<S>, S>
+where
+    S: State<Command: Debug, Outcome: Debug>,
+{
+    Simulation::of_value(StoreService { open: move || initial_state.clone() })
+}
+
+/// Begins a simulation of a [`Store`] that lives in memory. `open` has to return a new one for each
+/// start of a replica, so it must not [keep its position](Store::committed).
+///
+/// We compare the replicas by their [digests](Store::digest). Without those, we only check that
+/// their snapshots have the same bytes in some order, so consider [`Simulation::compare`].
+pub fn simulate_store<S>(open: impl Fn() -> S + Send + Sync + 'static) -> Simulation<Handle<S>, S>
+where
+    S: Store<Command: Debug, Outcome: Debug>,
+{
+    Simulation::new(StoreService { open }, |store: &S| match store.digest()? {
+        Some(digest) => Ok(digest),
+        None => Ok(store.snapshot()?.fingerprint()?),
+    })
+}
+
+impl<R: 'static, S: Clone + Serialize + DeserializeOwned + 'static> Simulation<R, S> {
+    pub(crate) fn of_value(service: impl Service + 'static) -> Self {
+        let mut simulation = Self::new(service, |state| Ok(digest_of_loaded_copy(state.clone())?));
+        simulation.latest_release().ordered_digest = erase(ordered_digest::<S>);
+        simulation
+    }
+}
+
+/// Serde shows a `HashSet` as a list. We recognize one because its copies come in other orders.
+fn ordered_digest<S: Serialize + DeserializeOwned>(state: &S) -> Option<u64> {
+    /// A set of two items keeps its order this often in less than one of 100,000 cases.
+    const COPIES: usize = 20;
+    let encoded = encode(state).ok()?;
+    let digest_of_copy = || digest_exactly(&decode::<S>(&encoded, &[]).ok()?).ok();
+    let first = digest_of_copy()?;
+    (1..COPIES).all(|_| digest_of_copy() == Some(first)).then_some(first)
+}
+
+impl<R: 'static, S: 'static> Simulation<R, S> {
+    fn new(service: impl Service + 'static, digest: fn(&S) -> StoreResult<u64>) -> Self {
+        let release = Release {
+            service: Box::new(service),
+            clients: Vec::new(),
+            tasks: Vec::new(),
+            invariants: Vec::new(),
+            goals: Vec::new(),
+            digest: erase(move |state| digest(state).map_err(|error| error.to_string())),
+            ordered_digest: Box::new(|_| None),
+        };
+        Simulation { plan: Plan { releases: vec![release], ..Plan::default() }, types: PhantomData }
+    }
+
+    fn latest_release(&mut self) -> &mut Release {
+        self.plan.releases.last_mut().expect("a simulation begins with one")
+    }
+
+    /// Adds a client. In each replica's process, a thread calls `step` over and over, a few times a
+    /// second, until the faults have ended. If the process is killed, `step` ends wherever it is.
+    /// If it panics, the test fails.
+    pub fn client(mut self, step: impl Fn(&R) + Send + Sync + 'static) -> Self {
+        self.latest_release().clients.push(erase(step));
+        self
+    }
+
+    /// Like [`client`](Self::client), but for background work, such as draining an outbox. It goes
+    /// on while we wait for what must hold [`eventually`](Self::eventually).
+    pub fn task(mut self, step: impl Fn(&R) + Send + Sync + 'static) -> Self {
+        self.latest_release().tasks.push(erase(step));
+        self
+    }
+
+    /// Adds assertions that must hold after every log entry. They run at the first replica that
+    /// applies it, so the state has every write that any client has been told of.
+    pub fn invariant(mut self, assert: impl Fn(&S) + Send + Sync + 'static) -> Self {
+        self.latest_release().invariants.push(erase(assert));
+        self
+    }
+
+    /// Adds assertions that must come true at every replica once the faults and the clients have
+    /// ended. We retry them for a simulated minute, or for the [`duration`](Self::duration) if that
+    /// is longer.
+    pub fn eventually(mut self, assert: impl Fn(&S) + Send + Sync + 'static) -> Self {
+        self.latest_release().goals.push(erase(assert));
+        self
+    }
+
+    /// Compares the replicas by this view of their states. The order of its lists counts, so it
+    /// must not have a `HashSet`. In an upgrade, give both releases a view, or neither.
+    pub fn compare<V: Serialize>(mut self, view: impl Fn(&S) -> V + Send + Sync + 'static) -> Self {
+        self.latest_release().digest =
+            erase(move |state| digest(&view(state)).map_err(|error| error.to_string()));
+        self
+    }
+
+    /// Starts with this release, and [upgrades](crate#two-releases) to `new` during the faults.
+    /// Each release has its own clients, tasks and assertions, and those that you add afterwards
+    /// belong to the new one. All other settings apply to both.
+    ///
+    /// # Panics
+    /// If that makes more than two releases, or if the old one has an
+    /// [`eventually`](Self::eventually), which would never run.
+    pub fn upgrade_to<NewR, NewS>(mut self, new: Simulation<NewR, NewS>) -> Simulation<NewR, NewS> {
+        assert!(self.latest_release().goals.is_empty(), "give `eventually` to the new release");
+        let old = self.plan;
+        let new = new.plan;
+        assert!(!old.has_upgrade() && !new.has_upgrade(), "simulate one upgrade at a time");
+        let plan = Plan {
+            releases: old.releases.into_iter().chain(new.releases).collect(),
+            seeds: new.seeds.or(old.seeds),
+            voters: new.voters.or(old.voters),
+            learners: new.learners.or(old.learners),
+            wrong_clocks: new.wrong_clocks.or(old.wrong_clocks),
+            duration: new.duration.or(old.duration),
+            configure: old.configure.into_iter().chain(new.configure).collect(),
+        };
+        Simulation { plan, types: PhantomData }
+    }
+
+    /// The seeds to run. Default: `0..20`. The environment overrides this: `SEEDS=500` runs
+    /// `0..500`, and `SEED=7` runs that one, and prints its whole story.
+    pub fn seeds(mut self, seeds: Range<u64>) -> Self {
+        self.plan.seeds = Some(seeds);
+        self
+    }
+
+    /// The number of voters. With fewer than three, none is replaced. Default: 3.
+    pub fn voters(mut self, count: usize) -> Self {
+        self.plan.voters = Some(count);
+        self
+    }
+
+    /// The number of learners. Default: 0.
+    pub fn learners(mut self, count: usize) -> Self {
+        self.plan.learners = Some(count);
+        self
+    }
+
+    /// On this many machines, the [`wall_clock`](crate::wall_clock) keeps jumping to a time that is
+    /// up to an hour off, until the faults end. Default: 0.
+    pub fn wrong_clocks(mut self, count: usize) -> Self {
+        self.plan.wrong_clocks = Some(count);
+        self
+    }
+
+    /// For how much simulated time there are faults. Default: 15 s, or 25 s with an upgrade.
+    pub fn duration(mut self, duration: Duration) -> Self {
+        self.plan.duration = Some(duration);
+        self
+    }
+
+    /// Changes the replicas' settings. Ours are the defaults, except that calls time out after one
+    /// or two seconds, and that most seeds take snapshots very early.
+    pub fn config(mut self, change: impl Fn(&mut Config) + Send + Sync + 'static) -> Self {
+        self.plan.configure.push(Box::new(change));
+        self
+    }
+
+    /// Runs the seeds.
+    ///
+    /// # Panics
+    /// With the explanation of the first seed that fails, and as [`try_run`](Self::try_run) does.
+    #[track_caller]
+    pub fn run(self) {
+        if let Err(failure) = self.try_run() {
+            panic!("{failure}");
+        }
+    }
+
+    /// Like [`run`](Self::run), but for a test that expects a failure.
+    ///
+    /// # Errors
+    /// The first seed that fails.
+    ///
+    /// # Panics
+    /// If there is no voter or no seed, if a release has no client, if `SEED` or `SEEDS` is not a
+    /// number, or if your code blocks the simulator's real thread for a minute.
+    pub fn try_run(self) -> Result<(), Failure> {
+        seeds::run_all(&Arc::new(self.plan))
+    }
+
+    /// Not part of the public API. Runs one seed, only once.
+    #[doc(hidden)]
+    pub fn report(self, seed: u64, is_traced: bool) -> Report {
+        seeds::report(&Arc::new(self.plan), seed, is_traced)
+    }
+}
+
+impl<R, S> Debug for Simulation<R, S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Simulation").field("seeds", &self.plan.seeds).finish_non_exhaustive()
+    }
+}
