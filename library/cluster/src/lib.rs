@@ -71,6 +71,10 @@ pub mod store {
     pub use little_raft_codec::CodecError;
 }
 
+// Not part of the public API. The simulator checks these where it finds them in a log.
+#[doc(hidden)]
+pub use protocol::entry::{CheckResult, Digest, RoundID};
+
 // Not part of the public API. Our tests need the first two to give a handle a storage that fails or
 // hangs, and the simulator needs them to read its log. The third is for `little_raft_methods`.
 #[doc(hidden)]

@@ -33,6 +33,8 @@ pub fn simulator() -> Option<&'static dyn Simulator> {
 /// What a replica does. This package does not know its types.
 #[derive(Clone, Copy, Debug)]
 pub enum Observation<'a> {
+    /// The library does something of its own accord.
+    Acting(Action<'a>),
     /// The core is about to get this message.
     Delivering(&'a dyn Any),
     /// This message is going to the network, whether the core or the library has made it.
@@ -58,6 +60,47 @@ pub fn observe(observation: Observation<'_>) {
     if let Some(simulator) = simulator() {
         simulator.observe(observation);
     }
+}
+
+/// What a replica does outside its core, for a simulator to compare with the rule that allows it.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs)] // The variants explain their fields.
+pub enum Action<'a> {
+    /// It has encoded a packet. This leaves out the bytes of a snapshot that may follow.
+    Packs(&'a [u8]),
+    /// It decodes a packet, likewise without those bytes.
+    Unpacks(&'a [u8]),
+    /// The calling thread has written a snapshot or a backup to a file.
+    WritesSnapshot { checksum: u32 },
+    /// It is asked for a read index or a change.
+    ReceivesRequest(RequestID),
+    /// It answers with a read index.
+    GrantsRead { request: RequestID, index: usize },
+    /// It goes on to decide about a change.
+    AcceptsChange(RequestID),
+    /// It asks its core for a new membership.
+    ChangesMembers(RequestID),
+    /// It has computed the digest of its state for a round of the consistency check.
+    Digests { round: u64, release: u64, state: u64 },
+}
+
+impl Action<'_> {
+    /// Shows this to the simulator. Does nothing in a real process.
+    #[inline]
+    pub fn observe(self) {
+        observe(Observation::Acting(self));
+    }
+}
+
+/// Identifies a request for a read index or a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RequestID {
+    /// The replica that asks.
+    pub from: usize,
+    /// Differs for each start of that replica, and for each kind of request.
+    pub incarnation: u64,
+    /// Counts the requests of that incarnation.
+    pub number: u64,
 }
 
 /// Where a simulated process keeps what a real one has in a `static`.

@@ -17,7 +17,9 @@ use crate::os::volume::{SECTOR, Volume};
 use crate::os::{self, disk, network};
 use crate::program::{CLUSTER, group_dir};
 use crate::replicas::{self, ReplicaDir};
+use crate::rules::{self, QUORUM_RECOVERY, demand};
 use crate::scenario::{DATA, GroupID, STRANGER, group_name, scenario};
+use little_raft::LogId;
 use little_raft_cluster::backup::Recovery;
 use little_raft_cluster::error::NotMemberReason;
 use little_raft_cluster::{Error, Host};
@@ -44,7 +46,10 @@ struct Audit {
 
 /// Copies a machine's disk at once, and checks the copy in the background.
 pub(crate) fn begin(original: MachineID) {
-    let group = dice::within(0..scenario().groups);
+    begin_for(original, dice::within(0..scenario().groups));
+}
+
+pub(crate) fn begin_for(original: MachineID, group: GroupID) {
     let audit = Audit {
         original,
         group,
@@ -66,13 +71,19 @@ pub(crate) fn begin_recovery() {
     let is_original = |machine: &MachineID| !replicas::dir(group, *machine).is_idle_copy;
     let has_started = |machine: &MachineID| replicas::dir(group, *machine).id.is_some();
     let machines = dice::sample(scenario().machines().filter(is_original).filter(has_started), 0.7);
+    begin_recovery_from(machines, group);
+}
+
+pub(crate) fn begin_recovery_from(machines: Vec<MachineID>, group: GroupID) {
+    let committed = logs::with(group, |logs| logs.last_committed());
     let (volume, dirs) = gather(&machines, group, Volume::after_power_cut);
     let applied = history::with(group, |history| history.applied);
     run_on_spare(move || {
         disk::with(machine(), |disk| disk.volume = volume);
         match for_release!(true, recover(&dirs, group, Recovery::from_quorum())) {
-            Ok(state) => {
-                count("recoveries from a quorum");
+            Ok((state, last)) => {
+                check_recovered(group, state, last);
+                demand!(last >= committed, QUORUM_RECOVERY, "{last:?} is before {committed:?}");
                 check!(state.count >= applied, DURABLE, "{machines:?} lack some of {applied}");
             }
             Err(error) => {
@@ -94,7 +105,7 @@ pub(crate) fn recover_before_fatal_command() -> Option<Summary> {
         let recovery = Recovery::from_quorum().before_fatal_command();
         let result = for_release!(true, recover(&dirs, 0, recovery));
         trace!("recovers {result:?}");
-        slot.set(result.ok());
+        slot.set(result.ok().map(|(state, _)| state));
     });
     while Rc::strong_count(&recovered) > 1 {
         scheduler::sleep(scenario().election_timeout());
@@ -118,8 +129,18 @@ fn gather(
     (volume, dirs)
 }
 
-fn recover<S: Release>(dirs: &[String], group: GroupID, recovery: Recovery) -> io::Result<Summary> {
-    Ok(S::recover(dirs, group, recovery, true)?.state.summary())
+fn recover<S: Release>(
+    dirs: &[String], group: GroupID, recovery: Recovery,
+) -> io::Result<(Summary, LogId)> {
+    let recovered = S::recover(dirs, group, recovery, true)?;
+    Ok((recovered.state.summary(), recovered.last))
+}
+
+fn check_recovered(group: GroupID, state: Summary, last: LogId) {
+    rules::with(group, |evidence| evidence.check_recovered(last));
+    if let Some(expected) = logs::with(group, |logs| logs.state_after(last)) {
+        check!(state == expected, FOLLOWS_LOG, "we recover {state:?}, not {expected:?}");
+    }
 }
 
 /// Runs an audit in the background, on a machine that reaches no other.
@@ -176,9 +197,7 @@ impl Audit {
         let last = recovered.last;
         let has_all = state.count >= self.floors.shown && last.index >= self.persisted.applied;
         check!(has_all, DURABLE, "we recover {state:?} at {last:?} after {:?}", self.floors);
-        if let Some(expected) = logs::with(self.group, |logs| logs.state_after(last)) {
-            check!(state == expected, FOLLOWS_LOG, "we recover {state:?}, not {expected:?}");
-        }
+        check_recovered(self.group, state, last);
         Ok(())
     }
 

@@ -2,12 +2,12 @@
 
 use crate::history::{self, CommandID, HEALTHY, History, Summary};
 use crate::ledger::{Item, Release, dawdle};
-use crate::logs;
 use crate::members::{self, Change};
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
 use crate::scenario::{GroupID, Kind, is_quiet, is_stormy, scenario};
+use crate::{logs, rules};
 use little_raft::{Index, ReplicaID};
 use little_raft_cluster::health::{Health, Phase};
 use little_raft_cluster::{Error, Handle, Pending};
@@ -55,6 +55,10 @@ pub(crate) trait AnyClient {
 
     /// Whether a read succeeds.
     fn read_one(&self) -> bool;
+
+    fn read_locally(&self);
+
+    fn take_snapshot(&self);
 
     fn health(&self) -> Health;
 
@@ -263,6 +267,9 @@ impl<S: Release> Client<S> {
             stopwatch.check(2);
             return false;
         };
+        rules::with(self.group, |evidence| {
+            evidence.check_read(self.handle.id(), stopwatch.began_at)
+        });
         let is_recent = state.count >= floor;
         check!(is_recent, "reads are linearizable", "{floor} were applied, but we read {state:?}");
         history::with(self.group, |history| self.show(history, state));
@@ -291,6 +298,7 @@ impl<S: Release> Client<S> {
         if self.accept(result, "snapshots on request") == Some(Ok(()))
             && history::floors(self.group).erasures == self.erasures
         {
+            rules::with(self.group, |evidence| evidence.check_snapshot_call(shown));
             history::with(self.group, |history| {
                 let floors = history.own_floors();
                 floors.in_snapshot = floors.in_snapshot.max(shown);
@@ -386,6 +394,14 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn read_one(&self) -> bool {
         self.read()
+    }
+
+    fn read_locally(&self) {
+        let _ = self.read_stale(0);
+    }
+
+    fn take_snapshot(&self) {
+        self.snapshot();
     }
 
     fn health(&self) -> Health {

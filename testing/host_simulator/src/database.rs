@@ -3,11 +3,11 @@
 
 use crate::history::{self, FOLLOWS_LOG, Summary};
 use crate::ledger::{Item, Ledger, New, NewCommand, Release, dawdle};
-use crate::logs;
 use crate::os::dice::chance;
 use crate::os::scheduler::{self, check, count, is_alive, machine};
 use crate::replica_loop::APPLY_PANICS_ON;
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
+use crate::{audit, logs, program};
 use little_raft::Term;
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_cluster::storage::write_atomically;
@@ -17,8 +17,10 @@ use little_raft_cluster::{Position, SnapshotWriter, State, Store, StoreResult};
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, encode};
 use little_raft_system::files;
+use little_raft_testkit::engine::preempt_soon;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Calls a function that is generic over [`Release`], for the type that this run uses.
 macro_rules! for_release {
@@ -89,6 +91,10 @@ impl Database {
         count("failures of a store");
         scheduler::with_process(scheduler::process(), |process| process.errors += 1);
         self.state = New::with(Ledger::wrong(self.group));
+        // A reader waits for our lock, and gets its chance as soon as the library lets go of it.
+        program::call(machine(), self.group, "client", |client| client.read_locally());
+        scheduler::sleep(Duration::from_millis(1));
+        preempt_soon();
         Err(io::Error::other("the store has failed"))
     }
 }
@@ -139,6 +145,12 @@ impl Store for Database {
     }
 
     fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+        // Only for this moment does a group exist whose store still has the position of a backup.
+        let is_joining =
+            self.position.is_some_and(|it| !it.is_in_group()) && position.is_in_group();
+        if is_joining && is_alive() && scenario().machines().contains(&machine()) {
+            audit::begin_for(machine(), self.group);
+        }
         self.position = Some(position);
         if sync || chance(0.1) { Ok(self.save()?) } else { Ok(()) }
     }

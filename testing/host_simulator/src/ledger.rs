@@ -7,11 +7,13 @@ use crate::os::{self, dice};
 use crate::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
 use little_raft_cluster::State;
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
-use serde::{Deserialize, Serialize};
-use std::cell::Cell;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 
 thread_local! {
+    static SERIALIZED: RefCell<BTreeMap<ThreadID, Content>> = RefCell::default();
     /// The thread whose next command panics halfway.
     pub(crate) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
     /// The machine on which the next command makes the state differ from the others.
@@ -42,6 +44,7 @@ pub(crate) trait Release: little_raft_cluster::Store<Outcome = Summary> + Sized 
 }
 
 #[derive(Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub(crate) struct Ledger {
     pub(crate) group: GroupID,
     count: usize,
@@ -160,6 +163,35 @@ impl Ledger {
             });
         }
         after
+    }
+}
+
+/// What a snapshot has in it.
+#[derive(Clone, Copy)]
+pub(crate) struct Content {
+    pub(crate) group: GroupID,
+    pub(crate) hash: u64,
+    pub(crate) is_rotten: bool,
+}
+
+/// The ledger that the calling thread has serialized last.
+pub(crate) fn last_serialized() -> Option<Content> {
+    SERIALIZED.with_borrow(|all| all.get(&scheduler::thread()).copied())
+}
+
+// With `remote = "Self"`, serde derives plain functions, which these two call.
+impl Serialize for Ledger {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let content =
+            Content { group: self.group, hash: self.hash, is_rotten: self.rotten_on.is_some() };
+        SERIALIZED.with_borrow_mut(|all| all.insert(scheduler::thread(), content));
+        Ledger::serialize(self, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Ledger {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Ledger, D::Error> {
+        Ledger::deserialize(deserializer)
     }
 }
 

@@ -30,6 +30,7 @@
 //! | a healthy quorum can be repaired | after the faults, the group is bootstrapped, `add_voter` replaces lost members, joiners join, and removed replicas are fenced |
 //! | a healthy quorum serves | after the faults, and while a minority stays faulty, every healthy member answers writes and reads, says that it is serving, and compacts its log |
 //! | trouble costs what we promise | each [`Situation`] has a figure to meet, such as the longest wait for a write |
+//! | each of the [`RULES`] | packets, entries, snapshots, read indexes, promotions, digests, fences and the log that `recover` picks are compared with what has really happened, whether or not a client would notice |
 //! | nothing panics | not even on damaged files |
 //! | threads come to rest | none spins, and all end once their host has stopped |
 //!
@@ -40,17 +41,18 @@
 // 1. The testkit's `engine` models threads, disks and the network. `scenario` draws a kind of run.
 // 2. `history` checks the order of commands, and `ledger` is the state that reports to it.
 //    `database` turns that into a `Store`.
-// 3. `replicas`, `logs` and `members` check the rest. `clients` make calls, and `program` runs them
-//    on a host.
+// 3. `replicas`, `logs`, `rules` and `members` check the rest. `clients` make calls, and `program`
+//    runs them on a host.
 // 4. `replica_loop` looks at the cores, and `traffic` records their messages.
 // 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, `service` demands a recovery,
-//    `stories` and `situations` make more trouble, and `phases` directs them all.
+//    `stories`, `situations` and `laggards` make more trouble, and `phases` directs them all.
 // 6. `services` stand apart from all that, and only use the testkit's public API.
 mod audit;
 mod bootstrap;
 mod clients;
 mod database;
 mod history;
+mod laggards;
 mod ledger;
 mod logs;
 mod members;
@@ -61,6 +63,7 @@ mod phases;
 mod program;
 mod replica_loop;
 mod replicas;
+mod rules;
 mod scenario;
 mod service;
 mod services;
@@ -69,6 +72,7 @@ mod stories;
 mod traffic;
 
 pub use os::scheduler::Report;
+pub use rules::RULES;
 pub use scenario::Situation;
 pub use services::Service;
 pub use traffic::{Event, Record};

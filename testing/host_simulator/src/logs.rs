@@ -18,7 +18,7 @@ use std::sync::Arc;
 pub(crate) use little_raft_testkit::engine::settings::Raft;
 
 /// Every log begins with a snapshot of the initial state, which ends here.
-const ORIGIN: LogId = LogId { term: 0, index: 1 };
+pub(crate) const ORIGIN: LogId = LogId { term: 0, index: 1 };
 
 #[derive(Default)]
 pub(crate) struct Logs {
@@ -49,12 +49,14 @@ struct Entry {
     transitions: Arc<Vec<Transition>>,
     commands: Vec<CommandID>,
     membership: Option<Arc<Membership>>,
+    /// The latest membership up to here, unless that is still the initial one.
+    in_effect: Option<Arc<Membership>>,
     state: Summary,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct Leader {
-    id: ReplicaID,
+    pub(crate) id: ReplicaID,
     pub(crate) machine: MachineID,
 }
 
@@ -108,6 +110,34 @@ impl Logs {
 
     pub(crate) fn membership(&self) -> Option<Arc<Membership>> {
         self.memberships.last().map(|committed| committed.membership.clone())
+    }
+
+    pub(crate) fn is_committed(&self, id: LogId) -> bool {
+        self.committed.get(id.index) == Some(&id)
+    }
+
+    /// The ID of this entry, if some log has had it right after `previous`.
+    pub(crate) fn follow(
+        &self, previous: LogId, entry: &little_raft::Entry<Transition>,
+    ) -> Option<LogId> {
+        let id = LogId { term: entry.term, index: previous.index + 1 };
+        let known = self.entries.get(&id)?;
+        let is_same = known.previous == previous
+            && known.membership == entry.membership
+            && known.transitions == entry.transitions;
+        is_same.then_some(id)
+    }
+
+    pub(crate) fn membership_at(&self, id: LogId) -> Option<&Membership> {
+        self.entries.get(&id)?.in_effect.as_deref().or(self.initial_members.as_deref())
+    }
+
+    /// Whether some replicas are a quorum at any entry from `first` to `last`.
+    pub(crate) fn is_quorum(
+        &self, first: Index, last: LogId, is_in: impl Fn(ReplicaID) -> bool,
+    ) -> bool {
+        let entries = self.ancestry(last).take_while(|id| id.index >= first);
+        entries.filter_map(|id| self.membership_at(id)).any(|it| it.reached_by_quorum(&is_in))
     }
 
     /// The memberships that a future leader could have to work with.
@@ -214,11 +244,8 @@ impl Logs {
         let mut previous = raft.log.id(after).unwrap_or_default();
         while let Some(entry) = raft.log.entry(previous.index + 1) {
             let id = LogId { term: entry.term, index: previous.index + 1 };
-            if let Some(known) = self.entries.get(&id) {
-                let is_same = known.previous == previous
-                    && known.membership == entry.membership
-                    && encoded_commands(&known.transitions)
-                        .eq(encoded_commands(&entry.transitions));
+            if self.entries.contains_key(&id) {
+                let is_same = self.follow(previous, entry).is_some();
                 check!(is_same, LOG_MATCHING, "two logs differ at or before {id:?}");
             } else {
                 let commands =
@@ -228,8 +255,12 @@ impl Logs {
                     commands.iter().fold(before, |state, id| history.after(state, *id))
                 });
                 let little_raft::Entry { transitions, membership, .. } = entry.clone();
-                self.entries
-                    .insert(id, Entry { previous, transitions, commands, membership, state });
+                let in_effect =
+                    membership.clone().or_else(|| self.entries.get(&previous)?.in_effect.clone());
+                self.entries.insert(
+                    id,
+                    Entry { previous, transitions, commands, membership, in_effect, state },
+                );
             }
             previous = id;
         }

@@ -203,6 +203,13 @@ fn audit_rare_renames(machine: MachineID) {
     });
 }
 
+/// While a leader's snapshot replaces a log, the disk has files of both.
+pub(crate) fn audit_next_write(machine: MachineID, group: GroupID) {
+    trap(machine, Some(Call::Write), one_of([0, 0, 1, 2]), move || {
+        audit::begin_for(machine, group)
+    });
+}
+
 /// Starts an audit every so often.
 pub(crate) fn run_audits() {
     scenario().machines().for_each(audit_rare_renames);

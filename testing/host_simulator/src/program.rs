@@ -9,6 +9,7 @@ use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::trace;
 use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, machine, now};
+use crate::rules::{FENCE, demand};
 use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use crate::{logs, replicas};
 use little_raft::ReplicaID;
@@ -236,7 +237,6 @@ fn run_replica<S: Release>(
 /// Checks that a replica was fenced for a good reason, and erases it sooner or later.
 fn on_fenced(host: &Host, group: GroupID, id: ReplicaID, reason: FenceReason) -> io::Result<()> {
     trace!("is fenced in g{group}: {reason:?}");
-    count("fenced replicas");
     let dir = replicas::dir(group, machine());
     let mut ids = dir.former_ids.iter().chain(&dir.id).chain([&id]);
     let has_reason = logs::with(group, |logs| match reason {
@@ -245,7 +245,7 @@ fn on_fenced(host: &Host, group: GroupID, id: ReplicaID, reason: FenceReason) ->
         FenceReason::Diverged => dir.is_rotten,
         _ => false,
     });
-    check!(has_reason, HEALTHY, "replica {id} is fenced as {reason:?}");
+    demand!(has_reason, FENCE, "replica {id} is fenced as {reason:?}");
     with(machine(), |machine| machine.fenced = Some(reason));
     replicas::with(group, |replicas| {
         let own = replicas.dir(machine());
@@ -260,6 +260,7 @@ fn on_fenced(host: &Host, group: GroupID, id: ReplicaID, reason: FenceReason) ->
 
 fn erase(host: &Host, group: GroupID) -> io::Result<()> {
     forget_promises(machine(), group);
+    replicas::with(group, |replicas| replicas.dir(machine()).is_initialized = false);
     host.erase(&group_name(group))?;
     if is_alive() {
         count("erased directories");

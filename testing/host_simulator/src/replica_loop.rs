@@ -3,9 +3,9 @@
 use crate::ledger::{DOOMED, PlannedPanic};
 use crate::logs::{self, Persisted, Raft};
 use crate::os::scheduler::{self, MachineID, Time, count, is_alive, machine, now, trace};
-use crate::replicas;
 use crate::scenario::{GroupID, STRANGER, is_stormy, scenario};
 use crate::traffic::{self, Event};
+use crate::{replicas, rules};
 use little_raft_system::simulator::{LoadedReplica, Observation};
 use little_raft_testkit::engine::replica_loop::raft_of;
 use little_raft_testkit::engine::settings::Observer;
@@ -33,6 +33,7 @@ impl Observer for Checks {
     }
 
     fn observe(&self, observation: Observation<'_>) {
+        rules::observe(observation);
         traffic::on_traffic(observation);
     }
 }
@@ -51,6 +52,7 @@ fn on_loaded(raft: &Raft, group: GroupID) -> ControlFlow<()> {
     }
     if is_ours() && is_alive() {
         traffic::on_core(raft, Some(Event::Loaded));
+        rules::with(group, |evidence| evidence.on_loaded(raft));
         logs::with(group, |logs| logs.check_loaded(raft));
         replicas::with(group, |replicas| {
             let former_ids = replicas.dir(machine()).former_ids.clone();
@@ -81,6 +83,7 @@ fn iterate(
         return result;
     }
     logs::with(group, |logs| logs.observe(raft, earlier_commit, began_at));
+    rules::with(group, |evidence| evidence.check_iteration(raft, earlier_commit));
     if result.is_ok() && is_alive() {
         traffic::on_core(raft, Some(Event::Iterated));
         let persisted = Persisted::of(raft);

@@ -25,8 +25,8 @@ pub(crate) type GroupID = usize;
 pub(crate) const FIRST_CLONE: MachineID = 50;
 pub(crate) const STRANGER: MachineID = 99;
 
-/// A trouble for which the library promises a figure. It takes three hosts with the default
-/// timeouts, and no other faults.
+/// A trouble for which the library promises a figure, or that random faults seldom bring about. It
+/// takes three hosts with the default timeouts, and no other faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
 pub enum Situation {
@@ -66,6 +66,23 @@ pub enum Situation {
     RollingRestart,
     /// The same with 100 groups, which takes minutes.
     LargeRollingRestart,
+    /// The leader diverges while a voter lags, which may be the only one that is right. It never
+    /// gets a wrong state.
+    Dispute,
+    /// The same, but the third voter is down, so nobody contradicts the leader. **It still fails.**
+    UnwitnessedDivergence,
+    /// A voter installs a snapshot, is elected, and serves another replica that is behind.
+    RelayedSnapshot,
+    /// A deposed leader has the longest log. `recover` passes it over, and a snapshot replaces it.
+    ConflictingLogs,
+    /// Logs in tiny segments are compacted and replaced, and would survive a power cut throughout.
+    TornWrites,
+    /// A voter gets an old copy of its disk back, and is fenced.
+    RolledBackDisk,
+    /// A voter is erased and told to bootstrap alone, and yields to its old group.
+    ErasedMember,
+    /// The group is erased while a member is off, and its name is used again.
+    DeletedGroup,
 }
 
 /// `nemesis` shows what each does.
@@ -181,12 +198,23 @@ pub(crate) fn scenario() -> Rc<Scenario> {
 }
 
 pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
-    use Situation::{ElectionStorm, ForeignStore, LargeRollingRestart, LargeWrites, SnapshotStorm};
+    use Situation::*;
     let mut scenario = Scenario::usual();
-    // The first is always the same, and the others take as long as dozens of runs.
-    let left_out = [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart, LargeWrites];
+    // The first is always the same, the second fails, and the others take as long as dozens of runs.
+    let left_out = [
+        ForeignStore,
+        UnwitnessedDivergence,
+        ElectionStorm,
+        SnapshotStorm,
+        LargeRollingRestart,
+        LargeWrites,
+    ];
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
+    // These are cheap, and reach rules that little else does.
+    let drawn = drawn.or(maybe(any([Dispute, RelayedSnapshot, ConflictingLogs]), 0.08));
+    // The specification knows of no disk that goes back.
+    let drawn = drawn.filter(|it| !is_recorded || *it != RolledBackDisk);
     if let Some(situation) = situation.or(drawn) {
         scenario.prepare(situation);
     }
@@ -295,6 +323,24 @@ impl Scenario {
                 self.max_burst = 1;
                 self.config.snapshot_bytes = 8 << 10;
                 self.config.consistency_check_interval = None;
+            }
+            Situation::Dispute
+            | Situation::UnwitnessedDivergence
+            | Situation::RelayedSnapshot
+            | Situation::ConflictingLogs => {
+                self.spares = usize::from(situation == Situation::RelayedSnapshot);
+                self.config.catch_up_bytes = one_of([1, 64 << 10]);
+                // Few other runs begin with a backup.
+                self.has_one_offer = true;
+                self.bootstraps_by_call = true;
+            }
+            // The hardest copy to tell from its original is one that lacks no entry.
+            Situation::RolledBackDisk => self.config.consistency_check_interval = None,
+            Situation::TornWrites => {
+                self.small_limits = 0.9;
+                self.state_bytes = one_of([0, 5000]);
+                self.command_bytes = 2000;
+                self.config.snapshot_bytes = 0;
             }
             Situation::LargeWrites => self.command_bytes = 2 << 20,
             Situation::SnapshotStorm => {

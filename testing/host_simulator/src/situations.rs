@@ -1,7 +1,6 @@
 //! The troubles for which the library promises more than to recover sooner or later. Each begins
 //! with three healthy hosts that have the default timeouts, and checks the promised figure.
 
-use crate::audit;
 use crate::clients::AnyClient;
 use crate::history::{self, DURABLE};
 use crate::ledger::{FATAL_FROM, HANGS_ON};
@@ -14,6 +13,7 @@ use crate::os::{dice, disk, network};
 use crate::program::{self, group_dir};
 use crate::scenario::{Fault, GroupID, Situation, scenario, set_quiet};
 use crate::service::{expect, expect_service};
+use crate::{audit, laggards, stories};
 use little_raft::Term;
 use little_raft_cluster::health::Phase;
 use std::collections::BTreeSet;
@@ -21,18 +21,19 @@ use std::time::Duration;
 
 const IN_TIME: &str = "trouble costs what we promise";
 /// The machine that is not an initial member, if there is one.
-const SPARE: MachineID = 4;
+pub(crate) const SPARE: MachineID = 4;
 
-const fn seconds(count: u64) -> Duration {
+pub(crate) const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-const fn millis(count: u64) -> Duration {
+pub(crate) const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
 pub(crate) fn play(situation: Situation) {
     count("situations");
+    let voters = BTreeSet::from([1, 2, 3]);
     match situation {
         Situation::SlowDisks => slow_disks(),
         Situation::SlowLeaderDisk => slow_leader_disk(),
@@ -51,10 +52,18 @@ pub(crate) fn play(situation: Situation) {
         Situation::ElectionStorm => election_storm(),
         Situation::SnapshotStorm => snapshot_storm(),
         Situation::RollingRestart | Situation::LargeRollingRestart => rolling_restart(),
+        Situation::Dispute => laggards::dispute(),
+        Situation::UnwitnessedDivergence => laggards::unwitnessed_divergence(),
+        Situation::RelayedSnapshot => laggards::relayed_snapshot(),
+        Situation::ConflictingLogs => laggards::conflicting_logs(),
+        Situation::TornWrites => laggards::torn_writes(),
+        Situation::RolledBackDisk => stories::roll_back(&voters),
+        Situation::ErasedMember => stories::erase_one_member(&voters),
+        Situation::DeletedGroup => stories::delete_group(&voters, &voters),
     }
 }
 
-fn leader_of(group: GroupID) -> MachineID {
+pub(crate) fn leader_of(group: GroupID) -> MachineID {
     logs::with(group, |logs| logs.latest_leader()).expect("the group has served")
 }
 
@@ -62,7 +71,7 @@ fn term_of(group: GroupID) -> Term {
     logs::with(group, |logs| logs.last_committed().term)
 }
 
-fn any_follower() -> MachineID {
+pub(crate) fn any_follower() -> MachineID {
     dice::any((1..=3).filter(|machine| *machine != leader_of(0))).expect("there are two")
 }
 
@@ -71,7 +80,9 @@ fn set_fsyncs(time: Duration) {
 }
 
 /// How long a call takes, including any attempts that fail.
-fn time_of(machine: MachineID, group: GroupID, call: fn(&dyn AnyClient) -> bool) -> Duration {
+pub(crate) fn time_of(
+    machine: MachineID, group: GroupID, call: fn(&dyn AnyClient) -> bool,
+) -> Duration {
     let began = now();
     while program::ask(machine, group, call) != Some(true) {
         check!(now() - began < seconds(45), IN_TIME, "m{machine} of g{group} fails its calls");
@@ -80,11 +91,11 @@ fn time_of(machine: MachineID, group: GroupID, call: fn(&dyn AnyClient) -> bool)
     now() - began
 }
 
-fn time_of_write(machine: MachineID) -> Duration {
+pub(crate) fn time_of_write(machine: MachineID) -> Duration {
     time_of(machine, 0, |client| client.write_one())
 }
 
-fn keep_writing(machine: MachineID, time: Duration) {
+pub(crate) fn keep_writing(machine: MachineID, time: Duration) {
     let end = now() + time;
     while now() < end {
         time_of_write(machine);
@@ -92,7 +103,7 @@ fn keep_writing(machine: MachineID, time: Duration) {
     }
 }
 
-fn make_leader_of_all(machine: MachineID) {
+pub(crate) fn make_leader_of_all(machine: MachineID) {
     for group in 0..scenario().groups {
         while leader_of(group) != machine {
             program::ask(machine, group, move |client| client.change(&Change::Transfer(machine)));
@@ -251,6 +262,7 @@ fn late_requests() {
         make_leader_of_all(1);
         let end = now() + seconds(8);
         network::with(|wires| wires.link(2, 1).stalls_until = end);
+        program::call(2, 0, "client", |client| _ = client.write_one());
         program::ask(2, 0, |client| client.change(&Change::Transfer(3)));
         make_leader_of_all(1);
         scheduler::sleep_until(end + seconds(1));
@@ -292,7 +304,7 @@ fn priority() {
     expect_leader(3);
 }
 
-fn throttle_links_to_spare(time_per_byte: Duration, lag: Duration) {
+pub(crate) fn throttle_links_to_spare(time_per_byte: Duration, lag: Duration) {
     for member in 1..=3 {
         for (from, to) in [(member, SPARE), (SPARE, member)] {
             network::with(|wires| {
@@ -306,7 +318,7 @@ fn throttle_links_to_spare(time_per_byte: Duration, lag: Duration) {
     }
 }
 
-fn add_spare(group: GroupID) {
+pub(crate) fn add_spare(group: GroupID) {
     program::call(1, group, "operator", |client| client.change(&Change::AddLearner(SPARE)));
 }
 

@@ -45,17 +45,17 @@ pub(crate) fn tell_one() {
     }
 }
 
-fn switch_off(machine: MachineID) {
+pub(crate) fn switch_off(machine: MachineID) {
     os::machines::with(machine, |machine| machine.off_until = NEVER);
     scheduler::processes_on(machine).into_iter().for_each(os::kill);
 }
 
-fn switch_on(machine: MachineID) {
+pub(crate) fn switch_on(machine: MachineID) {
     os::machines::with(machine, |machine| machine.off_until = Time::ZERO);
 }
 
 /// Waits until the replicas on these machines are fenced.
-fn expect_fenced(machines: &BTreeSet<MachineID>, reason: FenceReason) {
+pub(crate) fn expect_fenced(machines: &BTreeSet<MachineID>, reason: FenceReason) {
     expect(MISTAKES, || {
         let running =
             machines.iter().filter(|it| program::with(**it, |it| it.fenced != Some(reason)));
@@ -66,7 +66,7 @@ fn expect_fenced(machines: &BTreeSet<MachineID>, reason: FenceReason) {
 /// A voter gets an old copy of its disk back, and meets only one peer that remembers more. That
 /// peer has been restarted since, and lacks the latest writes too. With three voters, the two would
 /// be a quorum.
-fn roll_back(voters: &BTreeSet<MachineID>) {
+pub(crate) fn roll_back(voters: &BTreeSet<MachineID>) {
     let victim = dice::any(voters.iter().copied()).expect("there are three");
     let peer = dice::any(voters.iter().copied().filter(|it| *it != victim)).expect("or more");
     let image = if chance(0.5) {
@@ -122,13 +122,7 @@ fn diverge(voters: &BTreeSet<MachineID>) {
         switch_off(absent);
         scheduler::sleep(SETTLING_TIME);
     }
-    trace!("the state of m{victim} diverges");
-    replicas::with(0, |replicas| replicas.dir(victim).is_rotten = true);
-    ROTS_ON.set(Some(victim));
-    while ROTS_ON.get().is_some() {
-        program::call(victim, 0, "client", |client| client.write_or_read());
-        scheduler::sleep(scenario().config.heartbeat_interval);
-    }
+    rot(victim);
     if let Some(absent) = absent {
         scheduler::sleep(dice::up_to(SETTLING_TIME));
         switch_on(absent);
@@ -143,6 +137,17 @@ fn diverge(voters: &BTreeSet<MachineID>) {
     expect_service(&BTreeSet::new());
 }
 
+/// Returns once the state of this machine differs from all others.
+pub(crate) fn rot(victim: MachineID) {
+    trace!("the state of m{victim} diverges");
+    replicas::with(0, |replicas| replicas.dir(victim).is_rotten = true);
+    ROTS_ON.set(Some(victim));
+    while ROTS_ON.get().is_some() {
+        program::call(victim, 0, "client", |client| client.write_or_read());
+        scheduler::sleep(scenario().config.heartbeat_interval);
+    }
+}
+
 /// The only initial member is replaced by an empty machine with the same name and the same command.
 fn wipe_sole_initial_member() {
     count("wiped sole initial members");
@@ -151,7 +156,7 @@ fn wipe_sole_initial_member() {
 }
 
 /// One voter is erased while the others go on, and is then told to bootstrap alone.
-fn erase_one_member(voters: &BTreeSet<MachineID>) {
+pub(crate) fn erase_one_member(voters: &BTreeSet<MachineID>) {
     count("erased members");
     let victim = dice::any(voters.iter().copied()).expect("there are three");
     erase_on(&[victim].into());
@@ -166,7 +171,7 @@ fn erase_one_member(voters: &BTreeSet<MachineID>) {
 
 /// The group is stopped and erased under load, if possible while a member is off. That straggler
 /// comes back before or after one of the others has bootstrapped the next group of that name.
-fn delete_group(members: &BTreeSet<MachineID>, voters: &BTreeSet<MachineID>) {
+pub(crate) fn delete_group(members: &BTreeSet<MachineID>, voters: &BTreeSet<MachineID>) {
     count("deleted groups");
     let can_be_absent = |machine: &MachineID| voters.len() >= 2 || !voters.contains(machine);
     let absent = BTreeSet::from_iter(dice::any(members.iter().copied().filter(can_be_absent)));

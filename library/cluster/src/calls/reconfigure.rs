@@ -8,6 +8,7 @@ use crate::protocol::message::{Change, ChangeError, ChangeID, Output, PeerMessag
 use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
 use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
+use little_raft_system::simulator::Action;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 
@@ -78,6 +79,7 @@ impl Reconfigurer {
     /// Queues a request. As for a read, the core must first have confirmed that we still lead.
     /// Otherwise we could answer from a membership that is out of date.
     pub(crate) fn on_change_request(&mut self, asked: ChangeRequest) {
+        Action::AcceptsChange(asked.id.sent_by(asked.caller)).observe();
         self.change_requests.push(asked);
     }
 
@@ -124,6 +126,7 @@ impl Reconfigurer {
                 self.request = Some((Some(id), Request::TransferLeadership(to)));
             }
             Step::ChangeMembers(Membership { voters, learners, .. }) => {
+                Action::ChangesMembers(id.sent_by(caller)).observe();
                 self.request = Some((Some(id), Request::ChangeMembers { voters, learners }));
             }
             Step::Finish(result) => {

@@ -21,6 +21,7 @@
 
 use crate::protocol::entry::{CheckResult, Digest, RoundID};
 use crate::protocol::message::DigestReport;
+use little_raft_system::simulator::Action;
 use std::time::{Duration, Instant};
 
 /// Asks for rounds while our state has changes that were never compared, and checks our digests
@@ -75,7 +76,9 @@ impl DigestVerifier {
         &mut self, DigestReport { round, digest, .. }: DigestReport, now: Instant,
     ) {
         match digest {
-            Some(digest) => {
+            Some(digest @ Digest { release, state }) => {
+                let RoundID(number) = round;
+                Action::Digests { round: number, release, state }.observe();
                 self.own = Some((round, digest));
                 self.abstentions = 0;
             }

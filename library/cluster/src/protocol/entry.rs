@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const ENTRY_BYTES: usize = 512;
 
 /// One item of a log entry.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Transition {
     /// What the core appends for each new leader.
     Noop,
@@ -102,13 +102,15 @@ pub(crate) fn last_entry<D>(log: &LogUpdate<Transition, D>) -> LogId {
 
 /// Identifies one round of the consistency check. It is random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundID(#[serde(with = "postcard::fixint::le")] pub(crate) u64);
+pub struct RoundID(#[serde(with = "postcard::fixint::le")] pub u64);
 
 /// A replica's state at the end of the entry with a `ComputeHash`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    pub(crate) release: u64,
-    pub(crate) state: u64,
+    /// Identifies the program that has computed it.
+    pub release: u64,
+    /// A hash of the state.
+    pub state: u64,
 }
 
 /// The result of a round.

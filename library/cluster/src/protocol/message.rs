@@ -11,6 +11,7 @@ use crate::api::address::Address;
 use crate::api::pending::Wakers;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
+use little_raft_system::simulator::{Action, RequestID};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -84,12 +85,24 @@ pub(crate) struct ReadRequestID {
     pub(crate) number: u64,
 }
 
+impl ReadRequestID {
+    pub(crate) fn sent_by(self, from: ReplicaID) -> RequestID {
+        RequestID { from, incarnation: self.incarnation, number: self.number }
+    }
+}
+
 /// Lets the leader recognize a change that it has heard of before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangeID {
     /// Each start of a replica draws a new one, because `number` begins at 0 again.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
+}
+
+impl ChangeID {
+    pub(crate) fn sent_by(self, from: ReplicaID) -> RequestID {
+        RequestID { from, incarnation: self.incarnation, number: self.number }
+    }
 }
 
 /// How a caller wants the group to be. It describes the goal rather than a step, so any leader can
@@ -166,12 +179,16 @@ impl PeerMessage {
     pub(crate) fn into_packet(
         self, group_id: Option<GroupID>, header: &Header,
     ) -> io::Result<Packet> {
-        Ok(Packet::new(group_id, encode_sized(&(header, &self))?))
+        let bytes = encode_sized(&(header, &self))?;
+        Action::Packs(&bytes).observe();
+        Ok(Packet::new(group_id, bytes))
     }
 
     /// Fails with a description of what was wrong with the packet.
     pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, PeerMessage), &'static str> {
         let decoded = postcard::take_from_bytes::<(Header, PeerMessage)>(&packet);
+        let tail = decoded.as_ref().map_or(0, |(_, rest)| rest.len());
+        Action::Unpacks(&packet[..packet.len() - tail]).observe();
         let ((header, mut message), rest) =
             decoded.map_err(|_| "a packet from another kind of program")?;
         if let PeerMessage::Chunk(chunk) = &mut message {

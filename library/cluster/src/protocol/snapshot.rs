@@ -14,6 +14,7 @@ use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotW
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
 use little_raft_system::files::File;
+use little_raft_system::simulator::Action;
 use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -28,10 +29,11 @@ const CHECKSUM_BYTES: usize = size_of::<u32>();
 /// Refers to the bytes of a snapshot. Clones refer to the same ones.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SnapshotData {
-    pub(crate) size: u64,
+    /// How many bytes there are.
+    pub size: u64,
     /// It has a fixed width, or the order of a `HashMap` could change the course of a simulation.
     #[serde(with = "postcard::fixint::le")]
-    pub(crate) checksum: u32,
+    pub checksum: u32,
     #[serde(skip)]
     location: Option<Location>,
 }
@@ -157,6 +159,7 @@ pub(crate) fn write_to_file(
         file.seek(SeekFrom::Start(start))?;
         let checksum = hash(&mut file)?.finalize();
         file.write_all(&checksum.to_le_bytes())?;
+        Action::WritesSnapshot { checksum }.observe();
         Ok(loss)
     });
     file.finish(result)

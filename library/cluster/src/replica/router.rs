@@ -14,6 +14,7 @@ use crate::storage::snapshot_files::SnapshotFiles;
 use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Term};
 use little_raft_system as system;
 use little_raft_system::Limit;
+use little_raft_system::simulator::Action;
 use std::collections::VecDeque;
 use std::io;
 use std::mem::take;
@@ -231,11 +232,15 @@ impl Router {
             // Calls
             PeerMessage::Forward(forward) => self.on_forward(from, forward, output),
             PeerMessage::Gap(gap) => calls.lock().writes.on_gap(gap, output),
-            PeerMessage::ReadRequest(request) => self.confirm(Unconfirmed::Read { from, request }),
+            PeerMessage::ReadRequest(request) => {
+                Action::ReceivesRequest(request.sent_by(from)).observe();
+                self.confirm(Unconfirmed::Read { from, request });
+            }
             PeerMessage::ReadIndex { request, index } => {
                 calls.lock().reads.on_read_index(request, index, &mut output.wakers);
             }
             PeerMessage::Change { id, oldest, term, change } => {
+                Action::ReceivesRequest(id.sent_by(from)).observe();
                 self.on_change(term, ChangeRequest { caller: from, id, oldest, change });
             }
             PeerMessage::Changed { id, result } => {
@@ -350,6 +355,7 @@ impl Router {
         }
         match oldest {
             Unconfirmed::Read { from, request } => {
+                Action::GrantsRead { request: request.sent_by(from), index: applied }.observe();
                 let mut output = Output::default();
                 output.send(from, PeerMessage::ReadIndex { request, index: applied });
                 self.flush(output);

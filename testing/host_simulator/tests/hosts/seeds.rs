@@ -1,6 +1,6 @@
 //! Whole hosts in the simulator. `host_simulator --seed N` shows what happens in a seed that fails.
 
-use host_simulator::{Run, Service, Situation};
+use host_simulator::{RULES, Run, Service, Situation};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -17,9 +17,13 @@ fn pass(seeds: Range<u64>) -> BTreeSet<&'static str> {
 
 #[test]
 fn hosts_keep_their_promises() {
-    let events = pass(0..25);
+    let mut events = pass(0..25);
+    events.extend(survive(Situation::Dispute, 3));
     for event in ["writes", "reads", "changes", "installed snapshots", "power cuts", "audits"] {
         assert!(events.contains(event), "there were no {event}");
+    }
+    for rule in RULES {
+        assert!(events.contains(rule), "no run has reached this {rule}");
     }
 }
 
@@ -43,7 +47,6 @@ fn hosts_keep_their_promises_under_rare_faults() {
         "lasting faults",
         "lost directories",
         "panics in apply",
-        "recoveries from a quorum",
         "refusals for lack of descriptors",
         "refusals for lack of space",
         "repairs",
@@ -95,13 +98,57 @@ fn serve(service: Service, seeds: u64) -> BTreeSet<&'static str> {
 }
 
 /// The seeds draw the kind of store, the load and the details.
-fn survive(situation: Situation, seeds: u64) {
+fn survive(situation: Situation, seeds: u64) -> BTreeSet<&'static str> {
+    let mut events = BTreeSet::new();
     for seed in 0..seeds {
         let mut run = Run::new(seed);
         run.situation = Some(situation);
         let report = run.finish();
         assert_eq!(report.violation, None, "seed {seed}");
         assert!(report.counts.contains_key("situations"));
+        events.extend(report.counts.keys());
+    }
+    events
+}
+
+#[test]
+fn a_laggard_gets_no_state_from_a_leader_that_is_contradicted() {
+    let events = survive(Situation::Dispute, 6);
+    assert!(events.contains("rule: a dispute takes two digests that differ"));
+}
+
+/// The guide admits this limit. Once it is gone, let the seeds draw this situation too.
+#[test]
+fn a_leader_that_nobody_contradicts_still_passes_its_diverged_state_on() {
+    let invariants = [0, 1, 2].map(|seed| {
+        let mut run = Run::new(seed);
+        run.situation = Some(Situation::UnwitnessedDivergence);
+        run.finish().violation.map(|violation| violation.invariant)
+    });
+    assert!(invariants.contains(&Some("rule: a state that has diverged is sent to nobody")));
+}
+
+#[test]
+fn a_leader_that_has_installed_a_snapshot_serves_another_laggard() {
+    let events = survive(Situation::RelayedSnapshot, 3);
+    assert!(events.contains("leaders that have installed a snapshot"));
+}
+
+#[test]
+fn a_log_whose_segments_are_reused_survives_torn_writes() {
+    survive(Situation::TornWrites, 2);
+}
+
+#[test]
+fn recover_prefers_a_later_term_to_a_longer_log() {
+    let events = survive(Situation::ConflictingLogs, 3);
+    assert!(events.contains("recoveries beside a longer, stale log"));
+}
+
+#[test]
+fn a_disk_that_was_rolled_back_or_erased_starts_no_second_history() {
+    for situation in [Situation::RolledBackDisk, Situation::ErasedMember, Situation::DeletedGroup] {
+        survive(situation, 1);
     }
 }
 

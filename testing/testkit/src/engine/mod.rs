@@ -12,6 +12,8 @@ pub mod replica_loop;
 pub mod settings;
 mod system;
 
+pub use system::preempt_soon;
+
 /// Runs `main` as the first simulated thread. Each run needs a new real thread, on which you first
 /// seed the [`dice`](os::dice).
 pub fn run(settings: settings::Settings, main: impl FnOnce() + 'static) -> os::scheduler::Report {

@@ -34,6 +34,11 @@ pub(crate) fn take_over(is_traced: bool) {
     }
 }
 
+/// Holds up the thread that takes one of the next locks, which is most likely the caller.
+pub fn preempt_soon() {
+    LOCKS_LEFT.set(dice::within(0..2));
+}
+
 impl Simulator for System {
     fn now(&self) -> Instant {
         EPOCH.with(|epoch| *epoch + now())

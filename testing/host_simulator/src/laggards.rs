@@ -1,0 +1,190 @@
+//! The situations in which a replica comes back after the others have compacted their logs. Random
+//! faults seldom get all their steps right. `rules` and the audits do most of the checking.
+
+use crate::history::MISTAKES;
+use crate::os::dice::{self, chance};
+use crate::os::disk::{self, Call};
+use crate::os::network;
+use crate::os::scheduler::{self, MachineID, Time, check, count, now};
+use crate::scenario::scenario;
+use crate::service::{expect, expect_repair, expect_service};
+use crate::situations::{
+    SPARE, add_spare, any_follower, keep_writing, leader_of, make_leader_of_all,
+};
+use crate::situations::{millis, seconds, throttle_links_to_spare, time_of, time_of_write};
+use crate::stories::{expect_fenced, rot, switch_off, switch_on};
+use crate::{audit, logs, program, rules};
+use little_raft_cluster::error::FenceReason;
+use little_raft_testkit::engine::faults::trap;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A log reaches back to the snapshot before the latest, so this takes two.
+fn compact(machines: &[MachineID]) {
+    for &machine in machines.iter().chain(machines) {
+        time_of_write(machine);
+        program::ask(machine, 0, |client| client.take_snapshot());
+    }
+}
+
+/// Whatever is sent to this machine until then gets lost.
+fn deafen(machine: MachineID, until: Time) {
+    scenario().machines().for_each(|other| cut(other, machine, until));
+}
+
+fn cut(from: MachineID, to: MachineID, until: Time) {
+    network::with(|wires| {
+        let link = wires.link(from, to);
+        link.cut_until = until;
+        link.is_lossy = true;
+    });
+}
+
+fn begin_write(machine: MachineID) {
+    program::call(machine, 0, "client", |client| _ = client.write_one());
+    scheduler::sleep(millis(10));
+}
+
+fn wait_until_caught_up(machine: MachineID) {
+    time_of(machine, 0, |client| client.read_one());
+}
+
+fn installs(machine: MachineID) -> usize {
+    logs::with(0, |logs| logs.installs.get(&machine).copied().unwrap_or(0))
+}
+
+/// Machine 1 leads and diverges, while machine 3 is off and falls behind its log.
+fn diverge_beside_laggard() {
+    make_leader_of_all(1);
+    switch_off(3);
+    rot(1);
+    compact(&[1, 2]);
+}
+
+/// Machine 2 contradicts the leader. It may be wrong too, so that only the laggard is right.
+pub(crate) fn dispute() {
+    diverge_beside_laggard();
+    let is_witness_right = chance(0.6);
+    if !is_witness_right {
+        rot(2);
+    }
+    scheduler::sleep(dice::up_to(seconds(10)));
+    switch_on(3);
+    keep_writing(2, seconds(20));
+    expect(MISTAKES, || {
+        let is_unnoticed =
+            scheduler::counted(rules::DISPUTE) + scheduler::counted(rules::FENCE) == 0;
+        Vec::from_iter(is_unnoticed.then(|| "nobody sees that m1 differs".into()))
+    });
+    if !is_witness_right {
+        let is_fenced = scheduler::counted(rules::FENCE) > 0;
+        check!(!is_fenced, rules::FENCE, "no two replicas agree, but one is outvoted");
+        return;
+    }
+    // This is what the guide tells an operator to do.
+    switch_off(1);
+    expect_service(&[1].into());
+    if chance(0.5) {
+        switch_on(1);
+        keep_writing(2, seconds(3));
+        expect_fenced(&[1].into(), FenceReason::Diverged);
+        expect_repair();
+    }
+}
+
+/// Machine 2 goes down before it can contradict the leader, and returns after the laggard.
+pub(crate) fn unwitnessed_divergence() {
+    diverge_beside_laggard();
+    switch_off(2);
+    switch_on(3);
+    scheduler::sleep(seconds(20));
+    switch_on(2);
+    keep_writing(2, seconds(20));
+}
+
+/// A voter misses its own write and an election, catches up, and then has to serve a learner that
+/// is even further behind.
+pub(crate) fn relayed_snapshot() {
+    throttle_links_to_spare(Duration::ZERO, millis(50));
+    add_spare(0);
+    for _ in 0..3 {
+        wait_until_caught_up(SPARE);
+        if chance(0.5) {
+            compact(&[1, 2, 3]);
+        }
+        switch_off(SPARE);
+        compact(&dice::sample(1..=3, 0.5));
+        let leader = leader_of(0);
+        let relay = any_follower();
+        let third = (1..=3).find(|it| ![leader, relay].contains(it)).expect("there are three");
+        let earlier_installs = installs(relay);
+        deafen(relay, now() + seconds(2));
+        begin_write(relay);
+        make_leader_of_all(dice::one_of([leader, third]));
+        compact(&[leader, third]);
+        wait_until_caught_up(relay);
+        if chance(0.7) {
+            make_leader_of_all(relay);
+        }
+        if leader_of(0) == relay && installs(relay) > earlier_installs {
+            count("leaders that have installed a snapshot");
+        }
+        compact(&dice::sample(1..=3, 0.3));
+        switch_on(SPARE);
+        // The log may also move on in the middle of the transfer.
+        for _ in 0..dice::one_of([0, 6]) {
+            scheduler::sleep(millis(150));
+            compact(&[leader_of(0)]);
+        }
+    }
+    expect_service(&BTreeSet::new());
+}
+
+/// A leader that is cut off fills its log, while the others commit fewer entries in a later term.
+/// We recover from each quorum, and then let a snapshot replace that log.
+pub(crate) fn conflicting_logs() {
+    make_leader_of_all(1);
+    let end = now() + seconds(4);
+    deafen(1, end);
+    cut(1, 2, end);
+    cut(1, 3, end);
+    (0..40).for_each(|_| begin_write(1));
+    time_of_write(2);
+    let [stale, current] = logs::with(0, |logs| [1, 2].map(|it| logs.persisted[&it].last));
+    if stale.index > current.index {
+        count("recoveries beside a longer, stale log");
+    }
+    for machines in [vec![1, 2], vec![3, 1], vec![2, 1, 3], vec![1]] {
+        audit::begin_recovery_from(machines, 0);
+    }
+    compact(&[2, 3]);
+    // Without one of those, nothing can be committed until the old leader has caught up.
+    let absent = BTreeSet::from_iter(dice::maybe(dice::any([2, 3]), 0.4));
+    absent.iter().copied().for_each(switch_off);
+    expect_service(&absent);
+}
+
+/// One follower after the other falls behind and catches up, and we audit the disks in the middle
+/// of their writes. Meanwhile, some snapshots fail an fsync.
+pub(crate) fn torn_writes() {
+    for _ in 0..6 {
+        let laggard = any_follower();
+        let others = Vec::from_iter((1..=3).filter(|it| *it != laggard));
+        switch_off(laggard);
+        disk::with(others[0], |disk| {
+            disk.flaky_suffix = ".state.new";
+            disk.flaky_until = now() + seconds(1);
+        });
+        for _ in 0..4 {
+            let machine = others[0];
+            trap(machine, Some(Call::Sync), 0, move || audit::begin(machine));
+            compact(&others);
+        }
+        switch_on(laggard);
+        wait_until_caught_up(laggard);
+        for _ in 0..3 {
+            trap(laggard, Some(Call::Write), 0, move || audit::begin(laggard));
+            time_of_write(laggard);
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Compares what a replica sends, stores and decides with what has really happened.
+//!
+//! A leader that answers a read too early only harms a client if it has also just been deposed, and
+//! few runs have both. So we don't wait for harm. We go by the committed log, by the messages that
+//! have really arrived, and by the states that we have made diverge, and never by what the library
+//! has concluded from those.
+//!
+//! `logs` only learns of new entries at the end of an iteration, so most checks wait until then.
+
+use crate::logs::{self, Logs, Raft};
+use crate::os::scheduler::{
+    self, MachineID, ProcessID, Time, check, count, is_alive, machine, now,
+};
+use crate::replicas::{self, machine_of};
+use crate::scenario::{GroupID, scenario};
+use crate::{ledger, nemesis};
+use little_raft::{Body, Index, LogId, Membership, ReplicaID, Snapshot, Term};
+use little_raft_cluster::{CheckResult, Digest, RoundID, SnapshotData, Transition};
+use little_raft_codec::structure::mix_bytes;
+use little_raft_system::simulator::{Action, Observation, RequestID};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::time::Duration;
+
+type Message = little_raft::Message<Transition, SnapshotData>;
+type Update = little_raft::LogUpdate<Transition, SnapshotData>;
+
+macro_rules! rules {
+    ($($name:ident: $text:literal,)+) => {
+        $(pub(crate) const $name: &str = concat!("rule: ", $text);)+
+
+        /// What we check at the source. A [`Report`](crate::Report) counts how often each applied.
+        pub const RULES: &[&str] = &[$($name),+];
+    };
+}
+
+rules! {
+    PACKET: "a replica only gets packets that its group has sent",
+    APPEND: "a leader sends what its log has",
+    OLD_ENTRIES: "compacted entries are sent as they were committed",
+    ANNOUNCED: "an announced snapshot is that of a committed entry",
+    STORED: "a stored snapshot is that of a committed entry",
+    INSTALLED: "an installed snapshot is that of a committed entry",
+    CONTAINED: "a state that has diverged is sent to nobody",
+    SNAPSHOT_CALL: "a snapshot call waits for a snapshot of all that was shown",
+    READ_REQUEST: "a read has a new request",
+    READ_INDEX: "a read index covers all that was committed",
+    CONFIRMED: "a leader hears from a quorum before it acts on a request",
+    PROMOTION: "a new voter has caught up",
+    DIGEST: "a digest is that of the state at its entry",
+    AGREEMENT: "an agreed digest was reported by a quorum",
+    DISPUTE: "a dispute takes two digests that differ",
+    FENCE: "a replica is only fenced for what has happened to it",
+    RECOVERY: "recover ends at an entry that was stored",
+    QUORUM_RECOVERY: "recover picks a log with all committed entries",
+}
+
+/// Like `check!`, but also counts that the rule was reached.
+macro_rules! demand {
+    ($condition:expr, $rule:expr, $($detail:tt)+) => {{
+        count($rule);
+        check!($condition, $rule, $($detail)+);
+    }};
+}
+
+pub(crate) use demand;
+
+/// What the replicas of one group have done.
+#[derive(Default)]
+pub(crate) struct Evidence {
+    group: GroupID,
+    replicas: BTreeMap<ProcessID, Replica>,
+    /// The hashes of all packets.
+    packets: HashSet<u64>,
+    /// Whether a snapshot has diverged, by its checksum and the hash of its ledger.
+    snapshots: BTreeMap<(u32, u64), bool>,
+    /// Where any log on a disk has ever ended.
+    log_ends: BTreeSet<LogId>,
+    reads: BTreeSet<RequestID>,
+    /// For each replica, when the newest of its read requests that were granted reached the leader.
+    granted: BTreeMap<ReplicaID, Time>,
+    rounds: BTreeMap<u64, Round>,
+    /// The digests of healthy replicas, by their release and the hash of their ledger.
+    digests: BTreeMap<(u64, u64), u64>,
+}
+
+#[derive(Default)]
+struct Replica {
+    /// What it has done in its current iteration.
+    unchecked: Vec<Deed>,
+    snapshot: LogId,
+    latest_append: Stamp,
+    peers: BTreeMap<ReplicaID, Peer>,
+    arrivals: BTreeMap<RequestID, Arrival>,
+    /// That of the request for which it has last decided to change the members.
+    change: Arrival,
+}
+
+enum Deed {
+    Sent(Message),
+    Wrote(Update),
+    Confirmed(Arrival),
+    Digested { round: u64, digest: Digest },
+}
+
+/// The term and the timestamp of a leader's message, which the response repeats.
+type Stamp = (Term, Duration);
+
+/// What a peer's responses have shown.
+#[derive(Default)]
+struct Peer {
+    answered: Stamp,
+    stored: Index,
+}
+
+/// How things stood when a request first reached a replica.
+#[derive(Clone, Copy, Default)]
+struct Arrival {
+    at: Time,
+    committed: Index,
+    latest_append: Stamp,
+}
+
+/// One round of the consistency check.
+#[derive(Default)]
+struct Round {
+    entry: LogId,
+    reports: Vec<(MachineID, Digest)>,
+}
+
+thread_local! {
+    static EVIDENCE: RefCell<BTreeMap<GroupID, Evidence>> = RefCell::default();
+}
+
+pub(crate) fn with<R>(group: GroupID, use_it: impl FnOnce(&mut Evidence) -> R) -> R {
+    let new = || Evidence { group, log_ends: [logs::ORIGIN].into(), ..Evidence::default() };
+    EVIDENCE.with_borrow_mut(|all| use_it(all.entry(group).or_insert_with(new)))
+}
+
+pub(crate) fn observe(observation: Observation<'_>) {
+    const TYPES: &str = "only a Handle starts replicas here";
+    if let Observation::Acting(Action::WritesSnapshot { checksum }) = observation
+        && let Some(ledger::Content { group, hash, is_rotten }) = ledger::last_serialized()
+    {
+        with(group, |evidence| evidence.snapshots.insert((checksum, hash), is_rotten));
+    }
+    // All else happens on a replica's own thread, whose name ends with that of its group.
+    let name = scheduler::thread_name();
+    let Some(group) = name.rsplit_once('g').and_then(|(_, it)| it.parse().ok()) else { return };
+    with(group, |evidence| match observation {
+        Observation::Acting(Action::Packs(bytes)) => _ = evidence.packets.insert(mix_bytes(bytes)),
+        _ if !is_alive() || !scenario().machines().contains(&machine()) => {}
+        Observation::Acting(action) => evidence.on_action(action),
+        Observation::Delivering(it) => evidence.own().on_delivery(it.downcast_ref().expect(TYPES)),
+        Observation::Sending(it) => evidence.own().on_sending(it.downcast_ref().expect(TYPES)),
+        Observation::Writing(it) => evidence.on_writing(it.downcast_ref().expect(TYPES)),
+        _ => {}
+    });
+}
+
+impl Replica {
+    fn on_delivery(&mut self, message: &Message) {
+        if let Body::AppendResponse { last, commit, sent_at, .. } = message.body {
+            let peer = self.peers.entry(message.from_id).or_default();
+            peer.answered = peer.answered.max((message.term, sent_at));
+            peer.stored = peer.stored.max(last.index).max(commit);
+        }
+    }
+
+    fn on_sending(&mut self, message: &Message) {
+        if let Body::Append { sent_at, .. } | Body::InstallSnapshot { sent_at, .. } = message.body {
+            self.latest_append = self.latest_append.max((message.term, sent_at));
+            self.unchecked.push(Deed::Sent(message.clone()));
+        }
+    }
+}
+
+impl Evidence {
+    fn own(&mut self) -> &mut Replica {
+        self.replicas.entry(scheduler::process()).or_default()
+    }
+
+    pub(crate) fn on_loaded(&mut self, raft: &Raft) {
+        // A caller may yet collect an answer from the previous start in this process.
+        let snapshot = self.own().snapshot.max(raft.log.snapshot_last());
+        *self.own() = Replica { snapshot, ..Replica::default() };
+    }
+
+    fn on_writing(&mut self, update: &Update) {
+        self.log_ends.insert(update.base);
+        for (index, entry) in (update.first..).zip(&update.entries) {
+            let id = LogId { term: entry.term, index };
+            self.log_ends.insert(id);
+            for transition in entry.transitions.iter() {
+                if let Transition::ComputeHash(RoundID(round)) = transition {
+                    self.rounds.entry(*round).or_default().entry = id;
+                }
+            }
+        }
+        if let Some(snapshot) = &update.snapshot {
+            let previous = self.own().snapshot;
+            self.own().snapshot = previous.max(snapshot.last());
+            if snapshot.last() == update.base && previous.index > 0 {
+                nemesis::audit_next_write(machine(), self.group);
+            }
+        }
+        self.own().unchecked.push(Deed::Wrote(update.clone()));
+    }
+
+    fn on_action(&mut self, action: Action<'_>) {
+        match action {
+            Action::Packs(_) | Action::WritesSnapshot { .. } => {}
+            Action::Unpacks(bytes) => {
+                let was_sent = self.packets.contains(&mix_bytes(bytes));
+                demand!(was_sent, PACKET, "g{} gets {} strange bytes", self.group, bytes.len());
+            }
+            Action::ReceivesRequest(request) => _ = self.arrival(request),
+            Action::GrantsRead { request, index } => {
+                let arrival @ Arrival { at, committed, .. } = self.arrival(request);
+                check!(self.reads.insert(request), READ_REQUEST, "{request:?} is used twice");
+                demand!(index >= committed, READ_INDEX, "it is {index} rather than {committed}");
+                let newest = self.granted.entry(request.from).or_default();
+                *newest = at.max(*newest);
+                self.own().unchecked.push(Deed::Confirmed(arrival));
+            }
+            Action::AcceptsChange(request) => {
+                let arrival = self.arrival(request);
+                self.own().unchecked.push(Deed::Confirmed(arrival));
+            }
+            Action::ChangesMembers(request) => self.own().change = self.arrival(request),
+            Action::Digests { round, release, state } => {
+                let digest = Digest { release, state };
+                self.rounds.entry(round).or_default().reports.push((machine(), digest));
+                if !replicas::dir(self.group, machine()).is_rotten {
+                    self.own().unchecked.push(Deed::Digested { round, digest });
+                }
+            }
+        }
+    }
+
+    /// If the request is new, it arrives now.
+    fn arrival(&mut self, request: RequestID) -> Arrival {
+        let committed = logs::with(self.group, |logs| logs.last_committed().index);
+        let new = Arrival { at: now(), committed, latest_append: self.own().latest_append };
+        *self.own().arrivals.entry(request).or_insert(new)
+    }
+
+    /// Call this after each iteration, once `logs` has seen it.
+    pub(crate) fn check_iteration(&mut self, raft: &Raft, earlier_commit: Index) {
+        for deed in std::mem::take(&mut self.own().unchecked) {
+            logs::with(self.group, |logs| match deed {
+                Deed::Sent(message) => self.check_message(logs, raft, &message),
+                Deed::Wrote(update) => self.check_update(logs, raft, &update),
+                Deed::Confirmed(Arrival { at, latest_append, .. }) => {
+                    let peers = &self.own().peers;
+                    let has_answered = |id| {
+                        id == raft.id
+                            || peers.get(&id).is_some_and(|it| it.answered > latest_append)
+                    };
+                    let is_confirmed =
+                        logs.is_quorum(earlier_commit, raft.log.last(), has_answered);
+                    demand!(is_confirmed, CONFIRMED, "none has answered a message since {at:?}");
+                }
+                Deed::Digested { round, digest: Digest { release, state } } => {
+                    let entry = self.rounds[&round].entry;
+                    let hash = logs.state_after(entry).unwrap_or_default().hash;
+                    let expected = *self.digests.entry((release, hash)).or_insert(state);
+                    let is_right = logs.is_committed(entry) && state == expected;
+                    demand!(is_right, DIGEST, "it is {state} at {entry:?}, and was {expected}");
+                }
+            });
+        }
+    }
+
+    fn check_message(&self, logs: &Logs, raft: &Raft, message: &Message) {
+        let leads = logs.leaders.get(&message.term).is_some_and(|it| it.id == message.from_id);
+        check!(leads, APPEND, "it does not lead, but sends {message:?}");
+        match &message.body {
+            Body::Append { prev, entries, commit, .. } => {
+                let is_old = prev.index + entries.len() <= raft.log.base.index;
+                let rule = if is_old && !entries.is_empty() { OLD_ENTRIES } else { APPEND };
+                let last = entries.iter().try_fold(*prev, |id, entry| logs.follow(id, entry));
+                let has_it = last.is_some_and(|id| raft.log.contains(id) || logs.is_committed(id));
+                demand!(has_it && *commit <= raft.commit, rule, "it sends {message:?}");
+            }
+            Body::InstallSnapshot { snapshot, membership, .. } => {
+                check_base(logs, snapshot.last(), membership, ANNOUNCED);
+                let is_rotten = self.check_content(logs, snapshot, ANNOUNCED);
+                demand!(!is_rotten, CONTAINED, "it announces {snapshot:?}");
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether it is a state that we have made diverge.
+    fn check_content(
+        &self, logs: &Logs, snapshot: &Snapshot<SnapshotData>, rule: &'static str,
+    ) -> bool {
+        let state = logs.state_after(snapshot.last()).unwrap_or_default();
+        let found = self.snapshots.get(&(snapshot.data.checksum, state.hash));
+        let is_checkpoint = rule == STORED && snapshot.data.size == 0;
+        let is_right = logs.is_committed(snapshot.last()) && (found.is_some() || is_checkpoint);
+        demand!(is_right, rule, "{snapshot:?} is not a committed {state:?}");
+        found == Some(&true)
+    }
+
+    fn check_update(&mut self, logs: &Logs, raft: &Raft, update: &Update) {
+        if let Some(snapshot) = &update.snapshot {
+            let rule = if snapshot.last() == update.base { INSTALLED } else { STORED };
+            check_base(logs, update.base, &update.membership, rule);
+            self.check_content(logs, snapshot, rule);
+        }
+        // Followers only copy what their leader has decided.
+        if raft.leader != Some(raft.id) {
+            return;
+        }
+        for (index, entry) in (update.first..).zip(&update.entries) {
+            if let Some(joint) = entry.membership.as_ref().filter(|it| !it.outgoing.is_empty()) {
+                self.check_promotions(joint);
+            }
+            for transition in entry.transitions.iter() {
+                if let Transition::VerifyHash(result) = transition {
+                    self.check_result(logs, LogId { term: entry.term, index }, *result);
+                }
+            }
+        }
+    }
+
+    fn check_promotions(&mut self, joint: &Membership) {
+        // A new leader repeats the membership that it finds, without anybody asking for that.
+        let wanted = std::mem::take(&mut self.own().change).committed;
+        for id in joint.voters.difference(&joint.outgoing) {
+            let stored = self.own().peers.get(id).map_or(0, |peer| peer.stored);
+            demand!(stored >= wanted, PROMOTION, "{id} has {stored} of {wanted} entries");
+        }
+    }
+
+    fn check_result(&mut self, logs: &Logs, id: LogId, result: CheckResult) {
+        let CheckResult::Agreed(RoundID(round), digest) = result else {
+            let is_disputed = self.rounds.values().any(Round::is_disputed);
+            return demand!(is_disputed, DISPUTE, "nobody has differed before {id:?}");
+        };
+        let Round { entry, reports } = self.rounds.entry(round).or_default();
+        let agrees =
+            |id| machine_of(self.group, id).is_some_and(|it| reports.contains(&(it, digest)));
+        demand!(logs.is_quorum(entry.index, id, agrees), AGREEMENT, "{digest:?} of {reports:?}");
+    }
+
+    /// A read that began at this time has succeeded at a replica.
+    pub(crate) fn check_read(&self, id: ReplicaID, began_at: Time) {
+        let newest = self.granted.get(&id);
+        demand!(newest >= Some(&began_at), READ_REQUEST, "{newest:?} is before {began_at:?}");
+    }
+
+    /// A call for a snapshot has succeeded, before which the replica had shown this many commands.
+    pub(crate) fn check_snapshot_call(&mut self, shown: usize) {
+        if let Some(state) = logs::with(self.group, |logs| logs.state_after(self.own().snapshot)) {
+            demand!(state.count >= shown, SNAPSHOT_CALL, "{state:?} lacks some of {shown}");
+        }
+    }
+
+    pub(crate) fn check_recovered(&self, last: LogId) {
+        demand!(self.log_ends.contains(&last), RECOVERY, "no log has had {last:?}");
+    }
+}
+
+impl Round {
+    fn is_disputed(&self) -> bool {
+        let digests = || self.reports.iter().map(|(_, digest)| digest);
+        digests().any(|one| digests().any(|other| one.release == other.release && one != other))
+    }
+}
+
+/// Checks the entry and the membership with which a log begins.
+fn check_base(logs: &Logs, base: LogId, membership: &Membership, rule: &'static str) {
+    let expected = logs.membership_at(base);
+    let is_right = logs.is_committed(base) && expected == Some(membership);
+    check!(is_right, rule, "{base:?} comes with {membership:?}, and had {expected:?}");
+}
