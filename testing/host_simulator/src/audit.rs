@@ -191,6 +191,8 @@ impl Audit {
         let recovery = Recovery::accepting_loss();
         let recovered = match S::recover(&[DATA.into()], self.group, recovery, self.is_new) {
             Err(it) if it.kind() == ErrorKind::NotFound && self.floors.shown == 0 => return Ok(()),
+            // It refuses a replica that was outvoted.
+            Err(it) if it.kind() == ErrorKind::InvalidInput && self.dir.is_rotten => return Ok(()),
             result => result?,
         };
         let state = recovered.state.summary();
