@@ -68,7 +68,7 @@ impl<S: Service> Replicated<S> {
         start: impl FnOnce(Config, ServiceStore<S>) -> io::Result<H>,
     ) -> io::Result<Replicated<S>> {
         // A state in memory is hashed as a whole, so its digest has no history.
-        let release = S::Kind::IS_DURABLE.then(|| config.release_hash::<ServiceStore<S>>());
+        let release = S::Kind::IS_DURABLE.then_some(0);
         store.set_release(release.unwrap_or_default());
         let shared = store.shared.clone();
         let wall_clock = store.wall_clock;

@@ -186,7 +186,7 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
     }
 
     fn digest(state: &S) -> Option<u64> {
-        digest_of_loaded_copy(state.clone()).ok()
+        digest_of_loaded_copy(state.clone()).ok().map(|it| it.in_any_order)
     }
 
     #[cfg(feature = "check")]

@@ -59,6 +59,12 @@ enum Command {
     Remove { address: String },
     /// Transfers the leadership. That replica keeps it until the next election, if it stays healthy
     MakeLeader { address: String },
+    /// Compares the data of all members now, and fails unless they agree
+    Check,
+    /// Accepts this replica's release and data as right, although they differ from the others'
+    ///
+    /// Only use this if you know that the difference is harmless, and then finish the rollout.
+    AcceptRelease,
     /// Writes the state of a group to a file on this machine
     Backup { file: PathBuf },
     /// Prepares an empty directory, so that its next start bootstraps the group from a backup
@@ -148,6 +154,8 @@ fn carry_out<S: Store>(
         Command::AddLearner { address } => change(Action::AddLearner, address, "is a member"),
         Command::Remove { address } => change(Action::Remove, address, "is no longer a member"),
         Command::MakeLeader { address } => change(Action::MakeLeader, address, "is the leader"),
+        Command::Check => client()?.check(),
+        Command::AcceptRelease => client()?.accept_release(),
         Command::Backup { file } => client()?.backup(file),
         Command::Restore { file } => {
             offline::restore(dir()?, group.ok_or("name the group with --group")?, file)

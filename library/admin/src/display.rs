@@ -95,9 +95,22 @@ pub(crate) fn describe_health(group: &str, health: &Health) -> String {
             lines.push(row(cells(member, health).each_ref().map(String::as_str)));
         }
     }
+    lines.extend(describe_rollout(health));
     lines.extend(health.progress.iter().map(|it| format!("  it is {}", describe_progress(it))));
     lines.extend(health.warnings.iter().map(|warning| format!("  warning: it {warning}")));
     lines.join("\n")
+}
+
+/// `None` if all members run the accepted release.
+fn describe_rollout(health: &Health) -> Option<String> {
+    let others =
+        health.members.iter().filter(|it| it.release.is_some_and(|it| it != health.release));
+    let others = String::from_iter(
+        others.map(|it| format!("; {} runs {}", it.address, it.release.unwrap_or_default())),
+    );
+    let state = if health.is_release_accepted { "accepted" } else { "not accepted" };
+    let is_over = health.members.is_empty() || (health.is_release_accepted && others.is_empty());
+    (!is_over).then(|| format!("  its release {} is {state}{others}", health.release))
 }
 
 fn cells(member: &MemberHealth, health: &Health) -> [String; 6] {

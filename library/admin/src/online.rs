@@ -3,8 +3,8 @@
 use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline, name_of};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
-use little_raft_cluster::StoreResult;
 use little_raft_cluster::health::{Health, MemberHealth, Phase, SnapshotTask};
+use little_raft_cluster::{Index, StoreResult};
 use serde::Serialize;
 use serde_json::json;
 use std::io::{self, ErrorKind};
@@ -153,6 +153,47 @@ impl Client<'_> {
             self.act(group, action, Some(address)).map_err(|error| format!("{group}: {error}"))?;
         }
         Ok(Report::done(format!("{address} {outcome}")))
+    }
+
+    pub(crate) fn accept_release(&self) -> StoreResult<Report> {
+        for group in self.healths()?.keys() {
+            self.act(group, &Action::AcceptRelease, None)
+                .map_err(|error| format!("{group}: {error}"))?;
+        }
+        Ok(Report::done("the release of this replica is accepted".into()))
+    }
+
+    pub(crate) fn check(&self) -> StoreResult<Report> {
+        for (group, before) in self.healths()? {
+            let health =
+                self.compare(&group, before.commit).map_err(|error| format!("{group}: {error}"))?;
+            let agrees = |it: &&MemberHealth| {
+                it.last_check.is_some_and(|it| it.index > before.commit && it.agrees)
+            };
+            if let Some(MemberHealth { address, .. }) = health.members.iter().find(|it| !agrees(it))
+            {
+                let status = describe_health(&group, &health);
+                return Err(format!("{address} differs, or could not be compared\n{status}").into());
+            }
+        }
+        Ok(Report::done("all members have the same data".into()))
+    }
+
+    /// Waits until the members that are serving have been compared after this index, however long
+    /// their scans take. One that is busy skips a round, and then asks for another.
+    fn compare(&self, group: &str, index: Index) -> StoreResult<Health> {
+        self.act(group, &Action::Check, None)?;
+        let _bar = Bar::new(format!("{group}: comparing"));
+        loop {
+            let health = self.healths()?.remove(group).ok_or("it has stopped")?;
+            let is_pending = |it: &MemberHealth| {
+                it.is_ready() && it.last_check.is_none_or(|it| it.index <= index)
+            };
+            if !health.members.iter().any(is_pending) {
+                return Ok(health);
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 
     pub(crate) fn bootstrap(&self, backup: Option<&Path>) -> StoreResult<Report> {

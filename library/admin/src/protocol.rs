@@ -34,6 +34,8 @@ pub(crate) enum Action {
     Remove(String),
     MakeLeader(String),
     Probe,
+    Check,
+    AcceptRelease,
     Backup(PathBuf),
     /// With the backup to start from, if any.
     Bootstrap(Option<PathBuf>),

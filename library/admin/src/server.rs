@@ -359,6 +359,8 @@ impl<S: Store> DynHandle for Handle<S> {
             Action::Remove(address) => self.remove_member(&address),
             Action::MakeLeader(address) => self.transfer_leadership(&address),
             Action::Probe => self.probe_voters(),
+            Action::Check => self.check_consistency(),
+            Action::AcceptRelease => self.accept_release(),
             Action::Bootstrap(None) => return finish_bootstrap(self, self.bootstrap()),
             Action::Bootstrap(Some(file)) => {
                 return finish_bootstrap(self, self.bootstrap_from(file));

@@ -277,12 +277,32 @@ impl<S: Store> Handle<S> {
         self.shared.change(Ok(Change::Probe))
     }
 
+    /// Has the replicas compare their states now. It resolves once the leader has the request, and
+    /// the results then show in each member's [`last_check`](crate::health::MemberHealth::last_check).
+    ///
+    /// # Errors
+    /// The call is always safe to repeat.
+    pub fn check_consistency(&self) -> Pending<()> {
+        self.shared.change(Ok(Change::Check))
+    }
+
+    /// **Makes this replica's [release](crate::Config::release) the accepted one, and its state the
+    /// right one,** although it differs, or although not all members run it. The replicas of the
+    /// previous release carry on without being compared, so finish the rollout soon. Any that then
+    /// differ from this one replace their data.
+    ///
+    /// # Errors
+    /// The call is always safe to repeat.
+    pub fn accept_release(&self) -> Pending<()> {
+        self.shared.change(Ok(Change::Accept(self.shared.release)))
+    }
+
     /// Takes a snapshot of this replica's state now. The replica never decodes the commands before
     /// it again. After a start, this waits until the replica has caught up with what it had shown.
     ///
     /// # Errors
-    /// [`Error::SnapshotFailed`], or [`Error::OutcomeUnknown`] if it takes too long. The call is
-    /// always safe to repeat.
+    /// [`Error::SnapshotFailed`], [`Error::ReleaseNotAccepted`], or [`Error::OutcomeUnknown`] if it
+    /// takes too long. The call is always safe to repeat.
     pub fn snapshot(&self) -> Pending<()> {
         self.shared.snapshot()
     }

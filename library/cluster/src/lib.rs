@@ -56,7 +56,7 @@ pub mod error {
 
 /// What a [`Handle`] reports about its replica and its group.
 pub mod health {
-    pub use crate::api::health::{Health, MemberHealth, Note, Phase, Update};
+    pub use crate::api::health::{Health, LastCheck, MemberHealth, Note, Phase, ReleaseID, Update};
     pub use crate::api::progress::{SnapshotProgress, SnapshotTask};
     pub use crate::replica::subscription::PendingUpdate;
     pub use little_raft::{LogId, Role, Status};
@@ -65,6 +65,7 @@ pub mod health {
 /// Tools for implementing a [`Store`].
 pub mod store {
     pub use crate::api::command::Encode;
+    pub use crate::api::scan::Scan;
     pub use crate::api::store::outdated;
     pub use crate::storage::files::{create_dir, sync_dir};
     pub use bytes::Bytes;
@@ -73,7 +74,7 @@ pub mod store {
 
 // Not part of the public API. The simulator checks these where it finds them in a log.
 #[doc(hidden)]
-pub use protocol::entry::{CheckResult, Digest, RoundID};
+pub use protocol::check;
 
 // Not part of the public API. Our tests need the first two to give a handle a storage that fails or
 // hangs, and the simulator needs them to read its log. The third is for `little_raft_methods`.

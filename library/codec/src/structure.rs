@@ -60,13 +60,26 @@ pub enum Between {
     /// is not empty, and order does not count. Even the bytes of a text may be in any order, because
     /// a type may write its `HashSet` as one text.
     Replicas,
+    /// Like `Replicas`, but order counts in texts, and in the lists of the standard library.
+    Releases,
 }
 
 impl Between {
     #[inline(always)]
     fn may_types_differ(self) -> bool {
-        matches!(self, Between::Versions | Between::Replicas)
+        matches!(self, Between::Versions | Between::Replicas | Between::Releases)
     }
+
+    fn is_between_states(self) -> bool {
+        matches!(self, Between::Replicas | Between::Releases)
+    }
+}
+
+/// Whether a collection is known to keep its order. Serde itself cannot tell a list from a set.
+fn is_list(type_name: &str) -> bool {
+    let name = type_name.split('<').next().unwrap_or_default();
+    name.starts_with("&[")
+        || ["::Vec", "::VecDeque", "::LinkedList"].iter().any(|it| name.ends_with(it))
 }
 
 /// Walks a value that may be nested at most `depth` levels deep.
@@ -96,6 +109,8 @@ struct Parts {
     key: u64,
     /// Whether to ignore empty entries.
     skips_empty: bool,
+    /// In a sequence, whether the order counts.
+    is_ordered: bool,
 }
 
 /// Combines two numbers into a hash, by multiplying them and folding the two halves of the product
@@ -167,6 +182,7 @@ impl Hasher {
             hasher: self.inside()?,
             structure: self.of_type(name, Structure::new(kind).empty_if(true)),
             key: 0,
+            is_ordered: matches!(self.between, Between::SameProgram | Between::Versions),
             skips_empty: self.between.may_types_differ(),
         })
     }
@@ -253,7 +269,7 @@ impl ser::Serializer for Hasher {
 
     // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself.
     fn serialize_f32(self, value: f32) -> Result<Structure, Error> {
-        if self.between == Between::Replicas {
+        if self.between.is_between_states() {
             return self.serialize_f64(value.into());
         }
         Ok(self.of_type("f32", self.serialize_u32(value.to_bits())?))
@@ -285,7 +301,7 @@ impl ser::Serializer for Hasher {
         // We inherit `is_empty`, because a field with the value 0 may have become `Some(0)` in
         // another version. The price is that `Between::Versions` cannot tell a field that is
         // `Some(0)` from one that is `None`.
-        let is_empty = inner.is_empty && self.between != Between::Replicas;
+        let is_empty = inner.is_empty && !self.between.is_between_states();
         Ok(Structure { digest, has_nested_none, is_empty, ..inner })
     }
 
@@ -350,6 +366,8 @@ impl ser::Serializer for Hasher {
             // This mode does not care whether it is empty.
             return Ok(Structure::new(parts.structure.digest.wrapping_add(sum)));
         }
+        parts.is_ordered |=
+            self.between == Between::Releases && is_list(std::any::type_name::<I>());
         for entry in list {
             parts.serialize_element(&entry)?;
         }
@@ -386,7 +404,7 @@ impl SerializeSeq for Parts {
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
         self.structure.is_empty = false;
-        if matches!(self.hasher.between, Between::SameProgram | Between::Versions) {
+        if self.is_ordered {
             return self.in_order(value);
         }
         let entry = self.hash(value)?;

@@ -81,7 +81,7 @@ pub enum Action<'a> {
     /// It asks its core for a new membership.
     ChangesMembers(RequestID),
     /// It has computed the digest of its state for a round of the consistency check.
-    Digests { round: u64, release: u64, state: u64 },
+    Digests { round: usize, state: u64 },
 }
 
 impl Action<'_> {

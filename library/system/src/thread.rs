@@ -10,6 +10,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Builder};
 use std::time::Duration;
 
+pub use std::thread::panicking;
+
 /// A thread that can be waited for. Dropping this lets the thread run on.
 #[derive(Debug)]
 pub struct JoinHandle(Thread);

@@ -56,13 +56,19 @@ pub struct Config {
     pub catch_up_bytes: usize,
     /// How long after a change the replicas check that their states agree, or `None` if they should
     /// not. A state that takes long to hash is checked less often. A replica that differs from a
-    /// quorum is [fenced](crate::error::FenceReason::Diverged). If no quorum agrees, they all warn,
-    /// and nobody is sent a snapshot. A [`Store`](crate::Store) is only compared if it has a
-    /// [digest](crate::Store::digest). Default: 5 s.
+    /// quorum is [fenced](crate::error::FenceReason::Diverged). If no quorum agrees, they all warn.
+    /// A [`Store`](crate::Store) is only compared if it has a [digest](crate::Store::digest).
+    /// `None` also switches off all that [`release`](Self::release) describes. Default: 5 s.
     pub consistency_check_interval: Option<Duration>,
-    /// Replicas only compare their states if they run the same release. By default, that means the
-    /// same executable file. Name the release yourself if you build for several platforms, or if
-    /// your code is in a shared library.
+    /// The name of your program's release. By default, each executable file is one. Name it yourself
+    /// if the members run different builds, or if your code is in a shared library, and then change
+    /// the name whenever the code changes.
+    ///
+    /// One release is *accepted*, at first the one that bootstraps the group. A replica that runs
+    /// another only serves if it gets the same state from the log, and is
+    /// [rejected](crate::Error::ReleaseRejected) otherwise. It does not compact its log, so that you
+    /// can go back. Once all members run the new release and agree, that is accepted, and they all
+    /// take a snapshot.
     pub release: Option<String>,
     /// How long a call may take, including any wait for an election. Default: 10 s.
     pub call_timeout: Duration,

@@ -5,10 +5,12 @@
 
 use super::command::Encode;
 use super::error::to_io;
+use super::scan::Scan;
 use super::snapshot_writer::SnapshotWriter;
 use super::store::{Owner, Position, Store, outdated};
 use bytes::Bytes;
 use little_raft::{LogId, Term};
+use little_raft_codec::StateDigest;
 use std::any::{Any, type_name};
 use std::io::{self, ErrorKind, Read};
 
@@ -25,6 +27,7 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn commit(&mut self, position: Position, sync: bool) -> io::Result<()>;
     fn committed(&self) -> io::Result<Option<Position>>;
     fn digest(&self) -> io::Result<Option<u64>>;
+    fn scan(&self) -> io::Result<Option<Scan>>;
     /// Whether it is a [`State`](crate::State).
     fn is_value(&self) -> bool;
     fn type_name(&self) -> &'static str;
@@ -60,6 +63,10 @@ impl<S: Store> DynStore for S {
         Store::digest(self).map_err(to_io)
     }
 
+    fn scan(&self) -> io::Result<Option<Scan>> {
+        Store::scan(self).map_err(to_io)
+    }
+
     fn is_value(&self) -> bool {
         S::IS_VALUE
     }
@@ -77,6 +84,14 @@ impl dyn DynStore {
     /// Gives the store its type back.
     pub(crate) fn downcast<S: Store>(&self) -> &S {
         (self as &dyn Any).downcast_ref().expect("a store never changes its type")
+    }
+
+    /// Its digest or the result of its scan, which runs on this thread.
+    pub(crate) fn digest_or_scan(&self) -> io::Result<Option<StateDigest>> {
+        match self.digest()? {
+            Some(digest) => Ok(Some(digest.into())),
+            None => self.scan()?.map(|scan| scan.run(&|| false)).transpose(),
+        }
     }
 
     /// The position of the store, unless it is free to join any group.

@@ -38,6 +38,12 @@ pub enum Error {
     /// The log has a command or a snapshot that this version of the program cannot read, for this
     /// reason. See [`State`](crate::State#changing-your-types).
     Outdated(little_raft_codec::CodecError),
+    /// This release has another state after the entry `index` than the
+    /// [accepted](crate::Config::release) one, here or at another replica.
+    #[allow(missing_docs)]
+    ReleaseRejected { index: little_raft::Index },
+    /// This replica takes no snapshot until its release is [accepted](crate::Config::release).
+    ReleaseNotAccepted,
     /// The replica has stopped. [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped)
     /// says why.
     Stopped,
@@ -188,8 +194,20 @@ impl fmt::Display for Error {
                 return write!(
                     f,
                     "this replica cannot read a command or a snapshot ({reason}): upgrade its \
-                     program, or see `State` if you have removed or renamed a field"
+                     program. If you have just done that, go back, and see `State` for how to \
+                     change your types"
                 );
+            }
+            Error::ReleaseRejected { index } => {
+                return write!(
+                    f,
+                    "this release makes something else of the log than the accepted one, as the \
+                     states after entry {index} show: go back to the previous release or, if you \
+                     know that the difference is harmless, run `accept-release` here"
+                );
+            }
+            Error::ReleaseNotAccepted => {
+                "a new release takes no snapshot until all members run it: finish the rollout"
             }
             Error::Stopped => "the replica has stopped: ask another one",
             Error::Unserializable(reason) => {

@@ -42,6 +42,32 @@ pub struct Health {
     pub write_time: Duration,
     /// The free space on the disk with its directory, in bytes. `None` if we cannot tell.
     pub free_bytes: Option<u64>,
+    /// The release that this replica runs.
+    pub release: ReleaseID,
+    /// Whether that is the group's [accepted](crate::Config::release) one, or the check is off.
+    pub is_release_accepted: bool,
+}
+
+/// A hash of a [release](crate::Config::release). It is written as eight hexadecimal digits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ReleaseID(pub(crate) u32);
+
+impl fmt::Display for ReleaseID {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ReleaseID(hash) = self;
+        write!(f, "{hash:08x}")
+    }
+}
+
+/// The latest consistency check in which a member has compared its state, since its start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LastCheck {
+    /// The entry after which the states were compared.
+    pub index: Index,
+    /// It is false if the member differed, if the replicas were in dispute, or if it had no digest of
+    /// the accepted release to compare its own with.
+    pub agrees: bool,
 }
 
 /// One voter or learner in a [`Health`].
@@ -62,6 +88,10 @@ pub struct MemberHealth {
     pub applied: Index,
     /// A snapshot or a backup that it is working on.
     pub progress: Option<SnapshotProgress>,
+    /// The release that it runs, if the leader hears from it.
+    pub release: Option<ReleaseID>,
+    /// How it has fared in the consistency check.
+    pub last_check: Option<LastCheck>,
 }
 
 /// What a replica is doing.
@@ -76,6 +106,9 @@ pub enum Phase {
     Joining,
     /// It is receiving or restoring a snapshot, or is more than an election timeout behind.
     Loading,
+    /// It has changed its [release](crate::Config::release), and holds its calls back until its state
+    /// has been compared with the others.
+    Verifying,
     /// It is up to date, and hears from a leader.
     Serving,
     /// It hears from no leader, so only stale reads work.
@@ -84,6 +117,8 @@ pub enum Phase {
     Stuck,
     /// Its program [cannot read](crate::Error::Outdated) what the group has written.
     Outdated,
+    /// Its release [differs](crate::Error::ReleaseRejected) from the accepted one.
+    Rejected,
     /// It was removed from the group.
     Removed,
     /// It was stopped, has failed, or is [fenced](crate::error::FenceReason) for another reason.
@@ -103,7 +138,17 @@ impl MemberHealth {
 
     pub(crate) fn unknown(id: ReplicaID, address: String, is_voter: bool) -> MemberHealth {
         let phase = Phase::Unknown;
-        MemberHealth { id, address, is_voter, phase, stored: 0, applied: 0, progress: None }
+        MemberHealth {
+            id,
+            address,
+            is_voter,
+            phase,
+            stored: 0,
+            applied: 0,
+            progress: None,
+            release: None,
+            last_check: None,
+        }
     }
 }
 

@@ -16,6 +16,7 @@ pub(crate) mod error;
 pub(crate) mod health;
 pub(crate) mod pending;
 pub(crate) mod progress;
+pub(crate) mod scan;
 pub(crate) mod snapshot_writer;
 pub(crate) mod state;
 pub(crate) mod store;

@@ -2,9 +2,9 @@
 
 use super::error::{StoreResult, to_io};
 use super::state::State;
+use little_raft_codec::encode_and_drop;
 use little_raft_codec::structure::hash_in_any_order;
-use little_raft_codec::{decode_exactly, digest_exactly, digest_in_any_order};
-use little_raft_codec::{digest_of_loaded_copy, encode, encode_and_drop};
+use little_raft_codec::{decode_exactly, digest_exactly, digest_in_any_order, encode};
 use std::fmt;
 use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 
@@ -85,12 +85,6 @@ impl SnapshotWriter {
         }
     }
 
-    /// The digest for the consistency check, if the store is a [`State`].
-    pub(crate) fn digest_of_value(self) -> Option<u64> {
-        let Data::Value(value) = self.data else { return None };
-        value.digest()
-    }
-
     /// For a [`State`], a hash that depends on the order of its lists, and so of its `HashSet`s.
     pub(crate) fn ordered_digest_of_value(&self) -> Option<u64> {
         let Data::Value(value) = &self.data else { return None };
@@ -109,8 +103,6 @@ trait Value: Send {
     fn write(self: Box<Self>, to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>>;
 
     fn fingerprint(&self) -> io::Result<u64>;
-
-    fn digest(self: Box<Self>) -> Option<u64>;
 
     fn ordered_digest(&self) -> Option<u64>;
 }
@@ -131,10 +123,6 @@ impl<S: State> Value for S {
     fn fingerprint(&self) -> io::Result<u64> {
         encode(self).map_err(io::Error::other)?;
         digest_in_any_order(self).map_err(io::Error::other)
-    }
-
-    fn digest(self: Box<S>) -> Option<u64> {
-        digest_of_loaded_copy(*self).ok()
     }
 
     fn ordered_digest(&self) -> Option<u64> {

@@ -36,10 +36,11 @@ use serde::{Serialize, de::DeserializeOwned};
 /// field. In or beside anything flattened, don't use `#[serde(other)]`, and don't add
 /// `skip_serializing_if` to an existing field.
 ///
-/// Replicas that run different releases are not compared, so they don't notice if a new one reads
-/// the same names but other values, for example after an upgrade of a dependency. Test that with
-/// [`backup::read_exactly`](crate::backup::read_exactly). Even that misses swapped parts of a
-/// tuple, and a change of order, as when a list becomes a set.
+/// A replica is [rejected](crate::Error::ReleaseRejected) if its release gets another state than the
+/// accepted one. That includes removing a field that still has data, so such a release needs
+/// [`accept_release`](crate::Handle::accept_release). To find out before a rollout whether a new
+/// version of a dependency reads other values, use
+/// [`backup::read_exactly`](crate::backup::read_exactly) in a test.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.
@@ -49,8 +50,8 @@ use serde::{Serialize, de::DeserializeOwned};
 /// catch up after their upgrade. They still store the log and vote, so the upgraded ones carry on.
 /// But their logs grow meanwhile, and only an upgraded program can ever apply that command.
 ///
-/// To delete a command, stop submitting it, let every replica apply the last one, and then call
-/// [`Handle::snapshot`](crate::Handle::snapshot) on each.
+/// To delete a command, first roll out a release that no longer submits it. Once that is accepted,
+/// nobody applies the earlier entries again, so the next release can do without it.
 pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The commands that change the value.
     type Command: Serialize + DeserializeOwned;

@@ -2,6 +2,7 @@
 
 use super::command::Encode;
 use super::error::{Error, StoreError, StoreResult};
+use super::scan::Scan;
 use super::snapshot_writer::SnapshotWriter;
 use super::state::State;
 use little_raft::{LogId, ReplicaID, Term};
@@ -123,8 +124,9 @@ pub trait Store: Send + Sync + 'static {
     /// each log entry, which can have many commands, and before and after a restore. Nobody reads
     /// the store while it has changes that are not committed.
     ///
-    /// If `sync` is set, everything must be durable when you return, because we are about to
-    /// compact the log. Otherwise you may keep it in memory, as long as reads see it. A crash must
+    /// If `sync` is set, everything must be durable when you return, for example because we are about
+    /// to compact the log.
+    /// Otherwise you may keep it in memory, as long as reads see it. A crash must
     /// always leave the data exactly as it was at one of these calls, unless it interrupts a
     /// restore.
     fn commit(&mut self, _position: Position, _sync: bool) -> StoreResult<()> {
@@ -138,14 +140,22 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// A hash of the data, which must be the same for stores that have applied the same commands,
-    /// whether or not they have restored a snapshot on the way. While it is `None`, this replica is
-    /// not [compared](crate::Config::consistency_check_interval) with the others.
+    /// whether or not they have restored a snapshot on the way, and **in every release.** Without
+    /// this or a [`scan`](Self::scan), neither a replica nor a release that differs is
+    /// [noticed](crate::Config::consistency_check_interval).
     ///
     /// Commands wait while this runs, so a large store should keep a running hash, such as the sum
     /// of the hashes of its rows. The initial members also compare this at the bootstrap. Without
     /// it, they only check that their snapshots have the same bytes in some order. Either way, they
     /// all start from the first one's data.
     fn digest(&self) -> StoreResult<Option<u64>> {
+        Ok(None)
+    }
+
+    /// Like [`digest`](Self::digest), for a store that has to read all its data for that. It freezes
+    /// a view as [`snapshot`](Self::snapshot) does, and another thread hashes that while the commands
+    /// go on. We only call it if `digest` is `None`. If it fails, we warn, and try again later.
+    fn scan(&self) -> StoreResult<Option<Scan>> {
         Ok(None)
     }
 }
@@ -171,6 +181,10 @@ impl<S: State> Store for S {
         from.read_to_end(&mut bytes)?;
         *self = decode(&bytes, <S as State>::UNCHECKED_FIELDS).map_err(outdated)?;
         Ok(())
+    }
+
+    fn scan(&self) -> StoreResult<Option<Scan>> {
+        Ok(Some(Scan::of_value(self.clone())))
     }
 }
 

@@ -9,6 +9,7 @@ use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult, to_io};
 use crate::api::progress::Meters;
 use crate::api::store::{Owner, Position, Store};
+use crate::protocol::check::Trust;
 use crate::protocol::entry::{Transition, last_entry};
 use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
@@ -85,6 +86,7 @@ pub(super) struct Survivor {
 /// Copies will do, but only if their replicas have not run since. The logs are not changed.
 ///
 /// `open` gets the directory with the most up-to-date log, and returns the store that goes with it.
+/// Use the [accepted](crate::Config::release) release, because nothing checks the result.
 /// For a [`State`](crate::State), any value will do. **We apply the rest of the log to that
 /// store,** so if it keeps a position, its old replica can no longer use it. Give us a copy if you
 /// may want to go back.
@@ -280,6 +282,8 @@ impl Survivor {
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
+        // A release that was rejected has changed this store, so only a snapshot can help.
+        let position = if self.member_meta.check.trust == Trust::Refuted { None } else { position };
         let result = with_large_stack(|| match position {
             Some(position) if position.continues(self.log()?, snapshot.last()) => {
                 self.apply_after(position.last, fatal, store)

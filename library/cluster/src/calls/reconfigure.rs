@@ -2,7 +2,8 @@
 //! status with what the caller wants, and take one step towards that. All this lasts for one term.
 
 use crate::api::address::Address;
-use crate::api::health::Phase;
+use crate::api::health::{Phase, ReleaseID};
+use crate::protocol::check::Waiver;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Change, ChangeError, ChangeID, Output, PeerMessage};
 use crate::protocol::meta::Addresses;
@@ -24,6 +25,10 @@ pub(crate) struct Reconfigurer {
     proposals: Vec<Transition>,
     /// Whether somebody has asked for us to be the leader.
     is_chosen: bool,
+    /// Whether somebody has asked for a consistency check.
+    wants_check: bool,
+    /// The accepted release, as the leader last told us.
+    pub(crate) accepted: Option<ReleaseID>,
 }
 
 /// A caller's request for a change, which it repeats until it gets the result.
@@ -61,6 +66,8 @@ enum ChangeStage {
     Begun,
     /// We have tried to transfer the leadership, which we only do once for each change.
     TriedTransfer,
+    /// We have proposed to accept the release.
+    Proposed,
     /// The new membership is in the log. We must not append it again if somebody else undoes it.
     Appended,
     Finished(Result<(), ChangeError>),
@@ -70,6 +77,7 @@ enum ChangeStage {
 enum Step {
     Wait,
     Probe,
+    Accept(ReleaseID),
     Transfer(ReplicaID),
     ChangeMembers(Membership),
     Finish(Result<(), ChangeError>),
@@ -121,6 +129,16 @@ impl Reconfigurer {
                 record.probe = Some(status.commit + 1);
                 self.proposals.push(Transition::Noop);
             }
+            Step::Accept(release) if self.accepted == Some(release) => {
+                self.finish(id, Ok(()), output)
+            }
+            Step::Accept(release) => {
+                if let (ChangeStage::Begun, Some(previous)) = (record.stage, self.accepted) {
+                    record.stage = ChangeStage::Proposed;
+                    self.proposals
+                        .push(Transition::Accept(release, Waiver { previous, given_at: caller }));
+                }
+            }
             Step::Transfer(to) => {
                 record.stage = ChangeStage::TriedTransfer;
                 self.request = Some((Some(id), Request::TransferLeadership(to)));
@@ -130,6 +148,7 @@ impl Reconfigurer {
                 self.request = Some((Some(id), Request::ChangeMembers { voters, learners }));
             }
             Step::Finish(result) => {
+                self.wants_check |= change == Change::Check;
                 self.is_chosen |= result.is_ok() && matches!(change, Change::Transfer(_));
                 self.finish(id, result, output);
             }
@@ -138,6 +157,10 @@ impl Reconfigurer {
 
     pub(crate) fn take_proposals(&mut self) -> Vec<Transition> {
         take(&mut self.proposals)
+    }
+
+    pub(crate) fn take_wants_check(&mut self) -> bool {
+        take(&mut self.wants_check)
     }
 
     pub(crate) fn is_chosen(&self) -> bool {
@@ -198,6 +221,8 @@ fn next_step(
     let current = &status.membership;
     let mut wanted = Membership::clone(current);
     match change {
+        Change::Check => return Step::Finish(Ok(())),
+        Change::Accept(release) => return Step::Accept(*release),
         Change::Probe => {
             let Some(probe) = record.probe else { return Step::Probe };
             let is_done = current.voters.iter().all(|id| has_stored(*id, probe, status, peers));

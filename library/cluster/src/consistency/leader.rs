@@ -1,296 +1,252 @@
-//! The leader's part in the consistency check. It lasts for one term.
+//! The leader's part in the consistency check: when a round begins and ends. It lasts for one term.
 //!
-//! A leader that has diverged could spread its state through a snapshot, and then even outvote the
-//! replicas that are right. So a snapshot has to be *cleared* before we send it, by a round that
-//! began after it was taken. That round need not find a quorum, because the follower that is
-//! waiting may be the missing voter. It is enough that no voter has contradicted another lately.
-//! Not even a learner gets our state during a dispute, because it would soon be a voter.
+//! A round has no timeout. It waits for the members that our health report shows as up to date,
+//! however long their digests take.
+//!
+//! We only send a snapshot once a later round has had the chance to outvote us. If that round ends
+//! in a dispute, or too few members are there to hold one, the snapshot goes out all the same,
+//! because a member must be able to catch up. Its state then counts towards no quorum.
 
-use crate::protocol::entry::{CheckResult, Digest, RoundID, Transition};
-use crate::protocol::message::DigestReport;
+use super::ROLLOUT_SPEEDUP;
+use super::result::Reports;
+use crate::api::config::Config;
+use crate::api::health::{MemberHealth, Phase, ReleaseID};
+use crate::protocol::check::{Accepted, CheckResult, DigestReport};
+use crate::protocol::entry::Transition;
+use crate::protocol::message::{Output, PeerMessage};
 use crate::protocol::meta::ORIGIN;
-use little_raft::{Index, Membership, ReplicaID};
-use little_raft_system as system;
+use crate::protocol::stats::GroupHealth;
+use little_raft::{Index, ReplicaID, Role, Status};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// After a round, we wait this many times as long as our own digest took, unless a snapshot needs
-/// the next one. So comparing a large state costs at most 2 % of a core.
+/// After a round, we wait this many times as long as our own digest took, unless somebody is
+/// waiting for the next one. So comparing a large state costs at most 2 % of a core.
 const REST_FACTOR: u32 = 50;
-/// A dispute outlasts this many rounds in which nobody contradicts us, so that one late report or
-/// one restart does not end it. It has to end some time, because the other voter may be gone for
-/// good.
-const DISPUTE_ROUNDS: u32 = 10;
 
 pub(crate) struct ConsistencyCheck {
     own_id: ReplicaID,
-    /// The least time between two rounds that replicas ask for.
-    interval: Duration,
-    /// How long we wait for the other replicas' digests, on top of the time that ours took.
-    patience: Duration,
-    round: Option<Round>,
-    is_requested: bool,
-    rests_until: Option<Instant>,
-    /// How long it took to compute our latest digest.
+    /// The least time between two rounds that nobody waits for. `None` if our own check is off.
+    interval: Option<Duration>,
+    heartbeat_interval: Duration,
+    /// Until then, a member may only seem unreachable because we have just been elected.
+    knows_members_at: Instant,
+    stage: Stage,
+    request: Option<Urgency>,
+    /// When the latest round began, when it ended, and how long our own digest took.
+    began_at: Option<Instant>,
+    ended_at: Option<Instant>,
     cost: Duration,
-    /// When voters have last contradicted each other, unless a quorum has agreed since.
-    disputed_at: Option<Instant>,
-    /// Snapshots up to this index may be sent.
-    cleared: Index,
+    /// The latest round of ours that we have survived.
+    survived: Index,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    Routine,
+    Now,
+}
+
+enum Stage {
+    Idle,
+    /// We only learn the index of our `ComputeHash` when it is committed.
+    Proposed,
+    Collecting(Round),
+    /// We have proposed the result of the round at this index.
+    Concluded(Index),
 }
 
 struct Round {
-    id: RoundID,
-    /// Its `ComputeHash` comes after this index.
-    after: Index,
-    stage: RoundStage,
-    reports: BTreeMap<ReplicaID, Option<Digest>>,
+    index: Index,
+    reports: BTreeMap<ReplicaID, DigestReport>,
+    /// When we ask again for those that are missing, in case they were lost.
+    ask_at: Instant,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RoundStage {
-    Proposed {
-        at: Instant,
-    },
-    /// We are waiting for our own digest.
-    Committed,
-    Collecting {
-        until: Instant,
-    },
-    /// We have stopped waiting, but late reports can still make a quorum or a dispute.
-    Overdue,
-    Disputed,
-    Agreed,
+/// What the leader knows of its group.
+pub(crate) struct Group<'a> {
+    pub(crate) status: &'a Status,
+    pub(crate) health: &'a GroupHealth,
+    pub(crate) accepted: Accepted,
 }
 
 impl ConsistencyCheck {
-    pub(crate) fn new(
-        own_id: ReplicaID, interval: Duration, patience: Duration,
-    ) -> ConsistencyCheck {
+    pub(crate) fn new(own_id: ReplicaID, config: &Config, now: Instant) -> ConsistencyCheck {
         ConsistencyCheck {
             own_id,
-            interval,
-            patience,
-            round: None,
-            is_requested: false,
-            rests_until: None,
+            interval: config.consistency_check_interval,
+            heartbeat_interval: config.heartbeat_interval,
+            knows_members_at: now + config.shortest_election_timeout(),
+            stage: Stage::Idle,
+            request: None,
+            began_at: None,
+            ended_at: None,
             cost: Duration::ZERO,
-            disputed_at: None,
             // The bootstrap has already checked that the initial states agree.
-            cleared: ORIGIN.index,
+            survived: ORIGIN.index,
         }
     }
 
-    pub(crate) fn on_request(&mut self) {
-        self.is_requested = true;
+    pub(crate) fn on_request(&mut self, urgency: Urgency) {
+        self.request = self.request.max(Some(urgency));
     }
 
-    /// Records that a round's `ComputeHash` is committed.
-    pub(crate) fn on_compute_hash(&mut self, id: RoundID) {
-        if let Some(round) = self.round.as_mut().filter(|round| round.id == id) {
-            round.stage = RoundStage::Committed;
+    /// Our `ComputeHash` has been committed at this index.
+    pub(crate) fn on_compute_hash(&mut self, index: Index, now: Instant) {
+        let ask_at = now + self.heartbeat_interval;
+        self.stage = Stage::Collecting(Round { index, reports: BTreeMap::new(), ask_at });
+    }
+
+    pub(crate) fn on_own_cost(&mut self, cost: Duration) {
+        self.cost = cost;
+    }
+
+    pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport) {
+        if let Stage::Collecting(round) = &mut self.stage
+            && round.index == report.round
+        {
+            round.reports.entry(from).or_insert(report);
         }
     }
 
-    pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport, now: Instant) {
-        let Some(round) = self.round.as_mut().filter(|round| round.id == report.round) else {
-            return;
-        };
-        round.reports.insert(from, report.digest);
-        if round.stage == RoundStage::Committed && from == self.own_id {
-            self.cost = report.cost;
-            // In a dispute, a slow voter must get the chance to repeat its objection.
-            let rounds = if self.disputed_at.is_some() { DISPUTE_ROUNDS / 2 } else { 1 };
-            round.stage =
-                RoundStage::Collecting { until: now + (self.cost + self.patience) * rounds };
-            self.rests_until = self.rests_until.max(Some(now + REST_FACTOR * self.cost));
+    /// A result has been committed, and has not fenced us.
+    pub(crate) fn on_result(&mut self, round: Index, now: Instant) {
+        if matches!(self.stage, Stage::Concluded(own) if own == round) {
+            self.stage = Stage::Idle;
+            self.survived = round;
+            self.ended_at = Some(now);
         }
     }
 
-    pub(crate) fn is_cleared(&self, snapshot: Index) -> bool {
-        snapshot <= self.cleared
+    pub(crate) fn may_send(
+        &self, snapshot: Index, status: &Status, health: &GroupHealth, now: Instant,
+    ) -> bool {
+        let could_outvote_us = |id| id != self.own_id && self.is_awaited(health.phase_of(id), now);
+        snapshot <= self.survived
+            || self.interval.is_none()
+            || !status.membership.reached_by_quorum(could_outvote_us)
     }
 
-    /// Returns what we have to propose, if anything. `is_urgent` says that a snapshot is waiting to
-    /// be cleared.
+    /// Whether a member in this phase is going to answer soon.
+    fn is_awaited(&self, phase: Phase, now: Instant) -> bool {
+        match phase {
+            Phase::Serving | Phase::Verifying | Phase::Rejected => true,
+            Phase::Unknown | Phase::Unreachable | Phase::Leaderless => now < self.knows_members_at,
+            _ => false,
+        }
+    }
+
+    /// Returns what we have to propose, if anything. `holds_snapshot` says that one is waiting for
+    /// a round.
     pub(crate) fn poll(
-        &mut self, membership: &Membership, applied: Index, is_urgent: bool, now: Instant,
+        &mut self, group: &Group<'_>, holds_snapshot: bool, now: Instant, output: &mut Output,
     ) -> Option<Transition> {
-        if let Some(result) = self.conclude(membership, applied, now) {
-            return Some(Transition::VerifyHash(result));
+        match &self.stage {
+            Stage::Idle if self.is_due(group, holds_snapshot, now) => {
+                self.stage = Stage::Proposed;
+                self.request = None;
+                self.began_at = Some(now);
+                Some(Transition::ComputeHash)
+            }
+            Stage::Collecting(round) => {
+                let Some(result) = self.conclude(round, group, now) else {
+                    self.ask_again(group, now, output);
+                    return None;
+                };
+                self.stage = Stage::Concluded(result.round);
+                Some(Transition::VerifyHash(result.into()))
+            }
+            _ => None,
         }
-        let is_over = |round: &Round| {
-            matches!(round.stage, RoundStage::Overdue | RoundStage::Disputed | RoundStage::Agreed)
-        };
-        let has_rested = self.rests_until.is_none_or(|until| now >= until);
-        // In a dispute, urgent rounds would follow each other without a pause.
-        let may_hurry = self.disputed_at.is_none_or(|at| now - at >= self.patience);
-        let is_due = (self.is_requested && has_rested) || (is_urgent && may_hurry);
-        if !is_due || !self.round.as_ref().is_none_or(is_over) {
-            return None;
-        }
-        let id = RoundID(system::random());
-        let stage = RoundStage::Proposed { at: now };
-        self.round = Some(Round { id, after: applied, stage, reports: BTreeMap::new() });
-        self.is_requested = false;
-        self.rests_until = now.checked_add(self.interval);
-        Some(Transition::ComputeHash(id))
     }
 
-    fn conclude(
-        &mut self, membership: &Membership, applied: Index, now: Instant,
-    ) -> Option<CheckResult> {
-        let round = self.round.as_mut()?;
-        let after = round.after;
-        let deadline = match round.stage {
-            RoundStage::Proposed { at } => {
-                // Without the follower that needs our snapshot, we may have no quorum to commit
-                // with.
-                if now - at >= self.patience {
-                    self.clear(applied, now);
-                }
+    fn is_due(&self, group: &Group<'_>, holds_snapshot: bool, now: Instant) -> bool {
+        if holds_snapshot || self.request == Some(Urgency::Now) || group.has_verifying_member() {
+            // The members need a moment to tell us that the previous round was enough for them.
+            return self.ended_at.is_none_or(|at| now - at >= 3 * self.heartbeat_interval);
+        }
+        let mut rest = self.interval.unwrap_or_default().max(self.cost * REST_FACTOR);
+        if group.is_rolling_out() {
+            rest /= ROLLOUT_SPEEDUP;
+        }
+        let is_wanted =
+            self.request.is_some() || (self.interval.is_some() && group.successor().is_some());
+        is_wanted && self.began_at.is_none_or(|at| now - at >= rest)
+    }
+
+    fn conclude(&self, round: &Round, group: &Group<'_>, now: Instant) -> Option<CheckResult> {
+        round.reports.get(&self.own_id)?;
+        let reports = Reports::new(round.index, &group.status.membership, round.reports.clone());
+        let has_quorum = reports.confirmed(group.accepted.release).is_some();
+        let successor = group.successor();
+        // A replica on trial must not get through just because the accepted ones are slow.
+        let is_needed = |member: &MemberHealth| {
+            member.release == Some(group.accepted.release)
+                && !matches!(member.phase, Phase::Outdated | Phase::Stuck | Phase::Stopped)
+                && !group.awaits_snapshot(member.id)
+                && group.is_rolling_out()
+                && !reports.has_trusted(group.accepted)
+        };
+        for member in group.members().filter(|member| !round.reports.contains_key(&member.id)) {
+            // Once a quorum agrees, the others can compare their digests by themselves.
+            let can_be_late = has_quorum && member.phase != Phase::Verifying && successor.is_none();
+            if is_needed(member) || (self.is_awaited(member.phase, now) && !can_be_late) {
                 return None;
             }
-            RoundStage::Committed | RoundStage::Agreed => return None,
-            RoundStage::Collecting { until } => Some(until),
-            RoundStage::Overdue | RoundStage::Disputed => None,
-        };
-        if let Some(agreed) = round.agreement(membership) {
-            round.stage = RoundStage::Agreed;
-            self.disputed_at = None;
-            let result = CheckResult::Agreed(round.id, agreed);
-            if !round.digest_of(self.own_id).is_some_and(|own| own.contradicts(agreed)) {
-                self.clear(after, now);
-            }
-            return Some(result);
         }
-        let voters = membership.all_voters();
-        let is_complete = voters.iter().all(|id| round.reports.contains_key(id));
-        if deadline.is_some_and(|at| now < at && !is_complete)
-            || round.stage == RoundStage::Disputed
+        if group.members().any(|member| is_needed(member) && !reports.has(member.id)) {
+            return Some(CheckResult { round: round.index, ..CheckResult::default() });
+        }
+        // If all are on trial, a member that needs a snapshot may only get one after the acceptance.
+        let is_complete =
+            group.members().all(|it| reports.has(it.id) || group.awaits_snapshot(it.id));
+        Some(reports.result(group.accepted, if is_complete { successor } else { None }))
+    }
+
+    fn ask_again(&mut self, group: &Group<'_>, now: Instant, output: &mut Output) {
+        if let Stage::Collecting(round) = &mut self.stage
+            && now >= round.ask_at
         {
-            return None;
-        }
-        let digests = Vec::from_iter(voters.iter().filter_map(|id| round.digest_of(*id)));
-        if digests.iter().any(|one| digests.iter().any(|other| one.contradicts(*other))) {
-            round.stage = RoundStage::Disputed;
-            self.disputed_at = Some(now);
-            return Some(CheckResult::Disputed);
-        }
-        round.stage = RoundStage::Overdue;
-        self.clear(after, now);
-        None
-    }
-
-    fn clear(&mut self, index: Index, now: Instant) {
-        let dispute_length = (self.cost + self.patience).saturating_mul(DISPUTE_ROUNDS);
-        self.disputed_at.take_if(|at| now - *at >= dispute_length);
-        if self.disputed_at.is_none() {
-            self.cleared = self.cleared.max(index);
+            round.ask_at = now + self.heartbeat_interval;
+            for member in group.members().filter(|member| !round.reports.contains_key(&member.id)) {
+                output.send(member.id, PeerMessage::DigestRequest(round.index));
+            }
         }
     }
 }
 
-impl Round {
-    fn digest_of(&self, id: ReplicaID) -> Option<Digest> {
-        self.reports.get(&id).copied().flatten()
-    }
-
-    fn agreement(&self, membership: &Membership) -> Option<Digest> {
-        let has_quorum =
-            |digest| membership.reached_by_quorum(|id| self.digest_of(id) == Some(digest));
-        self.reports.values().flatten().copied().find(|digest| has_quorum(*digest))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PATIENCE: Duration = Duration::from_secs(1);
-    const SNAPSHOT: Index = 7;
-
-    /// Replica 1 leads the voters 1 to 3, and has a snapshot waiting.
-    struct Fixture {
-        check: ConsistencyCheck,
-        membership: Membership,
-        now: Instant,
-    }
-
-    impl Fixture {
-        fn new() -> Fixture {
-            let mut membership = Membership::default();
-            membership.voters.extend(1..=3);
-            Fixture {
-                check: ConsistencyCheck::new(1, Duration::MAX, PATIENCE),
-                membership,
-                now: Instant::now(),
-            }
-        }
-
-        fn poll(&mut self) -> Option<Transition> {
-            self.check.poll(&self.membership, SNAPSHOT, true, self.now)
-        }
-
-        /// Runs a round in which the first replicas report these states. Returns its result.
-        fn run_round(&mut self, states: &[u64]) -> Option<CheckResult> {
-            self.now += PATIENCE;
-            let Some(Transition::ComputeHash(round)) = self.poll() else {
-                panic!("no round begins")
+impl Group<'_> {
+    /// Leaves out a member that is gone for good, because its replacement answers at its address.
+    fn members(&self) -> impl Iterator<Item = &MemberHealth> {
+        let all = &self.health.members;
+        all.iter().filter(|member| {
+            let is_in_its_place = |it: &MemberHealth| {
+                it.release.is_some() && it.address.eq_ignore_ascii_case(&member.address)
             };
-            self.check.on_compute_hash(round);
-            for (from, state) in (1..).zip(states) {
-                let digest = Some(Digest { release: 0, state: *state });
-                self.check.on_report(
-                    from,
-                    DigestReport { round, digest, cost: Duration::ZERO },
-                    self.now,
-                );
-            }
-            self.now += PATIENCE * DISPUTE_ROUNDS / 2;
-            let Transition::VerifyHash(result) =
-                self.check.poll(&self.membership, SNAPSHOT, false, self.now)?
-            else {
-                panic!("another round begins")
-            };
-            Some(result)
-        }
+            member.release.is_some() || !all.iter().any(is_in_its_place)
+        })
     }
 
-    #[test]
-    fn a_leader_that_is_outvoted_clears_nothing() {
-        let mut leader = Fixture::new();
-        assert!(matches!(leader.run_round(&[5, 6, 6]), Some(CheckResult::Agreed(..))));
-        assert!(!leader.check.is_cleared(SNAPSHOT));
+    fn awaits_snapshot(&self, id: ReplicaID) -> bool {
+        let Role::Leader { peers, .. } = &self.status.role else { return false };
+        peers.get(&id).is_some_and(|peer| peer.snapshot_sent_at.is_some())
     }
 
-    #[test]
-    fn a_dispute_outlasts_a_missing_report_but_not_a_voter_that_is_gone() {
-        let mut leader = Fixture::new();
-        assert_eq!(leader.run_round(&[5, 6]), Some(CheckResult::Disputed));
-        assert_eq!(leader.run_round(&[5]), None);
-        assert!(!leader.check.is_cleared(SNAPSHOT));
-        for _ in 0..DISPUTE_ROUNDS {
-            leader.run_round(&[5]);
-        }
-        assert!(leader.check.is_cleared(SNAPSHOT));
+    fn has_verifying_member(&self) -> bool {
+        self.members().any(|member| member.phase == Phase::Verifying)
     }
 
-    #[test]
-    fn a_late_report_still_makes_a_dispute() {
-        let mut leader = Fixture::new();
-        assert_eq!(leader.run_round(&[5]), None);
-        let round = leader.check.round.as_ref().unwrap().id;
-        let digest = Some(Digest { release: 0, state: 6 });
-        leader.check.on_report(2, DigestReport { round, digest, cost: Duration::ZERO }, leader.now);
-        assert!(matches!(leader.poll(), Some(Transition::VerifyHash(CheckResult::Disputed))));
+    fn is_rolling_out(&self) -> bool {
+        self.members().filter_map(|member| member.release).any(|it| it != self.accepted.release)
     }
 
-    #[test]
-    fn a_quorum_ends_a_dispute_at_once() {
-        let mut leader = Fixture::new();
-        leader.run_round(&[5, 6]);
-        assert!(matches!(leader.run_round(&[5, 6, 5]), Some(CheckResult::Agreed(..))));
-        assert!(leader.check.is_cleared(SNAPSHOT));
+    /// The release that all members run, if a round has yet to accept it.
+    fn successor(&self) -> Option<ReleaseID> {
+        let release = self.members().next()?.release?;
+        let runs_it = |it: &MemberHealth| {
+            it.release == Some(release) && !matches!(it.phase, Phase::Rejected | Phase::Outdated)
+        };
+        let is_new = release != self.accepted.release || self.accepted.waiver.is_some();
+        (is_new && self.members().all(runs_it)).then_some(release)
     }
 }

@@ -1,9 +1,35 @@
-//! The consistency check, which finds and fences a replica whose state differs from a quorum's.
+//! The consistency check. Raft gives all replicas the same log, but cannot know what their code
+//! makes of it. An `apply` may not be deterministic, and a new release may have another rule.
 //!
-//! * `replica`: every replica's part. Start here, because it explains the protocol.
-//! * `leader`: collects the digests, and holds back snapshots that may have diverged.
-//! * `release`: identifies the program, because only digests from the same release are compared.
+//! ```text
+//!  log:   command  ComputeHash  command  command  VerifyHash  command
+//!                     │                            ▲
+//!                     └── each replica reports its digest to the leader,
+//!                         which logs the result
+//! ```
+//!
+//! That is one *round*. The log names one release as *accepted*, and the result has that release's
+//! digest as the *reference*. What becomes of a replica that differs depends on the likely cause:
+//!
+//! | the replica                                    | is then                                     |
+//! | ---------------------------------------------- | ------------------------------------------- |
+//! | runs another release, and so is *on trial*     | *rejected*: it refuses calls, but it votes  |
+//! | has come back from a trial, with changed data  | *repaired* with the leader's snapshot       |
+//! | has no such excuse, and a quorum is against it | fenced                                      |
+//!
+//! A replica on trial takes no snapshots, so it keeps the accepted release's last one, and the log
+//! after it. A release is accepted by the first round in which all members run it and agree.
+//!
+//! * `replica`: every replica's part.
+//! * `leader`: when a round begins and ends.
+//! * `result`: what follows from the reports of a round.
+//! * `release`: identifies the program.
 
 pub(crate) mod leader;
 pub(crate) mod release;
 pub(crate) mod replica;
+mod result;
+
+/// During a rollout, rounds come this many times as often, because a bad release gives wrong
+/// answers until the next one. The value is arbitrary.
+pub(crate) const ROLLOUT_SPEEDUP: u32 = 5;

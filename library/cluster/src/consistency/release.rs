@@ -1,37 +1,25 @@
 //! Tells whether two replicas run the same program.
 
 use crate::api::config::Config;
+use crate::api::health::ReleaseID;
 use crate::protocol::snapshot::hash;
 use little_raft_codec::structure::{mix, mix_bytes};
-use little_raft_system::{self as system, sync::Mutex, sync::PerProcess};
-use std::any::type_name;
+use little_raft_system as system;
+use little_raft_system::sync::{Mutex, PerProcess};
 
 /// The checksum of our executable, once somebody has needed it.
 static PROGRAM: PerProcess<Mutex<Option<u64>>> = PerProcess::new();
 
-impl Config {
-    /// Identifies the program that runs a store of type `S`. It is a hash of
-    /// [`release`](Self::release), or else of the executable and that type. Replicas only compare
-    /// their states if theirs are equal.
-    pub fn release_hash<S>(&self) -> u64 {
-        self.release_hash_of(type_name::<S>())
-    }
-
-    pub(crate) fn release_hash_of(&self, store_type: &str) -> u64 {
-        if let Some(name) = &self.release {
-            return mix_bytes(name.as_bytes());
-        }
-        let program = *PROGRAM.get().lock().get_or_insert_with(checksum);
-        mix(program, mix_bytes(store_type.as_bytes()))
-    }
-}
-
-/// Hashes the executable when a replica starts. An upgrade may replace it while we run, and only on
-/// Linux can we still read the old one then.
-pub(crate) fn pin_release(config: &Config, store_type: &str) {
-    if !cfg!(target_os = "linux") && config.consistency_check_interval.is_some() {
-        config.release_hash_of(store_type);
-    }
+/// Hashes [`Config::release`], or else the executable and the name of the store's type.
+pub(crate) fn release_of(config: &Config, store_type: &str) -> ReleaseID {
+    let hash = match &config.release {
+        Some(name) => mix_bytes(name.as_bytes()),
+        None => mix(
+            *PROGRAM.get().lock().get_or_insert_with(checksum),
+            mix_bytes(store_type.as_bytes()),
+        ),
+    };
+    ReleaseID(hash as u32)
 }
 
 /// If we cannot read our own program, no other process counts as the same release.

@@ -14,9 +14,9 @@
 use crate::api::address::Address;
 use crate::api::config::{Config, Consent, Joining};
 use crate::api::error::NotMemberReason;
-use crate::protocol::discovery::{
-    BootstrapOffer, DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence,
-};
+use crate::protocol::check::{CheckMeta, Trust};
+use crate::protocol::discovery::{BootstrapOffer, DiscoveryRequest, DiscoveryResponse, Header};
+use crate::protocol::discovery::{Newcomer, Presence};
 use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMarks, MemberMeta};
 use crate::protocol::stats::PeerStats;
@@ -273,6 +273,9 @@ impl Joiner {
         member_meta.former_ids = self.own.former_ids.clone();
         if let Some(previous) = &self.previous {
             member_meta.addresses.extend(previous.addresses.clone());
+            // Our data may be a copy of that of a member that is still there.
+            member_meta.check =
+                CheckMeta { trust: previous.check.trust.min(Trust::Unconfirmed), ..previous.check };
         }
         member_meta
     }

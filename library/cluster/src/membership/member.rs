@@ -9,6 +9,7 @@ use super::rollback::RollbackDetector;
 use crate::api::address::Address;
 use crate::api::config::{Config, Joining};
 use crate::api::error::FenceReason;
+use crate::protocol::check::CheckMeta;
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMark};
 use crate::protocol::meta::{HighWaterMarks, MemberMeta};
@@ -17,7 +18,7 @@ use little_raft::{Body, LogId, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 
 pub(crate) struct LocalMember {
@@ -95,6 +96,10 @@ impl LocalMember {
             self.member_meta.fenced = Some(reason);
             self.has_changed = true;
         }
+    }
+
+    pub(crate) fn set_check(&mut self, check: CheckMeta) {
+        self.has_changed |= replace(&mut self.member_meta.check, check) != check;
     }
 
     pub(crate) fn learn_address(&mut self, id: ReplicaID, address: &Address) {

@@ -75,15 +75,29 @@ impl HealthTracker {
         };
         let stored = peer.map_or(status.commit, |peer| peer.matched);
         let is_voter = status.membership.voters.contains(&id);
-        let Some(PeerStats { phase, applied, progress, .. }) = stats else {
+        let Some(PeerStats { phase, applied, progress, release, last_check, .. }) = stats else {
             let unknown = MemberHealth::unknown(id, address, is_voter);
             return MemberHealth { phase: Phase::Unreachable, stored, ..unknown };
         };
         // A follower only learns of a commit along with its entry, so it cannot tell this itself.
         let is_behind = self.required.get(&id).is_some_and(|required| applied < *required)
             || peer.is_some_and(|peer| peer.snapshot_sent_at.is_some() || peer.matched == 0);
-        let phase = if phase == Phase::Serving && is_behind { Phase::Loading } else { phase };
-        MemberHealth { id, address, is_voter, phase, stored, applied, progress }
+        let phase = if is_behind && matches!(phase, Phase::Serving | Phase::Verifying) {
+            Phase::Loading
+        } else {
+            phase
+        };
+        MemberHealth {
+            id,
+            address,
+            is_voter,
+            phase,
+            stored,
+            applied,
+            progress,
+            release: Some(release),
+            last_check,
+        }
     }
 }
 

@@ -113,7 +113,7 @@ impl Reason {
         let (level, why) = match self {
             Reason::SlowDisk => (log::Level::Warn, "its own disk is much slower"),
             Reason::SlowLink => (log::Level::Warn, "its link to a voter is much slower"),
-            Reason::Unhealthy => (log::Level::Warn, "its store is behind or its snapshots fail"),
+            Reason::Unhealthy => (log::Level::Warn, "it is not ready, or cannot take a snapshot"),
             Reason::Priority => (log::Level::Info, "that replica has a higher priority"),
             Reason::Balance => (log::Level::Info, "that host leads fewer groups"),
         };

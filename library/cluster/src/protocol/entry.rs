@@ -3,6 +3,8 @@
 //! Commands and states are only bytes here. A replica can therefore store them, vote on them and
 //! send them to others even if its own program cannot read them.
 
+use super::check::{CheckResult, Waiver};
+use crate::api::health::ReleaseID;
 use crate::api::store::Position;
 use bytes::Bytes;
 use little_raft::{Entry, LogId, LogUpdate, Snapshot, StateMachineTransition};
@@ -24,9 +26,11 @@ pub enum Transition {
         command: Bytes,
     },
     /// Asks every replica for a digest of its state.
-    ComputeHash(RoundID),
+    ComputeHash,
     /// The result of a consistency check, against which each replica verifies its digest.
-    VerifyHash(CheckResult),
+    VerifyHash(Box<CheckResult>),
+    /// The operator accepts a release.
+    Accept(ReleaseID, Waiver),
 }
 
 /// A *stream* is the sequence of commands that one replica sends to the leader of one term. Its ID
@@ -86,7 +90,7 @@ pub(crate) fn contains<D>(log: &LogUpdate<Transition, D>, id: LogId) -> bool {
 /// The last entry of a stored log that is not just part of a consistency check, or else its base.
 pub(crate) fn last_entry_before_checks<D>(log: &LogUpdate<Transition, D>) -> LogId {
     let is_check =
-        |it: &Transition| matches!(it, Transition::ComputeHash(_) | Transition::VerifyHash(_));
+        |it: &Transition| matches!(it, Transition::ComputeHash | Transition::VerifyHash(_));
     let offset = log.entries.iter().rposition(|entry| !entry.transitions.iter().all(is_check));
     offset.map_or(log.base, |offset| LogId {
         term: log.entries[offset].term,
@@ -98,34 +102,6 @@ pub(crate) fn last_entry_before_checks<D>(log: &LogUpdate<Transition, D>) -> Log
 pub(crate) fn last_entry<D>(log: &LogUpdate<Transition, D>) -> LogId {
     let term = log.entries.last().map_or(log.base.term, |entry| entry.term);
     LogId { term, index: log.first + log.entries.len() - 1 }
-}
-
-/// Identifies one round of the consistency check. It is random.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundID(#[serde(with = "postcard::fixint::le")] pub u64);
-
-/// A replica's state at the end of the entry with a `ComputeHash`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Digest {
-    /// Identifies the program that has computed it.
-    pub release: u64,
-    /// A hash of the state.
-    pub state: u64,
-}
-
-/// The result of a round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CheckResult {
-    /// A quorum of voters has this digest.
-    Agreed(RoundID, Digest),
-    /// Voters differ, and no quorum agrees.
-    Disputed,
-}
-
-impl Digest {
-    pub(crate) fn contradicts(self, other: Digest) -> bool {
-        self.release == other.release && self.state != other.state
-    }
 }
 
 impl Position {

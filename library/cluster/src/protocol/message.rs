@@ -1,13 +1,15 @@
 //! What the replicas of a group say to each other. A packet is a [`Header`] and one
 //! [`PeerMessage`], in postcard.
 
+use super::check::DigestReport;
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
-use super::entry::{Digest, RoundID, StreamID, Transition};
+use super::entry::{StreamID, Transition};
 use super::meta::GroupID;
 use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
 use crate::api::address::Address;
+use crate::api::health::ReleaseID;
 use crate::api::pending::Wakers;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
@@ -49,6 +51,8 @@ pub(crate) enum PeerMessage {
     Corrupt(SnapshotID),
     /// Asks the leader to start a consistency check.
     CheckRequest,
+    /// Asks again for the report of the round at this index.
+    DigestRequest(Index),
     /// The sender's digest for a consistency check.
     DigestReport(DigestReport),
     /// The sender's latest note.
@@ -121,6 +125,10 @@ pub(crate) enum Change {
     Transfer(Address),
     /// Every voter has written a new entry.
     Probe,
+    /// A consistency check is about to begin.
+    Check,
+    /// This release is the accepted one.
+    Accept(ReleaseID),
 }
 
 /// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.
@@ -196,16 +204,6 @@ impl PeerMessage {
         }
         Ok((header, message))
     }
-}
-
-/// A replica's answer to a `ComputeHash`. It has no digest if it cannot take part right now.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct DigestReport {
-    pub(crate) round: RoundID,
-    pub(crate) digest: Option<Digest>,
-    /// How long the digest took to compute. A leader only uses its own cost, so this is not sent.
-    #[serde(skip)]
-    pub(crate) cost: Duration,
 }
 
 /// A note on the network.

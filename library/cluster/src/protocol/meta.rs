@@ -1,6 +1,7 @@
 //! A replica's metadata says who it is, and which group it belongs to. It is kept in the file
 //! `meta`, and each change is durable before we act on it.
 
+use super::check::CheckMeta;
 use crate::api::address::Address;
 use crate::api::error::FenceReason;
 use crate::api::store::Owner;
@@ -50,6 +51,7 @@ pub(crate) struct MemberMeta {
     /// Whether we bootstrapped the group as its sole initial member, and not as a restore.
     pub(crate) bootstrapped_alone: bool,
     pub(crate) fenced: Option<FenceReason>,
+    pub(crate) check: CheckMeta,
 }
 
 /// A membership that is committed and not joint.
@@ -117,6 +119,7 @@ impl MemberMeta {
             incarnations: IncarnationHistory::default(),
             bootstrapped_alone: false,
             fenced: None,
+            check: CheckMeta::default(),
         }
     }
 

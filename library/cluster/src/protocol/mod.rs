@@ -6,10 +6,12 @@
 //! * `stats`: what they report about their health.
 //! * `packet`: an encoded message, as a transport sees it.
 //! * `entry`: what the log holds.
+//! * `check`: the digests and releases of the consistency check.
 //! * `snapshot`: the bytes of a snapshot, and the messages that transfer them.
 //! * `meta`: a replica's metadata, including its incarnation history.
 //! * `identity`: the IDs that tie a log or a connection to its owner.
 
+pub mod check;
 pub(crate) mod discovery;
 pub(crate) mod entry;
 pub(crate) mod identity;

@@ -1,6 +1,7 @@
 //! What replicas tell each other about how they are doing.
 
-use crate::api::health::{MemberHealth, Phase};
+use super::check::Accepted;
+use crate::api::health::{LastCheck, MemberHealth, Phase, ReleaseID};
 use crate::api::progress::SnapshotProgress;
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,12 @@ pub(crate) struct PeerStats {
     pub(crate) leader_priority: i32,
     /// How many groups its host leads.
     pub(crate) groups_led: usize,
+    pub(crate) release: ReleaseID,
+    /// The log only has this until it is compacted, so a new member learns it from here.
+    pub(crate) accepted: Option<Accepted>,
+    pub(crate) last_check: Option<LastCheck>,
+    /// Set if its store needs a snapshot although its log does not: the least index that will do.
+    pub(crate) wanted_snapshot: Option<Index>,
 }
 
 /// How long something took, and how long ago that was. An idle replica cannot see its disk recover,

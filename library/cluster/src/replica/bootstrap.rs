@@ -78,9 +78,15 @@ pub(super) fn offer_of_store(shared: &Shared, is_restore: bool) -> io::Result<Bo
         shared.state.inspect(|store| store.check_complete())?;
     }
     // This runs on a short-lived thread, so that the allocator can release its temporary copies.
-    let digest = with_large_stack(|| match shared.state.inspect(|store| store.digest())? {
-        Some(digest) => Ok(digest),
-        None => shared.state.inspect(|store| store.snapshot())?.fingerprint().map_err(cannot_store),
+    let digest = with_large_stack(|| {
+        shared.state.inspect(|store| {
+            // The fingerprint of a `State` also makes sure that it can be stored.
+            let digest = if store.is_value() { None } else { store.digest_or_scan()? };
+            match digest {
+                Some(digest) => Ok(digest.in_any_order),
+                None => store.snapshot()?.fingerprint().map_err(cannot_store),
+            }
+        })
     })??;
     Ok(BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore })
 }

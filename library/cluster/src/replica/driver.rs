@@ -9,13 +9,13 @@ use super::apply::snapshot_policy::SnapshotPolicy;
 use super::apply::worker::{ApplyWorker, Work};
 use super::leader::Leader;
 use super::lifecycle::Lifecycle;
-use super::message_bus::MessageBus;
 use super::router::Router;
 use super::shared::Shared;
-use crate::api::error::FenceReason;
+use crate::api::error::Error;
 use crate::api::store::Owner;
-use crate::consistency::replica::DigestVerifier;
-use crate::protocol::entry::{CheckResult, Transition, contains, entry_size};
+use crate::consistency::replica::Verdict;
+use crate::protocol::check::{Accepted, CheckResult, DigestOutcome};
+use crate::protocol::entry::{Transition, contains, entry_size};
 use crate::protocol::message::{Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::SnapshotData;
@@ -26,10 +26,11 @@ use crate::storage::crash_marker::CrashMarker;
 use crate::storage::snapshot_files::SnapshotFiles;
 use crossbeam_channel::{Receiver, unbounded};
 use little_raft::TransitionAbandonedReason::NotLeader;
-use little_raft::{Cluster, Hint, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
+use little_raft::{Cluster, Hint, Index, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
 use little_raft::{Request, Snapshot, StateMachine, Status, TransitionState};
 use little_raft_system as system;
-use little_raft_system::simulator::{Observation, observe, simulator};
+use little_raft_system::simulator::{Action, Observation, observe, simulator};
+use little_raft_system::thread;
 use std::io;
 use std::mem::{replace, take};
 use std::sync::Arc;
@@ -43,12 +44,15 @@ pub(super) struct Driver {
     queued: LogId,
     /// Whether the core has paused in the middle of the entry after it.
     is_in_entry: bool,
-    /// Whether the state has changed since we last told `verifier`.
+    /// Whether the state has changed since we last told the verifier.
     has_changed: bool,
     snapshot_policy: SnapshotPolicy,
     /// A snapshot that the core has yet to take from us.
     finished: Option<Snapshot<SnapshotData>>,
-    verifier: DigestVerifier,
+    /// Whether the current entry has a `ComputeHash`.
+    is_in_round: bool,
+    /// The index of the snapshot from the leader that the store is restoring.
+    installing: Option<Index>,
     applied_file: Option<AppliedFile>,
     router: Router,
     /// The old entries that we keep in case we are elected. While we lead, `Leader` owns them.
@@ -60,10 +64,11 @@ impl Driver {
     /// `last` is the last entry that readers may have seen before our start. Only a replica on disk
     /// has `files`, an `applied_file` and a `crash_marker`.
     pub(super) fn new(
-        shared: Arc<Shared>, bus: MessageBus, owner: Owner, last: LogId,
+        shared: Arc<Shared>, mut router: Router, owner: Owner, last: LogId,
         files: Option<SnapshotFiles>, applied_file: Option<AppliedFile>,
         crash_marker: Option<CrashMarker>,
     ) -> io::Result<Driver> {
+        router.follow_verifier();
         let (send_event, events) = unbounded();
         shared.status.edit(|status| status.group_id = Some(owner.group));
         let applier =
@@ -76,11 +81,12 @@ impl Driver {
             has_changed: false,
             snapshot_policy: SnapshotPolicy::new(shared.clone()),
             finished: None,
-            verifier: DigestVerifier::new(shared.config.consistency_check_interval),
+            is_in_round: false,
+            installing: None,
             applied_file,
-            archive: Archive::new(files.clone()),
+            archive: Archive::new(files),
             has_known_a_leader: false,
-            router: Router::new(shared.clone(), bus, files),
+            router,
             shared,
         })
     }
@@ -102,7 +108,9 @@ impl Driver {
             self.queued = last;
             self.worker.push(Work::Resume(last));
         } else {
-            self.set_snapshot(snapshot.clone());
+            self.queued = snapshot.last();
+            self.queue_restore(snapshot.clone());
+            self.queue_digest(false);
         }
         // `committed` comes from the `applied` file, which may be lost, or older than the start of
         // the log.
@@ -138,7 +146,7 @@ impl Driver {
         self.fetch_snapshot(&status, now);
         self.send_note(&status, now);
         self.handle_events(now);
-        self.request_consistency_check(&status, now);
+        self.request_consistency_check(now);
 
         // These are mostly the leader's. Its decisions come last, because a membership change
         // depends on the members' health, and a snapshot that waits to be sent makes a consistency
@@ -191,7 +199,8 @@ impl Driver {
 
     fn fetch_snapshot(&mut self, status: &Status, now: Instant) {
         let mut output = Output::default();
-        self.router.snapshot_receiver.on_status(status.term, status.commit, now, &mut output);
+        let known_up_to = self.router.wanted_snapshot().map_or(status.commit, |index| index - 1);
+        self.router.snapshot_receiver.on_status(status.term, known_up_to, now, &mut output);
         self.router.flush(output);
     }
 
@@ -208,7 +217,8 @@ impl Driver {
     /// Updates our statistics, and frees the archive if it has to go. If we lead, also tells the
     /// members how the group is doing, and hands over if another voter would do better.
     fn check_health(&mut self, status: &Status, now: Instant) {
-        let Router { bus, monitor, leader, .. } = &mut self.router;
+        self.warn_of_stalled_rollout();
+        let Router { bus, monitor, leader, verifier, .. } = &mut self.router;
         let is_due = monitor.check(status, now);
         bus.stats = monitor.own;
         if !is_due {
@@ -225,7 +235,8 @@ impl Driver {
         let addresses = bus.local_member.addresses();
         let mut output = Output::default();
         leader.report_health(status, addresses, monitor, now, &mut output);
-        let snapshots_fail = self.snapshot_policy.cannot_serve_followers();
+        let snapshots_fail =
+            self.snapshot_policy.cannot_serve_followers() || !verifier.is_accepted();
         let handover = leader.hand_over_if_due(status, monitor, snapshots_fail, now);
         if let Some((successor, reason)) = handover
             && let Some(address) = addresses.get(&successor)
@@ -251,7 +262,10 @@ impl Driver {
         let Some(leader) = &mut self.router.leader else {
             return self.archive_as_follower(is_durable);
         };
-        let messages = leader.catch_up(status, &mut self.shared.log.lock(), is_durable, now);
+        let floor = self.router.verifier.snapshot_floor().unwrap_or_default();
+        let monitor = &self.router.monitor;
+        let messages =
+            leader.catch_up(status, &mut self.shared.log.lock(), monitor, floor, is_durable, now);
         match messages {
             Ok(messages) => messages.into_iter().for_each(|it| self.router.bus.send_message(it)),
             Err(error) => self.shared.mailbox.logger.warn(&format!(
@@ -275,7 +289,14 @@ impl Driver {
     fn advance_changes_and_checks(&mut self, status: &Status, now: Instant) -> Output {
         let mut answers = Output::default();
         if let Some(leader) = &mut self.router.leader {
-            leader.on_status(status, self.router.bus.local_member.addresses(), now, &mut answers);
+            let addresses = self.router.bus.local_member.addresses();
+            leader.on_status(
+                status,
+                addresses,
+                self.router.verifier.meta().accepted,
+                now,
+                &mut answers,
+            );
         }
         answers
     }
@@ -300,17 +321,12 @@ impl Driver {
                         );
                     }
                 }
-                Event::DigestReport(report) => {
-                    self.verifier.on_own_report(report, now);
-                    self.router.send_to_leader(PeerMessage::DigestReport(report));
+                Event::Digest { index, outcome, cost } => self.on_digest(index, outcome, cost, now),
+                Event::Restored(index) if self.installing == Some(index) => {
+                    self.router.verifier.on_installed(index);
+                    self.follow_verifier();
                 }
-                Event::CheckResult(result) => self.on_check_result(result, now),
-                Event::NoDigest => self.verifier.abstain(),
-            }
-            if self.verifier.is_outvoted() {
-                self.router.bus.fence(FenceReason::Diverged);
-                // From now on, we neither offer our snapshot nor report our digests.
-                self.forget_leader();
+                Event::Restored(_) => {}
             }
         }
     }
@@ -327,16 +343,111 @@ impl Driver {
         self.shared.mailbox.wake();
     }
 
-    fn on_check_result(&mut self, result: CheckResult, now: Instant) {
-        self.verifier.on_check_result(result, now);
-        // A dispute in the log that we replay may be long over.
-        if result == CheckResult::Disputed && self.has_known_a_leader {
-            self.shared.mailbox.logger.warn(
-                "sees that the replicas' states differ, and no quorum agrees. All carry on, but \
-                 none is sent a snapshot: check that `apply` is deterministic, and remove the \
-                 replicas that are wrong. If it is harmless, switch off the consistency check \
-                 in `Config`",
+    fn on_digest(&mut self, index: Index, outcome: DigestOutcome, cost: Duration, now: Instant) {
+        if let Some(digest) = outcome.digest() {
+            Action::Digests { round: index, state: digest.in_any_order }.observe();
+            if let Some(check) = self.router.consistency_check() {
+                check.on_own_cost(cost);
+            }
+        }
+        self.router.verifier.on_own_digest(index, outcome, now);
+        self.follow_verifier();
+        if let Some(report) = self.router.verifier.report(index) {
+            self.router.send_to_leader(PeerMessage::DigestReport(report));
+        }
+    }
+
+    fn on_check_result(&mut self, result: &CheckResult, now: Instant) {
+        self.router.verifier.on_result(result, now);
+        self.follow_verifier();
+        if let Some(check) = self.router.consistency_check() {
+            check.on_result(result.round, now);
+        }
+        // What we find in the log that we replay may be long over.
+        if !self.has_known_a_leader {
+            return;
+        }
+        let logger = &self.shared.mailbox.logger;
+        if let Some(release) = result.accepted {
+            log::info!(
+                "{} sees that all members run the release {release}, which is now accepted",
+                logger.name()
             );
+        }
+        if result.is_disputed {
+            logger.warn(
+                "sees that the replicas' states differ, and no quorum agrees. All carry on: check \
+                 that `apply` is deterministic, and remove the replicas that are wrong. If it is \
+                 harmless, switch off the consistency check in `Config`",
+            );
+        }
+    }
+
+    fn follow_verifier(&mut self) {
+        self.router.follow_verifier();
+        if self.router.verifier.verdict() == Verdict::Outvoted {
+            // From now on, we neither offer our snapshot nor report our digests.
+            self.forget_leader();
+        }
+    }
+
+    /// Queues a digest after the latest entry, if the consistency check needs one there.
+    fn queue_digest(&mut self, is_round: bool) {
+        let latest_reference = || self.shared.log.lock().latest_reference();
+        if let Some(purpose) =
+            self.router.verifier.on_entry(self.queued, is_round, latest_reference)
+        {
+            self.worker.push(Work::Digest(purpose));
+        }
+    }
+
+    fn queue_restore(&mut self, snapshot: Snapshot<SnapshotData>) {
+        self.has_changed = true;
+        self.router.verifier.on_restoring(snapshot.last_included_index);
+        self.snapshot_policy.on_restored(&snapshot);
+        self.worker.push(Work::Restore(snapshot));
+    }
+
+    /// Replaces the store's data with a snapshot from within our log, and applies the rest again.
+    fn repair(&mut self, snapshot: Snapshot<SnapshotData>) {
+        let entries =
+            self.shared.log.lock().entries(snapshot.last_included_index + 1..=self.queued.index);
+        self.installing = Some(snapshot.last_included_index);
+        self.queue_restore(snapshot.clone());
+        for (index, entry) in entries {
+            self.worker
+                .push(Work::Entry(LogId { term: entry.term, index }, entry.transitions.to_vec()));
+        }
+        self.on_snapshot(snapshot);
+    }
+
+    /// A release that is not accepted takes no snapshots. That only matters if the rollout stalls.
+    fn warn_of_stalled_rollout(&self) {
+        if self.router.verifier.is_accepted() || self.router.verifier.verdict() != Verdict::Passed {
+            return;
+        }
+        let error = Error::ReleaseNotAccepted;
+        self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
+        let is_needed =
+            self.router.leader.as_ref().is_some_and(|it| it.snapshot_sender.needs_snapshot());
+        if is_needed || self.snapshot_policy.is_overdue() {
+            self.shared.mailbox.logger.warn(
+                "keeps its whole log and takes no snapshot, because its release is not accepted: \
+                 give all members the same release, and remove any that are gone for good",
+            );
+        }
+    }
+
+    /// Leaves behind what the next release needs to check its replay of our latest commands.
+    fn close_store(&mut self) {
+        let logged = self.shared.log.lock().latest_reference();
+        let Router { verifier, bus, .. } = &mut self.router;
+        if verifier.has_unchecked_changes(logged)
+            && let Some((index, digest)) = self.worker.finish().close()
+        {
+            verifier.on_stop(index, digest);
+            bus.local_member.set_check(verifier.meta());
+            bus.try_store_meta();
         }
     }
 
@@ -347,6 +458,10 @@ impl Driver {
         if self.is_in_entry || self.finished.is_some() {
             return;
         }
+        if let Some(snapshot) = self.router.repair.take_if(|it| it.last() <= self.queued) {
+            return self.repair(snapshot);
+        }
+        let Some(floor) = self.router.verifier.snapshot_floor() else { return };
         let snapshot_sender = self.router.leader.as_ref().map(|leader| &leader.snapshot_sender);
         if snapshot_sender.is_some_and(SnapshotSender::needs_snapshot)
             && self.snapshot_policy.begin_for_follower(now)
@@ -355,17 +470,19 @@ impl Driver {
             self.worker.push(Work::SnapshotForFollower(membership));
         }
         let is_catching_up = snapshot_sender.is_some_and(SnapshotSender::has_followers);
-        if let Some(encoder) = self.snapshot_policy.begin_snapshot(self.queued, is_catching_up) {
+        if let Some(encoder) =
+            self.snapshot_policy.begin_snapshot(self.queued, floor, is_catching_up)
+        {
             self.worker.push(Work::Snapshot(encoder));
         }
     }
 
-    /// Asks for a round if our state has changed, and there is anybody to compare it with.
-    fn request_consistency_check(&mut self, status: &Status, now: Instant) {
+    /// Asks for a round if our state has changed. Even a sole member needs those, for its next release.
+    fn request_consistency_check(&mut self, now: Instant) {
         if take(&mut self.has_changed) {
-            self.verifier.on_change(now);
+            self.router.verifier.want_round(now);
         }
-        if self.verifier.take_request(now) && status.membership.members().len() > 1 {
+        if self.router.verifier.take_request(now) {
             self.router.send_to_leader(PeerMessage::CheckRequest);
         }
     }
@@ -471,16 +588,19 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.is_in_entry = true;
         self.snapshot_policy.count_bytes(transition.size());
         match transition {
-            // A new leader knows nothing of the round that its predecessor may have begun.
-            Transition::Command { .. } | Transition::Noop => self.has_changed = true,
-            Transition::ComputeHash(round) => {
-                self.has_changed = false;
-                self.verifier.on_compute_hash();
-                if let Some(consistency_check) = self.router.consistency_check() {
-                    consistency_check.on_compute_hash(*round);
-                }
+            Transition::Command { .. } => {
+                self.has_changed = true;
+                self.router.verifier.on_command();
             }
-            Transition::VerifyHash(_) => {}
+            // A new leader knows nothing of the round that its predecessor may have begun.
+            Transition::Noop => self.has_changed = true,
+            Transition::ComputeHash => self.is_in_round = true,
+            Transition::VerifyHash(result) => self.on_check_result(result, system::now()),
+            &Transition::Accept(release, waiver) => {
+                let index = self.queued.index + 1;
+                self.router.verifier.on_accepted(Accepted { index, release, waiver: Some(waiver) });
+                self.follow_verifier();
+            }
         }
         self.worker.add_transition(transition);
     }
@@ -491,6 +611,15 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.snapshot_policy.count_entry();
         self.worker.finish_entry(self.queued);
         let now = system::now();
+        let is_round = take(&mut self.is_in_round);
+        if is_round {
+            self.has_changed = false;
+            if let Some(leader) = self.router.leader.as_mut().filter(|leader| leader.term() == term)
+            {
+                leader.consistency_check.on_compute_hash(index, now);
+            }
+        }
+        self.queue_digest(is_round);
         self.handle_events(now);
         self.begin_work(now);
     }
@@ -507,15 +636,18 @@ impl StateMachine<Transition, SnapshotData> for Driver {
     fn set_snapshot(&mut self, snapshot: Snapshot<SnapshotData>) {
         self.queued = snapshot.last();
         self.is_in_entry = false;
-        self.has_changed = true;
+        // If the snapshot overtakes half an entry, we never reach the state that its round is about.
+        self.is_in_round = false;
         self.finished = None;
-        // The initial state, or the snapshot that we start from, is not worth a line.
-        if self.queued.index > ORIGIN.index && self.has_known_a_leader {
+        self.router.repair = None;
+        // All initial members have had the same initial state anyway.
+        if self.queued > ORIGIN {
+            self.installing = Some(self.queued.index);
             let name = self.shared.mailbox.logger.name();
             log::info!("{name} installed a snapshot up to index {}", self.queued.index);
         }
-        self.snapshot_policy.on_restored(&snapshot);
-        self.worker.push(Work::Restore(snapshot));
+        self.queue_restore(snapshot);
+        self.queue_digest(false);
     }
 
     // The core answers reads in order, so they need no IDs.
@@ -536,5 +668,9 @@ impl Drop for Driver {
         // Our callers should not have to wait for the store, nor for a snapshot to be written.
         self.shared.mailbox.halt();
         self.shared.update_lifecycle(Lifecycle::stop);
+        // A replica without a directory is part of a test, whose stops stand for crashes.
+        if self.shared.dir.is_some() && !self.shared.has_failed() && !thread::panicking() {
+            self.close_store();
+        }
     }
 }

@@ -1,12 +1,13 @@
 //! Works out a replica's [`Health`] on the caller's thread, so that it also works while the replica
 //! is stuck.
 
-use super::lifecycle::Stage;
+use super::lifecycle::{Lifecycle, NEEDS_REPAIR, Stage};
 use super::shared::Shared;
 use super::status::ReplicaStatus;
 use crate::api::error::{Error, FenceReason, NotMemberReason};
 use crate::api::health::{Health, MemberHealth, Phase};
 use crate::api::progress::{SnapshotProgress, SnapshotTask};
+use crate::consistency::replica::Verdict;
 use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
 use crate::storage::space::reserve_of;
@@ -29,20 +30,25 @@ fn is_loading(progress: &SnapshotProgress) -> bool {
 impl Shared {
     /// What we can tell about ourselves, provided that the replica's thread is running.
     pub(super) fn phase(
-        &self, stage: &Stage, status: &Status, progress: &[SnapshotProgress], now: Instant,
+        &self, lifecycle: &Lifecycle, status: &Status, progress: &[SnapshotProgress], now: Instant,
     ) -> Phase {
-        match stage {
+        match lifecycle.stage() {
             Stage::NotMember(NotMemberReason::Joining) => Phase::Joining,
             Stage::NotMember(_) => Phase::Waiting,
             Stage::Fenced(FenceReason::Removed) => Phase::Removed,
             Stage::Fenced(_) | Stage::Broken => Phase::Stopped,
             Stage::Outdated(_) => Phase::Outdated,
+            _ if matches!(lifecycle.verdict, Verdict::Rejected { .. }) => Phase::Rejected,
             _ if self.is_store_stuck(now) => Phase::Stuck,
             _ if status.commit == 0 => Phase::Joining,
             _ if progress.iter().any(is_loading) => Phase::Loading,
             _ if status.leader.is_none() => Phase::Leaderless,
             Stage::CatchingUp => Phase::Loading,
-            Stage::Current => Phase::Serving,
+            Stage::Current => match lifecycle.verdict {
+                Verdict::Passed => Phase::Serving,
+                Verdict::Pending => Phase::Verifying,
+                _ => Phase::Loading,
+            },
         }
     }
 
@@ -72,7 +78,10 @@ impl Shared {
             }
             task => self.apply_mode.blocks_replica(task),
         });
-        let phase = match status.as_ref().map(|status| self.phase(stage, status, &progress, now)) {
+        let phase = match status
+            .as_ref()
+            .map(|status| self.phase(&published.lifecycle, status, &progress, now))
+        {
             None if *stage == Stage::Fenced(FenceReason::Removed) => Phase::Removed,
             None => Phase::Stopped,
             Some(_) if published.is_stuck(now) && !is_excused => Phase::Stuck,
@@ -97,6 +106,8 @@ impl Shared {
             progress,
             write_time: self.timers.latest_write().map_or(Duration::ZERO, |write| write.time),
             free_bytes: space.map(|space| space.free),
+            release: self.release,
+            is_release_accepted: published.lifecycle.is_release_accepted,
         }
     }
 
@@ -116,7 +127,14 @@ impl Shared {
             (Phase::Leaderless, _) => {
                 "it hears from no leader: check that a quorum is running and connected"
             }
-            _ => "it is catching up with the leader",
+            (Phase::Verifying, _) => {
+                "it has changed its release, and is comparing its state with the others"
+            }
+            _ => match published.lifecycle.verdict {
+                Verdict::Rejected { index } => return Error::ReleaseRejected { index }.to_string(),
+                Verdict::NeedsRepair { .. } => NEEDS_REPAIR,
+                _ => "it is catching up with the leader",
+            },
         };
         text.into()
     }

@@ -7,9 +7,10 @@ use crate::calls::batcher::Batcher;
 use crate::calls::commit_notifier::CommitNotifier;
 use crate::calls::proposals::Proposals;
 use crate::calls::reconfigure::Reconfigurer;
-use crate::consistency::leader::ConsistencyCheck;
+use crate::consistency::leader::{ConsistencyCheck, Group, Urgency};
 use crate::monitor::group_health::HealthTracker;
 use crate::monitor::placement::{Candidate, Placement, Reason, Situation};
+use crate::protocol::check::Accepted;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::Addresses;
@@ -28,8 +29,7 @@ pub(super) struct Leader {
     pub(super) batcher: Batcher,
     pub(super) commit_notifier: CommitNotifier,
     pub(super) snapshot_sender: SnapshotSender,
-    /// `None` if the consistency check is switched off.
-    pub(super) consistency_check: Option<ConsistencyCheck>,
+    pub(super) consistency_check: ConsistencyCheck,
     health_tracker: HealthTracker,
     placement: Placement,
     /// The time for which we have last asked the ticker to wake the core.
@@ -40,7 +40,6 @@ impl Leader {
     pub(super) fn new(shared: &Shared, status: &Status, archive: Archive, now: Instant) -> Leader {
         let config = &shared.config;
         let id = shared.mailbox.id;
-        let patience = config.longest_election_timeout();
         Leader {
             id,
             proposals: Proposals::new(status.term),
@@ -48,9 +47,7 @@ impl Leader {
             batcher: Batcher::default(),
             commit_notifier: CommitNotifier::default(),
             snapshot_sender: SnapshotSender::new(archive, config),
-            consistency_check: config
-                .consistency_check_interval
-                .map(|interval| ConsistencyCheck::new(id, interval, patience)),
+            consistency_check: ConsistencyCheck::new(id, config, now),
             health_tracker: HealthTracker::new(status.commit, now),
             placement: Placement::new(shared.host.clone(), config, now),
             alarm: None,
@@ -59,26 +56,29 @@ impl Leader {
 
     /// Advances the batcher, the membership changes and the consistency check.
     pub(super) fn on_status(
-        &mut self, status: &Status, addresses: &Addresses, now: Instant, output: &mut Output,
+        &mut self, status: &Status, addresses: &Addresses, accepted: Option<Accepted>,
+        now: Instant, output: &mut Output,
     ) {
         self.batcher.on_persisted(now);
+        self.reconfigurer.accepted = accepted.map(|accepted| accepted.release);
         self.reconfigurer.on_status(status, addresses, &self.health_tracker.group_health, output);
         for transition in self.reconfigurer.take_proposals() {
             self.proposals.push(transition);
         }
-        let is_urgent = self.snapshot_sender.awaited().is_some_and(|index| !self.is_cleared(index));
-        if let Some(consistency_check) = &mut self.consistency_check
-            && let Some(transition) =
-                consistency_check.poll(&status.membership, status.applied, is_urgent, now)
-        {
+        if self.reconfigurer.take_wants_check() {
+            self.consistency_check.on_request(Urgency::Now);
+        }
+        let Some(accepted) = accepted else { return };
+        let holds_snapshot =
+            self.snapshot_sender.awaited().is_some_and(|it| !self.may_send(it, status, now));
+        let group = Group { status, health: &self.health_tracker.group_health, accepted };
+        if let Some(transition) = self.consistency_check.poll(&group, holds_snapshot, now, output) {
             self.proposals.push(transition);
         }
     }
 
-    fn is_cleared(&self, snapshot: Index) -> bool {
-        self.consistency_check
-            .as_ref()
-            .is_none_or(|consistency_check| consistency_check.is_cleared(snapshot))
+    fn may_send(&self, snapshot: Index, status: &Status, now: Instant) -> bool {
+        self.consistency_check.may_send(snapshot, status, &self.health_tracker.group_health, now)
     }
 
     /// Updates the group's health report, and sends it to all members if that is due.
@@ -102,6 +102,7 @@ impl Leader {
     ) -> Option<(ReplicaID, Reason)> {
         let Role::Leader { peers, .. } = &status.role else { return None };
         let group_health = &self.health_tracker.group_health;
+        let fails_a_follower = cannot_serve_followers && self.snapshot_sender.needs_snapshot();
         let mut candidates = Vec::new();
         let mut round_trips = BTreeMap::new();
         for member in group_health.members.iter().filter(|it| it.is_voter) {
@@ -111,7 +112,8 @@ impl Leader {
             if !peer.acked_at.is_zero() {
                 round_trips.insert(id, round_trip);
             }
-            if member.is_ready() {
+            let is_on_trial = stats.accepted.is_some_and(|it| it.release != stats.release);
+            if member.is_ready() && !(fails_a_follower && is_on_trial) {
                 candidates.push(Candidate { id, stats, round_trip });
             }
         }
@@ -124,8 +126,7 @@ impl Leader {
             own: monitor.own,
             candidates,
             has_written: monitor.take_has_written(),
-            is_unhealthy: !is_ready
-                || (cannot_serve_followers && self.snapshot_sender.needs_snapshot()),
+            is_unhealthy: !is_ready || fails_a_follower,
             should_stay: is_busy || self.reconfigurer.is_chosen(),
         };
         let (successor, reason) = self.placement.choose(&situation, now)?;
@@ -133,21 +134,30 @@ impl Leader {
         Some((successor, reason))
     }
 
-    /// Returns the snapshot announcements and the archived entries that are due.
+    /// Returns the snapshot announcements and the archived entries that are due. We offer no
+    /// snapshot before the index `floor`.
     ///
     /// # Errors
     /// If the archive has failed. It is empty then, so followers get a snapshot.
     pub(super) fn catch_up(
-        &mut self, status: &Status, log: &mut LogCache, keeps_for_laggards: bool, now: Instant,
+        &mut self, status: &Status, log: &mut LogCache, monitor: &Monitor, mut floor: Index,
+        keeps_for_laggards: bool, now: Instant,
     ) -> io::Result<Vec<RaftMessage>> {
         let Role::Leader { peers, .. } = &status.role else { return Ok(Vec::new()) };
         let archived = log.take_compacted().map_or(Ok(()), |compacted| {
             self.snapshot_sender.on_compacted(&compacted, peers, keeps_for_laggards)
         });
-        self.snapshot_sender.on_status(peers, log.base(), now);
+        let mut to_repair = Vec::new();
+        for &id in peers.keys() {
+            if let Some(index) = monitor.peers.get(id).and_then(|stats| stats.wanted_snapshot) {
+                to_repair.push(id);
+                floor = floor.max(index.min(status.commit));
+            }
+        }
+        self.snapshot_sender.on_status(peers, log.base(), floor, &to_repair, now);
         archived?;
         let mut bodies = self.snapshot_sender.old_entries(status.commit)?;
-        if self.snapshot_sender.awaited().is_some_and(|index| self.is_cleared(index)) {
+        if self.snapshot_sender.awaited().is_some_and(|index| self.may_send(index, status, now)) {
             bodies.extend(self.snapshot_sender.announcements(now));
         }
         Ok(bodies

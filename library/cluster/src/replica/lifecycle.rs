@@ -12,7 +12,11 @@
 use crate::api::error::{Error, FenceReason, NotMemberReason};
 use crate::api::pending::Wakers;
 use crate::calls::Calls;
+use crate::consistency::replica::Verdict;
 use std::io;
+
+pub(super) const NEEDS_REPAIR: &str = "a release that was not accepted has changed its data, so it \
+                                       fetches that again from a voter with the accepted release";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {
@@ -20,6 +24,9 @@ pub(crate) struct Lifecycle {
     /// This is no stage of its own, because a stopped replica still allows stale reads if it was
     /// `Current`.
     is_stopped: bool,
+    /// The consistency check has its own say. We go on applying the log, whatever that is.
+    pub(super) verdict: Verdict,
+    pub(super) is_release_accepted: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,8 +104,22 @@ impl Lifecycle {
         self.admit_change()?;
         match &self.stage {
             Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
-            _ => Ok(()),
+            _ if self.verdict == Verdict::Pending => Ok(()),
+            _ => self.check_verdict(),
         }
+    }
+
+    fn check_verdict(&self) -> Result<(), Error> {
+        match self.verdict {
+            Verdict::Passed => Ok(()),
+            Verdict::Pending | Verdict::NeedsRepair { .. } => Err(Error::NotCurrent),
+            Verdict::Rejected { index } => Err(Error::ReleaseRejected { index }),
+            Verdict::Outvoted => Err(Error::Fenced(FenceReason::Diverged)),
+        }
+    }
+
+    pub(super) fn is_readable(&self) -> bool {
+        self.stage == Stage::Current && self.verdict == Verdict::Passed
     }
 
     /// Fails the queued calls that we would no longer accept.
@@ -121,7 +142,7 @@ impl Lifecycle {
         match &self.stage {
             Stage::NotMember(reason) => Err(Error::NotMember(reason.clone())),
             Stage::CatchingUp => Err(Error::NotCurrent),
-            Stage::Current => Ok(()),
+            Stage::Current => self.check_verdict(),
             Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
             Stage::Broken => Err(Error::Stopped),
             Stage::Fenced(reason) => Err(Error::Fenced(*reason)),

@@ -6,10 +6,10 @@
 //!         ├── ApplyWorker           queues the log, for a thread of its own if need be
 //!         │   └── Applier           calls the user's store
 //!         ├── SnapshotPolicy        decides when to take a snapshot
-//!         ├── DigestVerifier        checks our digests against those of a quorum
 //!         └── Router                gives each message to the part that it is for
 //!             ├── MessageBus        decides which packets we may act on, and whether we are fenced
 //!             ├── SnapshotReceiver  fetches a snapshot from the leader
+//!             ├── DigestVerifier    checks our digests against those of the accepted release
 //!             ├── Monitor           knows how we and our peers are doing, and adapts the timeouts
 //!             └── Leader            the leader's side of each feature, while we lead
 //! ```

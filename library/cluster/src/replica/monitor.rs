@@ -38,6 +38,7 @@ impl Monitor {
         Monitor {
             own: PeerStats {
                 leader_priority: shared.config.leader_priority,
+                release: shared.release,
                 ..PeerStats::default()
             },
             peers: StatsByPeer::default(),
@@ -118,7 +119,7 @@ impl Monitor {
         self.check_at = Some(now + self.shared.config.heartbeat_interval / 2);
         self.peers.expire(now, self.timeouts.longest() * SILENCE_IN_ELECTIONS);
         let progress = self.shared.mailbox.meters.read();
-        self.own.phase = self.shared.phase(&self.shared.status.stage(), status, &progress, now);
+        self.own.phase = self.shared.phase(&self.shared.lifecycle(), status, &progress, now);
         self.own.applied = self.shared.status.read(|status| status.applied);
         self.own.progress = progress.first().copied();
         self.own.groups_led = self.shared.host.groups_led();

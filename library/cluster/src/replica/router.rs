@@ -4,14 +4,17 @@ use super::leader::Leader;
 use super::message_bus::{Delivery, MessageBus, Source};
 use super::monitor::Monitor;
 use super::shared::Shared;
+use crate::api::error::FenceReason;
 use crate::calls::reconfigure::ChangeRequest;
-use crate::consistency::leader::ConsistencyCheck;
+use crate::consistency::leader::{ConsistencyCheck, Urgency};
+use crate::consistency::replica::{DigestVerifier, Verdict};
 use crate::protocol::message::ReadRequestID;
 use crate::protocol::message::{Change, Forward, Leadership, Output, PeerMessage, RaftMessage};
-use crate::protocol::snapshot::{Chunk, Fetch};
+use crate::protocol::meta::ORIGIN;
+use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData};
 use crate::snapshot::receiver::{Arrival, SnapshotReceiver};
 use crate::storage::snapshot_files::SnapshotFiles;
-use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Term};
+use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Snapshot, Term};
 use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::simulator::Action;
@@ -38,6 +41,11 @@ pub(super) struct Router {
     confirming: VecDeque<Unconfirmed>,
     pub(super) snapshot_receiver: SnapshotReceiver,
     pub(super) monitor: Monitor,
+    pub(super) verifier: DigestVerifier,
+    /// What the lifecycle has of the verifier: its verdict, and whether our release is accepted.
+    published: Option<(Verdict, bool)>,
+    /// The snapshot that has arrived to repair our store, until the driver takes it.
+    pub(super) repair: Option<Snapshot<SnapshotData>>,
     /// Our own hints, for the core to take along with those of the network.
     pub(super) hints: Vec<Hint>,
     /// The messages for the core that `receive` has collected so far.
@@ -55,7 +63,8 @@ enum Unconfirmed {
 
 impl Router {
     pub(super) fn new(
-        shared: Arc<Shared>, bus: MessageBus, files: Option<SnapshotFiles>,
+        shared: Arc<Shared>, bus: MessageBus, verifier: DigestVerifier,
+        files: Option<SnapshotFiles>,
     ) -> Router {
         let meters = shared.mailbox.meters.clone();
         Router {
@@ -64,6 +73,9 @@ impl Router {
                 meters,
                 shared.config.heartbeat_interval,
             ),
+            verifier,
+            published: None,
+            repair: None,
             for_core: Vec::new(),
             full_at: None,
             monitor: Monitor::new(shared.clone()),
@@ -119,11 +131,43 @@ impl Router {
         for Delivery { source, stats, message } in self.bus.receive() {
             if let Some(stats) = stats {
                 self.monitor.peers.insert(source.id, stats, now);
+                if let Some(accepted) = stats.accepted {
+                    self.verifier.on_accepted(accepted);
+                }
             }
             self.route(&source, message, &mut output);
         }
+        if !self.follow_verifier() {
+            self.for_core.clear();
+        }
         self.flush(output);
         take(&mut self.for_core)
+    }
+
+    /// Stores what the verifier has concluded, and tells our peers and our callers. Returns false if
+    /// the disk has failed.
+    pub(super) fn follow_verifier(&mut self) -> bool {
+        let verdict = self.verifier.verdict();
+        let meta = self.verifier.meta();
+        if verdict == Verdict::Outvoted {
+            self.bus.local_member.fence(FenceReason::Diverged);
+        }
+        self.bus.local_member.set_check(meta);
+        let is_stored = self.bus.store_meta();
+        self.monitor.own.accepted = meta.accepted;
+        self.monitor.own.last_check = self.verifier.last_check();
+        self.monitor.own.wanted_snapshot = self.wanted_snapshot();
+        self.bus.stats = self.monitor.own;
+        let is_accepted = self.verifier.is_accepted();
+        if self.published.replace((verdict, is_accepted)) != Some((verdict, is_accepted)) {
+            self.shared.set_verdict(verdict, is_accepted);
+        }
+        is_stored
+    }
+
+    pub(super) fn wanted_snapshot(&self) -> Option<Index> {
+        let Verdict::NeedsRepair { index } = self.verifier.verdict() else { return None };
+        self.repair.is_none().then_some(index)
     }
 
     /// Returns what the core gets in the place of a message.
@@ -158,7 +202,10 @@ impl Router {
                 logger.ignore(format_args!("a snapshot, because its store is behind"));
                 None
             }
-            (Body::InstallSnapshot { .. }, None) => {
+            (Body::InstallSnapshot { snapshot, .. }, None) => {
+                if snapshot.last() > ORIGIN && self.snapshot_receiver.has_use_for(snapshot) {
+                    self.verifier.on_receiving_snapshot();
+                }
                 let arrival =
                     self.snapshot_receiver.on_announcement(message, system::now(), output);
                 self.on_arrival(arrival)
@@ -167,9 +214,20 @@ impl Router {
         }
     }
 
-    fn on_arrival(&self, arrival: io::Result<Arrival>) -> Option<RaftMessage> {
+    fn on_arrival(&mut self, arrival: io::Result<Arrival>) -> Option<RaftMessage> {
         match arrival {
-            Ok(Arrival::Complete(message)) => return Some(message),
+            Ok(Arrival::Complete(message)) => {
+                // The core ignores a snapshot that its log has no need for.
+                if let Body::InstallSnapshot { snapshot, .. } = &message.body
+                    && snapshot.data.has_bytes()
+                    && self
+                        .wanted_snapshot()
+                        .is_some_and(|index| snapshot.last_included_index >= index)
+                {
+                    self.repair = Some(snapshot.clone());
+                }
+                return Some(message);
+            }
             Ok(Arrival::Incomplete) => {}
             Ok(Arrival::Corrupt) => {
                 self.shared.mailbox.logger.warn("has received a corrupt snapshot, and asks again");
@@ -187,7 +245,7 @@ impl Router {
         if let Some(leadership) = self.leadership {
             // Only a write that finds the queue empty wakes this thread. So while we could not
             // propose them anyway, it is cheaper to leave them there.
-            if !is_holding {
+            if !is_holding && self.verifier.verdict() == Verdict::Passed {
                 calls.writes.send(leadership, now, &mut output);
             }
             calls.reads.send(leadership, now, &mut output);
@@ -267,12 +325,17 @@ impl Router {
             // The consistency check
             PeerMessage::CheckRequest => {
                 if let Some(check) = self.consistency_check() {
-                    check.on_request();
+                    check.on_request(Urgency::Routine);
+                }
+            }
+            PeerMessage::DigestRequest(round) => {
+                if let Some(report) = self.verifier.report(round) {
+                    output.send(from, PeerMessage::DigestReport(report));
                 }
             }
             PeerMessage::DigestReport(report) => {
                 if let Some(check) = self.consistency_check() {
-                    check.on_report(from, report, system::now());
+                    check.on_report(from, report);
                 }
             }
 
@@ -308,7 +371,8 @@ impl Router {
         // Heartbeats queue up behind chunks, so we tell the core that the peer is alive.
         self.hints.push(Hint::Streaming(from));
         let arrival = self.snapshot_receiver.on_chunk(chunk, system::now(), output);
-        self.for_core.extend(self.on_arrival(arrival));
+        let complete = self.on_arrival(arrival);
+        self.for_core.extend(complete);
     }
 
     fn on_forward(&mut self, from: ReplicaID, forward: Forward, output: &mut Output) {
@@ -323,7 +387,7 @@ impl Router {
     }
 
     pub(super) fn consistency_check(&mut self) -> Option<&mut ConsistencyCheck> {
-        self.leader.as_mut()?.consistency_check.as_mut()
+        Some(&mut self.leader.as_mut()?.consistency_check)
     }
 
     fn confirm(&mut self, unconfirmed: Unconfirmed) {

@@ -2,15 +2,18 @@
 
 use super::apply::mode::ApplyMode;
 use super::io_timers::IoTimers;
-use super::lifecycle::{Lifecycle, Stage};
+use super::lifecycle::{Lifecycle, NEEDS_REPAIR, Stage};
 use super::state_lock::StateLock;
 use super::status::StatusWatch;
 use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason};
+use crate::api::health::ReleaseID;
 use crate::api::pending::Wakers;
 use crate::calls::Calls;
+use crate::consistency::release::release_of;
+use crate::consistency::replica::Verdict;
 use crate::monitor::notes::Notes;
 use crate::monitor::placement::HostLoad;
 use crate::snapshot::log_cache::LogCache;
@@ -44,8 +47,7 @@ pub(crate) struct Shared {
     pub(crate) calls: Mutex<Calls>,
     pub(crate) status: StatusWatch,
     pub(super) apply_mode: ApplyMode,
-    /// The name of the store's type, which is a part of the release.
-    pub(super) store_type: &'static str,
+    pub(crate) release: ReleaseID,
     pub(crate) notes: Mutex<Notes>,
     /// These two are the program's, and are called on the replica's thread.
     pub(crate) stamp: Mutex<Option<Stamp>>,
@@ -71,7 +73,7 @@ impl Shared {
         let status = StatusWatch::default();
         Ok(Shared {
             apply_mode: ApplyMode::of(&*store),
-            store_type: store.type_name(),
+            release: release_of(&config, store.type_name()),
             seeds: config.check()?,
             notes: Mutex::new(Notes::new(mailbox.id)),
             mailbox,
@@ -102,6 +104,36 @@ impl Shared {
         };
         log::log!(level, "{} is fenced: {reason}", self.mailbox.logger.name());
         self.enter(Stage::Fenced(reason));
+    }
+
+    /// Publishes what the consistency check has concluded.
+    pub(super) fn set_verdict(&self, verdict: Verdict, is_release_accepted: bool) {
+        let name = self.mailbox.logger.name();
+        match verdict {
+            Verdict::Rejected { index } => {
+                log::error!("{name} refuses calls: {}", Error::ReleaseRejected { index })
+            }
+            Verdict::NeedsRepair { .. } => log::warn!("{name} refuses calls: {NEEDS_REPAIR}"),
+            Verdict::Passed if !is_release_accepted => log::info!(
+                "{name} serves with the release {}, which is not accepted yet",
+                self.release
+            ),
+            _ => {}
+        }
+        self.update_lifecycle(|lifecycle| {
+            lifecycle.verdict = verdict;
+            lifecycle.is_release_accepted = is_release_accepted;
+        });
+        self.update_calls(|calls, wakers| self.release_reads(calls, wakers));
+    }
+
+    /// Lets the reads go ahead that the store has got far enough for.
+    pub(super) fn release_reads(&self, calls: &mut Calls, wakers: &mut Wakers) {
+        if let Some(applied) =
+            self.status.read(|it| it.lifecycle.is_readable().then_some(it.applied))
+        {
+            calls.reads.on_applied(applied, wakers);
+        }
     }
 
     pub(super) fn enter(&self, stage: Stage) {
@@ -175,11 +207,14 @@ impl Shared {
     }
 }
 
+pub(super) fn message_of(panic: &(dyn Any + Send)) -> &str {
+    let literal = panic.downcast_ref::<&str>().copied();
+    literal.or(panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("see stderr")
+}
+
 /// Turns the panic that stopped a replica into an error.
 fn describe(panic: &(dyn Any + Send), applied: Index) -> io::Error {
-    let literal = panic.downcast_ref::<&str>().copied();
-    let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    let message = literal.or(formatted).unwrap_or("see stderr");
+    let message = message_of(panic);
     io::Error::other(format!(
         "its state machine or storage panicked: {message} (after index {applied})"
     ))

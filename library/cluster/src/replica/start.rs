@@ -4,6 +4,7 @@ use super::driver::Driver;
 use super::join::{Joined, join_group};
 use super::lifecycle::Lifecycle;
 use super::message_bus::MessageBus;
+use super::router::Router;
 use super::shared::Shared;
 use super::simulated::Simulated;
 use super::status::ReplicaStatus;
@@ -11,11 +12,12 @@ use crate::api::config::{Bootstrap, Config};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::Error;
 use crate::api::store::Owner;
-use crate::consistency::release::pin_release;
+use crate::consistency::replica::{DigestVerifier, Start};
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
+use crate::protocol::check::{Accepted, CheckMeta};
 use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks, with_snapshot};
-use crate::protocol::meta::ReplicaMeta;
+use crate::protocol::meta::{ORIGIN, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
@@ -48,7 +50,6 @@ pub(crate) fn start(
     config: Config, resources: Resources, store: Box<dyn DynStore>,
 ) -> io::Result<Arc<Shared>> {
     let mailbox = resources.sender.mailbox.clone();
-    pin_release(&config, store.type_name());
     let name = mailbox.logger.name().to_string();
     let host = resources.host.clone();
     let shared = Arc::new(Shared::new(config, mailbox, host, resources.storage.path(), store)?);
@@ -117,6 +118,8 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     let resumed = resume_point(shared, owner, stored.as_ref())?;
     let applied_file =
         dir.map(|dir| AppliedFile::open(dir, applied_record.survived)).transpose()?;
+    let verifier = new_verifier(shared, member_meta.check, stored.as_ref(), resumed);
+    member_meta.check = verifier.meta();
     member_meta.incarnations.restart(last.index);
     storage.store(member_meta.clone())?;
     let local_member =
@@ -128,13 +131,34 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     let crash_marker = dir.and_then(|dir| {
         open_crash_marker(shared, dir, applied_record.survived.saturating_add(1)..=shown.index)
     });
+    let router = Router::new(shared.clone(), bus, verifier, files.clone());
     let mut driver =
-        Driver::new(shared.clone(), bus, owner, shown, files, applied_file, crash_marker)?;
+        Driver::new(shared.clone(), router, owner, shown, files, applied_file, crash_marker)?;
     shared.update_calls(|calls, wakers| calls.bootstrap.on_member(wakers));
     if let Some(stored) = &stored {
         driver.replay(stored, resumed, applied_record.applied);
     }
     Ok(Some((driver, Preloaded { log_storage, stored, shared: shared.clone() })))
+}
+
+fn new_verifier(
+    shared: &Shared, mut meta: CheckMeta, stored: Option<&Stored>, resumed: Option<LogId>,
+) -> DigestVerifier {
+    let Shared { release, config, mailbox, .. } = shared;
+    if stored.is_some() {
+        // Only the replica that bootstraps the group has a log before it has heard from anybody.
+        meta.accepted.get_or_insert(Accepted {
+            index: ORIGIN.index,
+            release: *release,
+            waiver: None,
+        });
+    }
+    let start = match resumed {
+        Some(last) => Start::Resumed(last.index),
+        None => Start::Restored(stored.and_then(snapshot_end).unwrap_or_default().index),
+    };
+    let last = stored.map(last_entry).unwrap_or_default();
+    DigestVerifier::new(mailbox.id, *release, config.consistency_check_interval, meta, start, last)
 }
 
 /// Reports the command in which the previous run died, and begins to watch these entries.

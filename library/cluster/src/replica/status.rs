@@ -74,7 +74,7 @@ impl ReplicaStatus {
     /// Takes the core's status, which stays true for at most `election_timeout`.
     pub(super) fn set_core(&mut self, mut core: Status, now: Instant, election_timeout: Duration) {
         core.applied = self.applied;
-        let applied = if *self.lifecycle.stage() == Stage::Current { self.applied } else { 0 };
+        let applied = if self.lifecycle.is_readable() { self.applied } else { 0 };
         self.update = Update { leader: core.leader, term: core.term, applied };
         self.core = Some(core);
         self.stuck_at = now.checked_add(election_timeout);

@@ -2,9 +2,11 @@
 //! entries are shared with the core, so this takes little memory.
 
 use super::archive::Entries;
+use crate::protocol::check::Reference;
 use crate::protocol::entry::{Transition, contains, last_entry};
 use crate::storage::updates::append;
-use little_raft::{Index, LogId, LogUpdate, Membership};
+use little_raft::{Entry, Index, LogId, LogUpdate, Membership};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 #[derive(Default)]
@@ -12,6 +14,8 @@ pub(crate) struct LogCache {
     log: Option<LogUpdate<Transition, ()>>,
     /// What the latest update has dropped from the front of the log, until somebody takes it.
     compacted: Option<Entries>,
+    /// It is about a committed entry, so it is true even if its own entry never gets committed.
+    latest_reference: Option<Reference>,
 }
 
 impl LogCache {
@@ -27,7 +31,22 @@ impl LogCache {
                 false => Entries { prev: update.base, entries: Vec::new() },
             });
         }
+        for transition in update.entries.iter().flat_map(|entry| entry.transitions.iter()) {
+            if let Transition::VerifyHash(result) = transition {
+                self.latest_reference = result.reference.or(self.latest_reference);
+            }
+        }
         append(&mut self.log, update);
+    }
+
+    pub(crate) fn latest_reference(&self) -> Option<Reference> {
+        self.latest_reference
+    }
+
+    /// The entries that we have in this range, with their indices.
+    pub(crate) fn entries(&self, range: RangeInclusive<Index>) -> Vec<(Index, Entry<Transition>)> {
+        let all = self.log.iter().flat_map(|log| (log.first..).zip(log.entries.iter().cloned()));
+        all.filter(|(index, _)| range.contains(index)).collect()
     }
 
     pub(crate) fn take_compacted(&mut self) -> Option<Entries> {

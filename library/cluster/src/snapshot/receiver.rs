@@ -28,7 +28,8 @@ pub(crate) struct SnapshotReceiver {
     current: Option<Download>,
     /// As in the core's latest status.
     term: Term,
-    commit: Index,
+    /// We have no use for a snapshot up to this index. Usually, that is the commit index.
+    known_up_to: Index,
 }
 
 struct Download {
@@ -63,7 +64,7 @@ impl SnapshotReceiver {
     pub(crate) fn new(
         files: Option<SnapshotFiles>, meters: Meters, probe_interval: Duration,
     ) -> SnapshotReceiver {
-        SnapshotReceiver { files, meters, probe_interval, current: None, term: 0, commit: 0 }
+        SnapshotReceiver { files, meters, probe_interval, current: None, term: 0, known_up_to: 0 }
     }
 
     /// Takes an `InstallSnapshot` from the network.
@@ -75,7 +76,7 @@ impl SnapshotReceiver {
         };
         let id = SnapshotID::of(snapshot);
         // The core answers these without looking at the snapshot.
-        if message.term < self.term || id.last.index <= self.commit {
+        if message.term < self.term || !self.has_use_for(snapshot) {
             return Ok(Arrival::Complete(message));
         }
         match &mut self.current {
@@ -100,6 +101,10 @@ impl SnapshotReceiver {
             }
         }
         self.advance(output)
+    }
+
+    pub(crate) fn has_use_for(&self, snapshot: &Snapshot<SnapshotData>) -> bool {
+        snapshot.last_included_index > self.known_up_to
     }
 
     fn open_sink(&self, announced: &Snapshot<SnapshotData>) -> io::Result<(Sink, Prefix)> {
@@ -141,12 +146,12 @@ impl SnapshotReceiver {
     }
 
     pub(crate) fn on_status(
-        &mut self, term: Term, commit: Index, now: Instant, output: &mut Output,
+        &mut self, term: Term, known_up_to: Index, now: Instant, output: &mut Output,
     ) {
         self.term = term;
-        self.commit = commit;
+        self.known_up_to = known_up_to;
         // We keep its file, in case the next leader offers the same snapshot.
-        self.current.take_if(|it| it.announcement.term < term || it.id.last.index <= commit);
+        self.current.take_if(|it| it.announcement.term < term || it.id.last.index <= known_up_to);
         if let Some(download) = &mut self.current
             && now - download.active_at >= self.probe_interval
         {

@@ -53,13 +53,15 @@ pub(crate) struct SnapshotSender {
     needed_at: Option<Instant>,
 }
 
-/// A follower that has rejected a message.
+/// A follower that has rejected a message, or has asked for a snapshot.
 struct Follower {
     /// Whether the core has given up on it. Until then, we only keep track of its responses.
     is_ours: bool,
     /// Its log matches ours up to here. That is at least its commit index (§5.4).
     matched: Index,
     heard_at: Instant,
+    /// Whether it has asked for a snapshot, however far its log goes.
+    needs_repair: bool,
     /// The old entries that are on their way to it.
     batch: Option<Batch>,
     /// When we repeat the announcement of our snapshot.
@@ -163,18 +165,26 @@ impl SnapshotSender {
     }
 
     /// Updates which followers we look after, and which snapshot we offer. The core's log begins
-    /// after `base`.
+    /// after `base`. No snapshot before `floor` will do, and the followers in `to_repair` need one
+    /// in any case.
     pub(crate) fn on_status(
-        &mut self, peers: &BTreeMap<ReplicaID, Progress>, base: Index, now: Instant,
+        &mut self, peers: &BTreeMap<ReplicaID, Progress>, base: Index, floor: Index,
+        to_repair: &[ReplicaID], now: Instant,
     ) {
         self.base = base;
         let is_paused = |id| peers.get(&id).is_some_and(|peer| peer.snapshot_sent_at.is_some());
-        self.followers.retain(|id, it| is_paused(*id) && now - it.heard_at < MAX_SILENCE);
+        self.followers.retain(|id, it| {
+            to_repair.contains(id) || (is_paused(*id) && now - it.heard_at < MAX_SILENCE)
+        });
+        for id in to_repair {
+            self.followers.entry(*id).or_insert_with(|| Follower::new(now));
+        }
         for (id, follower) in &mut self.followers {
             follower.is_ours = true;
+            follower.needs_repair = to_repair.contains(id);
             follower.matched = follower.matched.max(peers[id].matched);
         }
-        let start = self.start();
+        let start = self.start().max(floor);
         self.offer.take_if(|offer| offer.snapshot.last_included_index < start);
         if self.needs_snapshot()
             && let Some(latest) = &self.latest
@@ -199,7 +209,8 @@ impl SnapshotSender {
     }
 
     fn needing_snapshot(&self) -> impl Iterator<Item = ReplicaID> {
-        let is_too_far = |it: &Follower| it.is_ours && it.matched < self.start();
+        let is_too_far =
+            |it: &Follower| it.needs_repair || (it.is_ours && it.matched < self.start());
         self.followers.iter().filter(move |(_, it)| is_too_far(it)).map(|(id, _)| *id)
     }
 
@@ -274,6 +285,7 @@ impl Follower {
     fn new(now: Instant) -> Follower {
         Follower {
             is_ours: false,
+            needs_repair: false,
             matched: 0,
             heard_at: now,
             batch: None,
@@ -304,7 +316,7 @@ mod tests {
     fn end_iteration(sender: &mut SnapshotSender, now: Instant) {
         let mut peer = Progress::default();
         peer.snapshot_sent_at = Some(Duration::ZERO);
-        sender.on_status(&[(2, peer)].into(), BASE.index, now);
+        sender.on_status(&[(2, peer)].into(), BASE.index, 0, &[], now);
     }
 
     #[test]

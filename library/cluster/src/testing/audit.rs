@@ -178,7 +178,11 @@ impl<'a> Audit<'a> {
     fn look(&self, store: &dyn DynStore) -> StoreResult<Look> {
         Ok(Look {
             view: (self.view)(store),
-            digest: store.digest()?,
+            digest: if store.is_value() {
+                None
+            } else {
+                store.digest_or_scan()?.map(|it| it.in_any_order)
+            },
             fingerprint: fingerprint(store)?,
             ordered: store.snapshot()?.ordered_digest_of_value(),
         })
@@ -300,6 +304,8 @@ pub(super) fn check_final_state(store: &dyn DynStore) -> StoreResult<()> {
 }
 
 fn fingerprint(store: &dyn DynStore) -> StoreResult<Option<u64>> {
-    let writer = store.snapshot()?;
-    if store.is_value() { Ok(writer.digest_of_value()) } else { Ok(Some(writer.fingerprint()?)) }
+    if store.is_value() {
+        return Ok(store.digest_or_scan().unwrap_or_default().map(|it| it.in_any_order));
+    }
+    Ok(Some(store.snapshot()?.fingerprint()?))
 }

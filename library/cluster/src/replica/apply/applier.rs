@@ -9,20 +9,22 @@
 use super::mode::ApplyMode;
 use super::snapshot_policy::Taken;
 use crate::api::dyn_store::{AnyOutcome, DynStore};
-use crate::api::error::Error;
+use crate::api::error::{Error, to_io};
 use crate::api::progress::SnapshotTask;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
-use crate::api::store::{Owner, Position};
-use crate::protocol::entry::{CheckResult, Digest, RoundID, StreamID, Transition, snapshot_at};
-use crate::protocol::message::DigestReport;
+use crate::api::store::{Owner, Position, outdated};
+use crate::consistency::replica::Purpose;
+use crate::protocol::check::DigestOutcome;
+use crate::protocol::entry::{StreamID, Transition, snapshot_at};
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use crate::replica::lifecycle::Stage;
-use crate::replica::shared::Shared;
+use crate::replica::shared::{Shared, message_of};
 use crate::storage::crash_marker::{CommandPlace, CrashMarker};
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::util::stack::STACK_BYTES;
 use crossbeam_channel::Sender;
-use little_raft::{LogId, Membership, Snapshot, Term};
+use little_raft::{Index, LogId, Membership, Snapshot, Term};
+use little_raft_codec::StateDigest;
 use little_raft_system as system;
 use little_raft_system::simulator::{Observation, observe, simulator};
 use little_raft_system::sync::Latch;
@@ -33,6 +35,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 /// What the applier tells the replica's thread, in the order in which it happened.
 pub(crate) enum Event {
@@ -42,10 +45,10 @@ pub(crate) enum Event {
     Snapshot(Taken),
     /// The result of [`Applier::snapshot_for_follower`].
     SnapshotForFollower(Taken, Arc<Membership>),
-    DigestReport(DigestReport),
-    CheckResult(CheckResult),
-    /// The store has no digest, at least for now.
-    NoDigest,
+    /// The result of [`Applier::compute_digest`], and how long it took.
+    Digest { index: Index, outcome: DigestOutcome, cost: Duration },
+    /// The store has restored the snapshot that ends at this index.
+    Restored(Index),
 }
 
 pub(crate) struct Applier {
@@ -64,8 +67,6 @@ pub(crate) struct Applier {
     crash_marker: Option<CrashMarker>,
     /// The outcomes of the commands that we have applied since we last settled our calls.
     outcomes: Vec<(StreamID, AnyOutcome)>,
-    /// The round of the consistency check that the current entry begins.
-    round: Option<RoundID>,
     snapshot_thread: Option<JoinHandle>,
     follower_thread: Option<JoinHandle>,
     digest_thread: Option<JoinHandle>,
@@ -88,7 +89,6 @@ impl Applier {
             commands_begun: 0,
             crash_marker,
             outcomes: Vec::new(),
-            round: None,
             snapshot_thread: None,
             follower_thread: None,
             digest_thread: None,
@@ -123,15 +123,7 @@ impl Applier {
     }
 
     fn apply(&mut self, transitions: &[Transition], term: Term, position: Option<Position>) {
-        let mut has_commands = false;
-        for transition in transitions {
-            match transition {
-                Transition::Command { .. } => has_commands = true,
-                Transition::ComputeHash(round) => self.round = Some(*round),
-                Transition::VerifyHash(result) => self.send(Event::CheckResult(*result)),
-                Transition::Noop => {}
-            }
-        }
+        let has_commands = transitions.iter().any(|it| matches!(it, Transition::Command { .. }));
         if !(has_commands || position.is_some()) || !self.is_applying() {
             return;
         }
@@ -169,6 +161,13 @@ impl Applier {
         shared.state.modify(should_give_up, |store| {
             match catch_unwind(AssertUnwindSafe(|| change(self, store))) {
                 Ok(result) => result.inspect_err(|error| self.stop_applying(Stage::after(error))),
+                // Most likely the new release is to blame, and the group may need our vote.
+                Err(panic) if !shared.lifecycle().is_release_accepted => {
+                    let error =
+                        to_io(outdated(format!("this release panics: {}", message_of(&*panic))));
+                    self.stop_applying(Stage::after(&error));
+                    Err(error)
+                }
                 Err(panic) => {
                     self.stop_applying(Stage::Broken);
                     resume_unwind(panic)
@@ -197,9 +196,6 @@ impl Applier {
                 .state
                 .inspect(|store| observe(Observation::Applied { index: id.index, store }));
         }
-        if let Some(round) = self.round.take() {
-            self.report_digest(round);
-        }
         let stage = self.shared.status.stage();
         self.shared.status.edit(|status| {
             status.applied = id.index;
@@ -223,18 +219,13 @@ impl Applier {
             } else {
                 calls.writes.on_skipped(applied.term, outcomes.drain(..), wakers);
             }
-            if stage == Stage::Current {
-                calls.reads.on_applied(applied.index, wakers);
-            }
+            shared.release_reads(calls, wakers);
         });
     }
 
     /// Replaces the store's data. If we can read the snapshot, we are no longer outdated.
     pub(crate) fn restore(&mut self, snapshot: &Snapshot<SnapshotData>) {
         let last = snapshot.last();
-        // If the snapshot overtakes half an entry, we never reach the state that its round is
-        // about.
-        self.round = None;
         let shared = self.shared.clone();
         shared.update_calls(|calls, wakers| calls.writes.on_skipped(last.term, [], wakers));
         let stage = shared.status.stage();
@@ -252,8 +243,11 @@ impl Applier {
             });
         // Only now do we know that the store has not overlooked an error of its reader.
         let result = result.and_then(|()| self.checkpoint(last));
-        if self.check(result, "restore a snapshot").is_some() && !stage.is_applying() {
-            shared.enter(Stage::CatchingUp);
+        if self.check(result, "restore a snapshot").is_some() {
+            self.send(Event::Restored(last.index));
+            if !stage.is_applying() {
+                shared.enter(Stage::CatchingUp);
+            }
         }
         self.finish_entry(last);
     }
@@ -283,8 +277,7 @@ impl Applier {
         if !self.is_applying() {
             return self.send(Event::Snapshot(Taken::Skipped));
         }
-        let result = self.checkpoint(last);
-        match self.check(result, "make its store durable") {
+        match self.make_durable() {
             None => self.send(Event::Snapshot(Taken::Skipped)),
             Some(true) => {
                 let checkpoint = snapshot_at(last, SnapshotData::checkpoint());
@@ -293,8 +286,9 @@ impl Applier {
             Some(false) => {
                 let files = self.files.clone();
                 join(self.snapshot_thread.take());
-                self.snapshot_thread = self.snapshot_in_background(
+                self.snapshot_thread = self.in_background(
                     "raft snapshot",
+                    |store| store.snapshot(),
                     move |shared, writer| {
                         Ok(write_snapshot(shared, files, last, writer, encoder)
                             .map_or_else(|error| failure(shared, error), Taken::Done))
@@ -314,8 +308,9 @@ impl Applier {
         }
         let files = self.files.clone();
         join(self.follower_thread.take());
-        self.follower_thread = self.snapshot_in_background(
+        self.follower_thread = self.in_background(
             "raft catch-up",
+            |store| store.snapshot(),
             move |shared, writer| {
                 let meter = shared.mailbox.meters.start(SnapshotTask::Writing, None);
                 let written = match files {
@@ -333,45 +328,65 @@ impl Applier {
         );
     }
 
-    fn report_digest(&mut self, round: RoundID) {
+    /// Computes the digest for the consistency check. We must be between two entries.
+    pub(crate) fn compute_digest(&mut self, purpose: Purpose) {
+        let index = self.applied.index;
+        let is_busy = purpose == Purpose::Round && self.is_digesting.load(SeqCst);
+        // If this digest rejects a release, our store may be the only one that is still right. So it must
+        // never replay these entries under that release.
+        let is_ready = !is_busy && self.is_applying() && self.make_durable().is_some();
         let began = system::now();
-        let report = move |digest| {
-            Event::DigestReport(DigestReport { round, digest, cost: system::now() - began })
-        };
-        // A log that we replay has rounds that are long over.
-        let is_current = self.shared.status.stage() == Stage::Current;
-        let is_on = self.shared.config.consistency_check_interval.is_some();
-        if !is_on || !is_current || self.is_digesting.load(SeqCst) {
-            return self.send(report(None));
+        let event = move |outcome| Event::Digest { index, outcome, cost: system::now() - began };
+        if !is_ready {
+            return self.send(event(DigestOutcome::Skipped));
         }
-        if self.shared.apply_mode == ApplyMode::Background {
-            let result = self.shared.state.inspect(|store| store.digest());
-            let state = self.check(result, "compute its digest");
-            self.send(report(with_release(&self.shared, state.flatten())));
-            if state == Some(None) {
-                self.send(Event::NoDigest);
-            }
-            return;
+        let result = self.shared.state.inspect(|store| store.digest());
+        match self.check(result, "compute its digest") {
+            None => return self.send(event(DigestOutcome::Skipped)),
+            Some(Some(digest)) => return self.send(event(DigestOutcome::Computed(digest.into()))),
+            Some(None) => {}
         }
         join(self.digest_thread.take());
         self.is_digesting.store(true, SeqCst);
         let is_digesting = self.is_digesting.clone();
-        self.digest_thread = self.snapshot_in_background(
+        let shared = self.shared.clone();
+        self.digest_thread = self.in_background(
             "raft digest",
-            |shared, writer| Ok(with_release(shared, writer.digest_of_value())),
+            |store| store.scan(),
+            |shared, scan| scan.map(|scan| scan.run(&|| shared.mailbox.should_halt())).transpose(),
             move |result| {
                 is_digesting.store(false, SeqCst);
-                report(result.unwrap_or_default())
+                event(outcome_of_scan(&shared, purpose, result))
             },
         );
     }
 
-    /// Lets a new thread take a snapshot of the store, and pass it to `job`. Returns once that
+    /// Returns whether the store keeps its position, or `None` if it has failed.
+    fn make_durable(&mut self) -> Option<bool> {
+        let result = self.checkpoint(self.applied);
+        self.check(result, "make its store durable")
+    }
+
+    /// Prepares for a start with another release. A store that keeps its position becomes durable, so
+    /// that it replays nothing. For any other, we return the index and the digest that a replay
+    /// has to arrive at.
+    pub(crate) fn close(&mut self) -> Option<(Index, StateDigest)> {
+        if !self.is_applying()
+            || self.commands_begun > 0
+            || self.applied.index == 0
+            || self.make_durable()?
+        {
+            return None;
+        }
+        Some((self.applied.index, self.shared.state.inspect(|store| store.digest_or_scan()).ok()??))
+    }
+
+    /// Lets a new thread `freeze` a view of the store, and pass it to `job`. Returns once that
     /// thread has locked the store, so that we cannot change it too early. Whatever happens, one
     /// event follows.
-    fn snapshot_in_background<R>(
-        &mut self, name: &str,
-        job: impl FnOnce(&Shared, SnapshotWriter) -> io::Result<R> + Send + 'static,
+    fn in_background<V: 'static, R>(
+        &mut self, name: &str, freeze: fn(&dyn DynStore) -> io::Result<V>,
+        job: impl FnOnce(&Shared, V) -> io::Result<R> + Send + 'static,
         to_event: impl Fn(io::Result<R>) -> Event + Clone + Send + 'static,
     ) -> Option<JoinHandle> {
         let locked = Arc::new(Latch::default());
@@ -382,11 +397,11 @@ impl Applier {
             let to_event = to_event.clone();
             move || {
                 let take_and_use = || {
-                    let writer = shared.state.inspect(|store| {
+                    let view = shared.state.inspect(|store| {
                         locked.set(());
-                        store.snapshot()
+                        freeze(store)
                     });
-                    job(&shared, writer?)
+                    job(&shared, view?)
                 };
                 let result = catch_unwind(AssertUnwindSafe(take_and_use));
                 let result =
@@ -458,8 +473,18 @@ fn failure(shared: &Shared, error: io::Error) -> Taken {
     if shared.mailbox.should_halt() { Taken::Skipped } else { Taken::Failed(error) }
 }
 
-fn with_release(shared: &Shared, state: Option<u64>) -> Option<Digest> {
-    state.map(|state| Digest { release: shared.config.release_hash_of(shared.store_type), state })
+fn outcome_of_scan(
+    shared: &Shared, purpose: Purpose, result: io::Result<Option<StateDigest>>,
+) -> DigestOutcome {
+    match result {
+        Ok(digest) => return digest.map_or(DigestOutcome::NoDigest, DigestOutcome::Computed),
+        Err(_) if shared.mailbox.should_halt() => {}
+        Err(error) if purpose == Purpose::Replay => {
+            shared.fail(io::Error::other(format!("cannot verify its new release: {error}")))
+        }
+        Err(error) => shared.mailbox.logger.warn(&format!("cannot compute its digest: {error}")),
+    }
+    DigestOutcome::Skipped
 }
 
 /// Writes the state after the entry `last` to a file or, without `files`, to memory.

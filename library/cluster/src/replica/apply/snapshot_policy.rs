@@ -14,7 +14,7 @@ use crate::protocol::entry::ENTRY_BYTES;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::lifecycle::Stage;
 use crate::replica::shared::Shared;
-use little_raft::{LogId, Snapshot};
+use little_raft::{Index, LogId, Snapshot};
 use std::io::{self, ErrorKind};
 use std::mem::take;
 use std::sync::Arc;
@@ -38,6 +38,8 @@ pub(crate) struct SnapshotPolicy {
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
     is_durable: bool,
+    /// The index of the last snapshot that we have begun, whatever has become of it.
+    begun_at: Index,
     /// `Streaming`, until that turns out to be unable to write this state.
     encoder: Encoder,
     is_taking: bool,
@@ -64,6 +66,7 @@ impl SnapshotPolicy {
             is_at_base: false,
             log_bytes: 0,
             is_durable: false,
+            begun_at: 0,
             encoder: Encoder::Streaming,
             is_taking: false,
             is_taking_for_follower: false,
@@ -114,9 +117,9 @@ impl SnapshotPolicy {
     }
 
     /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued
-    /// right after the entry `queued`.
+    /// right after the entry `queued`. One is also due if our latest is before the index `floor`.
     pub(crate) fn begin_snapshot(
-        &mut self, queued: LogId, is_catching_up: bool,
+        &mut self, queued: LogId, floor: Index, is_catching_up: bool,
     ) -> Option<Encoder> {
         let stage = self.shared.status.stage();
         if self.is_taking || queued.index == 0 || !stage.is_applying() {
@@ -130,15 +133,22 @@ impl SnapshotPolicy {
             calls.snapshots.has_goal_after(self.latest.index)
         });
         let is_due = self.log_bytes >= self.interval(is_catching_up) && queued > self.latest;
-        if !is_due && !is_wanted {
+        let is_for_release = self.latest.index.max(self.begun_at) < floor && floor <= queued.index;
+        if !is_due && !is_wanted && !is_for_release {
             return None;
         }
+        self.begun_at = queued.index;
         // Otherwise a replica that restarts often would never compact its log.
         if !take(&mut self.is_at_base) {
             self.log_bytes = 0;
         }
         self.is_taking = true;
         Some(self.encoder)
+    }
+
+    /// Whether the log has grown far beyond the point at which we would usually compact it.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.log_bytes / 4 > self.interval(false)
     }
 
     /// By how many bytes the log may grow between two snapshots.

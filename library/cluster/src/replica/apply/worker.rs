@@ -10,13 +10,14 @@
 use super::applier::Applier;
 use super::mode::ApplyMode;
 use crate::api::snapshot_writer::Encoder;
+use crate::consistency::replica::Purpose;
 use crate::protocol::entry::{ENTRY_BYTES, Transition};
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::util::stack::STACK_BYTES;
 use little_raft::{LogId, Membership, Snapshot};
 use little_raft_system::Limit;
-use little_raft_system::sync::{Condvar, Mutex};
+use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use little_raft_system::thread::{self, JoinHandle};
 use std::collections::VecDeque;
 use std::io;
@@ -62,6 +63,7 @@ pub(crate) enum Work {
     Resume(LogId),
     Entry(LogId, Vec<Transition>),
     Restore(Snapshot<SnapshotData>),
+    Digest(Purpose),
     Snapshot(Encoder),
     SnapshotForFollower(Arc<Membership>),
 }
@@ -134,6 +136,12 @@ impl ApplyWorker {
         }
     }
 
+    /// Drops the work that is still queued, and waits for the rest.
+    pub(crate) fn finish(&mut self) -> MutexGuard<'_, Applier> {
+        self.background = None;
+        self.applier.lock()
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         let Some(background) = &self.background else { return false };
         background.queue.backlog.lock().bytes >= MAX_QUEUED_BYTES.get()
@@ -161,6 +169,7 @@ impl Work {
             Work::Resume(last) => applier.resume(last),
             Work::Entry(id, transitions) => applier.apply_entry(id, &transitions),
             Work::Restore(snapshot) => applier.restore(&snapshot),
+            Work::Digest(purpose) => applier.compute_digest(purpose),
             Work::Snapshot(encoder) => applier.snapshot(encoder),
             Work::SnapshotForFollower(membership) => applier.snapshot_for_follower(membership),
         }
@@ -168,7 +177,10 @@ impl Work {
 
     fn size(&self) -> usize {
         match self {
-            Work::Resume(_) | Work::Snapshot(_) | Work::SnapshotForFollower(_) => 0,
+            Work::Resume(_)
+            | Work::Digest(_)
+            | Work::Snapshot(_)
+            | Work::SnapshotForFollower(_) => 0,
             Work::Entry(_, all) => ENTRY_BYTES + all.iter().map(Transition::size).sum::<usize>(),
             // Otherwise a slow store could pile up snapshots, each of which keeps its file.
             Work::Restore(_) => MAX_QUEUED_BYTES.get(),
