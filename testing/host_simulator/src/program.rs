@@ -10,7 +10,7 @@ use crate::os::network::name_of;
 use crate::os::scheduler::trace;
 use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, machine, now};
 use crate::rules::{FENCE, demand};
-use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
+use crate::scenario::{DATA, GroupID, Kind, STRANGER, Situation, group_name, is_stormy, scenario};
 use crate::{logs, replicas};
 use little_raft::ReplicaID;
 use little_raft_cluster::config::{Bootstrap, Consent, Joining};
@@ -183,7 +183,9 @@ fn run_replica<S: Release>(
         with(id, |machine| machine.has_erased |= is_alive());
         return Ok(());
     }
-    let (config, ledger) = configure(group, is_mistyped);
+    let (mut config, ledger) = configure(group, is_mistyped);
+    // Both releases of our store have the same type, so the library cannot tell them apart.
+    config.release = (!is_new && scenario.kind != Kind::State).then(|| "old".into());
     let former_ids = replicas::dir(group, id).former_ids;
     let handle = host.start(&group_name(group), config, S::open(ledger, is_new)?)?;
     replicas::with(group, |replicas| replicas.register(handle.id(), former_ids));
