@@ -46,6 +46,11 @@ pub enum Observation<'a> {
     /// The store has just applied the log up to this index, or has restored a snapshot up to there.
     #[allow(missing_docs)]
     Applied { index: usize, store: &'a dyn Any },
+    /// The store has applied the command with this number in the entry at `index`.
+    #[allow(missing_docs)]
+    Outcome { index: usize, number: usize, command: &'a [u8], outcome: &'a dyn Any },
+    /// The calling thread has frozen a view of the store, and is about to write or hash it.
+    Frozen,
     /// The calling thread has submitted an encoded command. `call` is a random number.
     #[allow(missing_docs)]
     Submitted { call: u64, command: &'a [u8] },

@@ -160,10 +160,7 @@ impl Store for Database {
     }
 
     fn digest(&self) -> StoreResult<Option<u64>> {
-        let Summary { count, hash, .. } = self.state.summary();
-        // Releases may hash differently, but have to agree on the initial state to bootstrap.
-        let hash = mix(hash, u64::from(self.is_new && count > 0));
-        Ok(Some(mix(hash, self.state.rotten_on().unwrap_or(0) as u64)))
+        Ok(Some(mix(self.state.summary().hash, self.state.rotten_on().unwrap_or(0) as u64)))
     }
 }
 

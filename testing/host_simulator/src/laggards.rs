@@ -13,7 +13,7 @@ use crate::situations::{
 };
 use crate::situations::{millis, seconds, throttle_links_to_spare, time_of, time_of_write};
 use crate::stories::{expect_fenced, rot, switch_off, switch_on};
-use crate::{audit, logs, program, rules};
+use crate::{audit, logs, program, replicas, rules};
 use little_raft_cluster::error::FenceReason;
 use little_raft_testkit::engine::faults::trap;
 use std::collections::BTreeSet;
@@ -57,6 +57,7 @@ fn installs(machine: MachineID) -> usize {
 fn diverge_beside_laggard() {
     make_leader_of_all(1);
     switch_off(3);
+    rules::with(0, |evidence| evidence.may_spread = true);
     rot(1);
     compact(&[1, 2]);
 }
@@ -76,20 +77,24 @@ pub(crate) fn dispute() {
             scheduler::counted(rules::DISPUTE) + scheduler::counted(rules::FENCE) == 0;
         Vec::from_iter(is_unnoticed.then(|| "nobody sees that m1 differs".into()))
     });
-    if !is_witness_right {
+    // Whatever the dispute is about, the laggard must be able to catch up.
+    wait_until_caught_up(3);
+    if !is_witness_right || replicas::dir(0, 3).is_rotten {
         let is_fenced = scheduler::counted(rules::FENCE) > 0;
-        check!(!is_fenced, rules::FENCE, "no two replicas agree, but one is outvoted");
-        return;
+        return check!(!is_fenced, rules::FENCE, "only a copy agrees with m1, but one is outvoted");
     }
-    // This is what the guide tells an operator to do.
-    switch_off(1);
-    expect_service(&[1].into());
-    if chance(0.5) {
-        switch_on(1);
-        keep_writing(2, seconds(3));
-        expect_fenced(&[1].into(), FenceReason::Diverged);
-        expect_repair();
-    }
+    // It has caught up from old entries, and so decides the dispute.
+    expect_fenced(&[1].into(), FenceReason::Diverged);
+    expect_repair();
+}
+
+/// The leader diverges, and a new member needs its snapshot before any routine check.
+pub(crate) fn diverged_leader() {
+    make_leader_of_all(1);
+    rot(1);
+    compact(&[1]);
+    add_spare(0);
+    expect_fenced(&[1].into(), FenceReason::Diverged);
 }
 
 /// Machine 2 goes down before it can contradict the leader, and returns after the laggard.

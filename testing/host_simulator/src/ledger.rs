@@ -154,8 +154,6 @@ impl Ledger {
         }
         // An audit runs `recover` on another machine, which also applies what is not committed.
         if is_alive() && scenario().machines().contains(&machine()) {
-            let is_own = self.rotten_on.is_none_or(|origin| origin == machine());
-            check!(is_own, FOLLOWS_LOG, "a state that has diverged was passed on");
             history::with(self.group, |history| {
                 history.place(before, item.id);
                 history.check_state(after);

@@ -104,6 +104,10 @@ impl Logs {
         self.state_after(id).unwrap_or_default().count
     }
 
+    pub(crate) fn committed_at(&self, index: Index) -> Option<LogId> {
+        self.committed.get(index).copied()
+    }
+
     pub(crate) fn last_committed(&self) -> LogId {
         self.committed[self.committed.len() - 1]
     }

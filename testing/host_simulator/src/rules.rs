@@ -15,7 +15,8 @@ use crate::replicas::{self, machine_of};
 use crate::scenario::{GroupID, scenario};
 use crate::{ledger, nemesis};
 use little_raft::{Body, Index, LogId, Membership, ReplicaID, Snapshot, Term};
-use little_raft_cluster::{CheckResult, Digest, RoundID, SnapshotData, Transition};
+use little_raft_cluster::check::{CheckResult, Reference, Trust};
+use little_raft_cluster::{SnapshotData, Transition};
 use little_raft_codec::structure::mix_bytes;
 use little_raft_system::simulator::{Action, Observation, RequestID};
 use std::cell::RefCell;
@@ -41,7 +42,7 @@ rules! {
     ANNOUNCED: "an announced snapshot is that of a committed entry",
     STORED: "a stored snapshot is that of a committed entry",
     INSTALLED: "an installed snapshot is that of a committed entry",
-    CONTAINED: "a state that has diverged is sent to nobody",
+    CONTAINED: "a leader that can be outvoted sends its state to nobody",
     SNAPSHOT_CALL: "a snapshot call waits for a snapshot of all that was shown",
     READ_REQUEST: "a read has a new request",
     READ_INDEX: "a read index covers all that was committed",
@@ -79,9 +80,12 @@ pub(crate) struct Evidence {
     reads: BTreeSet<RequestID>,
     /// For each replica, when the newest of its read requests that were granted reached the leader.
     granted: BTreeMap<ReplicaID, Time>,
-    rounds: BTreeMap<u64, Round>,
-    /// The digests of healthy replicas, by their release and the hash of their ledger.
-    digests: BTreeMap<(u64, u64), u64>,
+    /// The digests that were computed after each index.
+    reports: BTreeMap<Index, Vec<(MachineID, u64)>>,
+    /// The digests of healthy replicas, by the hash of their ledger.
+    digests: BTreeMap<u64, u64>,
+    /// Whether too few healthy voters are running to outvote the one that we have made diverge.
+    pub(crate) may_spread: bool,
 }
 
 #[derive(Default)]
@@ -100,7 +104,7 @@ enum Deed {
     Sent(Message),
     Wrote(Update),
     Confirmed(Arrival),
-    Digested { round: u64, digest: Digest },
+    Digested { round: Index, state: u64 },
 }
 
 /// The term and the timestamp of a leader's message, which the response repeats.
@@ -119,13 +123,6 @@ struct Arrival {
     at: Time,
     committed: Index,
     latest_append: Stamp,
-}
-
-/// One round of the consistency check.
-#[derive(Default)]
-struct Round {
-    entry: LogId,
-    reports: Vec<(MachineID, Digest)>,
 }
 
 thread_local! {
@@ -191,11 +188,6 @@ impl Evidence {
         for (index, entry) in (update.first..).zip(&update.entries) {
             let id = LogId { term: entry.term, index };
             self.log_ends.insert(id);
-            for transition in entry.transitions.iter() {
-                if let Transition::ComputeHash(RoundID(round)) = transition {
-                    self.rounds.entry(*round).or_default().entry = id;
-                }
-            }
         }
         if let Some(snapshot) = &update.snapshot {
             let previous = self.own().snapshot;
@@ -228,11 +220,10 @@ impl Evidence {
                 self.own().unchecked.push(Deed::Confirmed(arrival));
             }
             Action::ChangesMembers(request) => self.own().change = self.arrival(request),
-            Action::Digests { round, release, state } => {
-                let digest = Digest { release, state };
-                self.rounds.entry(round).or_default().reports.push((machine(), digest));
+            Action::Digests { round, state } => {
+                self.reports.entry(round).or_default().push((machine(), state));
                 if !replicas::dir(self.group, machine()).is_rotten {
-                    self.own().unchecked.push(Deed::Digested { round, digest });
+                    self.own().unchecked.push(Deed::Digested { round, state });
                 }
             }
         }
@@ -261,10 +252,10 @@ impl Evidence {
                         logs.is_quorum(earlier_commit, raft.log.last(), has_answered);
                     demand!(is_confirmed, CONFIRMED, "none has answered a message since {at:?}");
                 }
-                Deed::Digested { round, digest: Digest { release, state } } => {
-                    let entry = self.rounds[&round].entry;
+                Deed::Digested { round, state } => {
+                    let entry = logs.committed_at(round).unwrap_or_default();
                     let hash = logs.state_after(entry).unwrap_or_default().hash;
-                    let expected = *self.digests.entry((release, hash)).or_insert(state);
+                    let expected = *self.digests.entry(hash).or_insert(state);
                     let is_right = logs.is_committed(entry) && state == expected;
                     demand!(is_right, DIGEST, "it is {state} at {entry:?}, and was {expected}");
                 }
@@ -286,7 +277,7 @@ impl Evidence {
             Body::InstallSnapshot { snapshot, membership, .. } => {
                 check_base(logs, snapshot.last(), membership, ANNOUNCED);
                 let is_rotten = self.check_content(logs, snapshot, ANNOUNCED);
-                demand!(!is_rotten, CONTAINED, "it announces {snapshot:?}");
+                demand!(!is_rotten || self.may_spread, CONTAINED, "it announces {snapshot:?}");
             }
             _ => {}
         }
@@ -308,7 +299,9 @@ impl Evidence {
         if let Some(snapshot) = &update.snapshot {
             let rule = if snapshot.last() == update.base { INSTALLED } else { STORED };
             check_base(logs, update.base, &update.membership, rule);
-            self.check_content(logs, snapshot, rule);
+            if self.check_content(logs, snapshot, rule) {
+                replicas::with(self.group, |replicas| replicas.dir(machine()).is_rotten = true);
+            }
         }
         // Followers only copy what their leader has decided.
         if raft.leader != Some(raft.id) {
@@ -320,7 +313,7 @@ impl Evidence {
             }
             for transition in entry.transitions.iter() {
                 if let Transition::VerifyHash(result) = transition {
-                    self.check_result(logs, LogId { term: entry.term, index }, *result);
+                    self.check_result(logs, LogId { term: entry.term, index }, result);
                 }
             }
         }
@@ -335,15 +328,23 @@ impl Evidence {
         }
     }
 
-    fn check_result(&mut self, logs: &Logs, id: LogId, result: CheckResult) {
-        let CheckResult::Agreed(RoundID(round), digest) = result else {
-            let is_disputed = self.rounds.values().any(Round::is_disputed);
-            return demand!(is_disputed, DISPUTE, "nobody has differed before {id:?}");
-        };
-        let Round { entry, reports } = self.rounds.entry(round).or_default();
-        let agrees =
-            |id| machine_of(self.group, id).is_some_and(|it| reports.contains(&(it, digest)));
-        demand!(logs.is_quorum(entry.index, id, agrees), AGREEMENT, "{digest:?} of {reports:?}");
+    fn check_result(&mut self, logs: &Logs, id: LogId, result: &CheckResult) {
+        let reports = &*self.reports.entry(result.round).or_default();
+        let differ = reports.iter().any(|(_, one)| reports.iter().any(|(_, other)| one != other));
+        if result.is_disputed || !result.rejected.is_empty() {
+            demand!(differ, DISPUTE, "nobody has differed in {result:?}");
+        }
+        if let Some(Reference { digest, trust: Trust::Confirmed, .. }) = result.reference {
+            let agrees = |id| {
+                machine_of(self.group, id)
+                    .is_some_and(|it| reports.contains(&(it, digest.in_any_order)))
+            };
+            demand!(
+                logs.is_quorum(result.round, id, agrees),
+                AGREEMENT,
+                "{digest:?} of {reports:?}"
+            );
+        }
     }
 
     /// A read that began at this time has succeeded at a replica.
@@ -361,13 +362,6 @@ impl Evidence {
 
     pub(crate) fn check_recovered(&self, last: LogId) {
         demand!(self.log_ends.contains(&last), RECOVERY, "no log has had {last:?}");
-    }
-}
-
-impl Round {
-    fn is_disputed(&self) -> bool {
-        let digests = || self.reports.iter().map(|(_, digest)| digest);
-        digests().any(|one| digests().any(|other| one.release == other.release && one != other))
     }
 }
 

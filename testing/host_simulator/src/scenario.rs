@@ -66,11 +66,13 @@ pub enum Situation {
     RollingRestart,
     /// The same with 100 groups, which takes minutes.
     LargeRollingRestart,
-    /// The leader diverges while a voter lags, which may be the only one that is right. It never
-    /// gets a wrong state.
+    /// The leader diverges while a voter lags, which may be the only one that is right. It
+    /// catches up, and does not help the leader to outvote anybody.
     Dispute,
-    /// The same, but the third voter is down, so nobody contradicts the leader. **It still fails.**
+    /// The same, but the third voter is down, so nobody contradicts the leader.
     UnwitnessedDivergence,
+    /// A leader that has diverged is outvoted before a new member gets its snapshot.
+    DivergedLeader,
     /// A voter installs a snapshot, is elected, and serves another replica that is behind.
     RelayedSnapshot,
     /// A deposed leader has the longest log. `recover` passes it over, and a snapshot replaces it.
@@ -200,15 +202,8 @@ pub(crate) fn scenario() -> Rc<Scenario> {
 pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
     use Situation::*;
     let mut scenario = Scenario::usual();
-    // The first is always the same, the second fails, and the others take as long as dozens of runs.
-    let left_out = [
-        ForeignStore,
-        UnwitnessedDivergence,
-        ElectionStorm,
-        SnapshotStorm,
-        LargeRollingRestart,
-        LargeWrites,
-    ];
+    // The first is always the same,  and the others take as long as dozens of runs.
+    let left_out = [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart, LargeWrites];
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
     // These are cheap, and reach rules that little else does.
@@ -352,7 +347,7 @@ impl Scenario {
             Situation::HungLeaderStore => {
                 self.kind = one_of([Kind::PlainStore, Kind::DurableStore])
             }
-            Situation::CorruptSnapshot => self.spares = 1,
+            Situation::CorruptSnapshot | Situation::DivergedLeader => self.spares = 1,
             Situation::ForeignStore => {
                 self.kind = Kind::DurableStore;
                 self.groups = 2;

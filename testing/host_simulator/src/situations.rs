@@ -52,6 +52,7 @@ pub(crate) fn play(situation: Situation) {
         Situation::ElectionStorm => election_storm(),
         Situation::SnapshotStorm => snapshot_storm(),
         Situation::RollingRestart | Situation::LargeRollingRestart => rolling_restart(),
+        Situation::DivergedLeader => laggards::diverged_leader(),
         Situation::Dispute => laggards::dispute(),
         Situation::UnwitnessedDivergence => laggards::unwitnessed_divergence(),
         Situation::RelayedSnapshot => laggards::relayed_snapshot(),

@@ -3,7 +3,6 @@
 
 use crate::history::{self, MISTAKES};
 use crate::ledger::{New, ROTS_ON};
-use crate::logs;
 use crate::mistakes::{self, Image};
 use crate::os::dice::{self, chance};
 use crate::os::network::{self, name_of};
@@ -13,6 +12,7 @@ use crate::program::{self, CLUSTER};
 use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{FIRST_CLONE, scenario, set_quiet};
 use crate::service::{expect, expect_repair, expect_service, machines};
+use crate::{logs, rules};
 use little_raft_cluster::config::Joining;
 use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::{Error, Handle};
@@ -115,6 +115,8 @@ fn is_consistency_check_reliable() -> bool {
 /// to step in.
 fn diverge(voters: &BTreeSet<MachineID>) {
     count("diverged states");
+    // A member that has just got a snapshot only counts once it has been compared.
+    scheduler::sleep(2 * scenario().config.consistency_check_interval.unwrap_or_default());
     let leader = dice::maybe(logs::with(0, |logs| logs.latest_leader()), 0.7);
     let victim = leader.or(dice::any(voters.iter().copied())).expect("there are three");
     let absent = dice::maybe(dice::any(voters.iter().copied().filter(|it| *it != victim)), 0.6);
@@ -122,12 +124,14 @@ fn diverge(voters: &BTreeSet<MachineID>) {
         switch_off(absent);
         scheduler::sleep(SETTLING_TIME);
     }
+    let may_spread = absent.is_some() && voters.len() < 5;
+    rules::with(0, |evidence| evidence.may_spread = may_spread);
     rot(victim);
     if let Some(absent) = absent {
         scheduler::sleep(dice::up_to(SETTLING_TIME));
         switch_on(absent);
     }
-    if absent.is_some() && voters.len() < 5 {
+    if may_spread {
         scheduler::sleep(SETTLING_TIME);
         switch_off(victim);
         return expect_service(&[victim].into());

@@ -122,7 +122,9 @@ impl<S: Service> plan::Service for MethodService<S> {
     fn describe_outcome(&self, command: &Bytes, outcome: &dyn Any) -> String {
         let command = Command::decode(command, &[]).expect("we have described it");
         let (method, ..) = command.as_call().expect("we have described it");
-        let describe = self.methods[method].result;
+        let Some(Method { result: describe, .. }) = self.methods.get(method) else {
+            return "nothing".into();
+        };
         match downcast(outcome) {
             Outcome::Returned(reply) => describe(&reply.encode().unwrap_or_default()),
             Outcome::Remembered(result) => {

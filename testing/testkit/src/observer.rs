@@ -1,5 +1,6 @@
 //! Checks each state as a replica reaches it, and passes elections, calls and commits to the story.
 
+use crate::engine::os::dice;
 use crate::engine::os::panics::caught;
 use crate::engine::os::scheduler::violate;
 use crate::engine::os::scheduler::{self, MachineID, Time, check, count, is_alive, machine};
@@ -9,7 +10,9 @@ use crate::plan::{Closure, ReleaseID, Replica, downcast, plan};
 use crate::program::{REPLICAS_AGREE, name_of_release, own_release};
 use crate::story;
 use little_raft::{Entry, LogUpdate};
+use little_raft_cluster::store::Bytes;
 use little_raft_cluster::{Index, SnapshotData, Term, Transition};
+use little_raft_codec::StateDigest;
 use little_raft_system::simulator::{LoadedReplica, Observation};
 use std::any::Any;
 use std::cell::RefCell;
@@ -17,6 +20,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::mem::replace;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 /// We compare the states at every this many entries. At each, it would take most of a run's time.
 const COMPARISON_PERIOD: Index = 16;
@@ -33,6 +37,8 @@ struct Seen {
     applied: Index,
     /// The first state that we have seen at each index.
     states: BTreeMap<Index, State>,
+    /// Likewise, by release, index and number within the entry.
+    outcomes: BTreeMap<(ReleaseID, Index, usize), String>,
     /// At the end of a run, we compare all entries after this one.
     compares_after: Option<Index>,
     last_compared: BTreeMap<MachineID, Index>,
@@ -40,7 +46,7 @@ struct Seen {
 
 #[derive(Clone, Copy)]
 struct State {
-    digest: u64,
+    digest: StateDigest,
     machine: MachineID,
     release: ReleaseID,
 }
@@ -82,6 +88,11 @@ impl Observer for Checks {
             Observation::Submitted { call, command } if scheduler::is_interruptible() => {
                 story::begin_call(call, command, own_release());
             }
+            Observation::Outcome { index, number, command, outcome } => {
+                compare_outcome(index, number, command, outcome)
+            }
+            // If the view is not really frozen, it now gets the time to change.
+            Observation::Frozen => scheduler::sleep(dice::up_to(Duration::from_millis(800))),
             Observation::Returning { call, result } => story::end_call(call, result),
             _ => {}
         }
@@ -137,20 +148,17 @@ fn check_state(index: Index, state: &dyn Any) {
     {
         violate("your invariant", message);
     }
-    if is_last || index.is_multiple_of(COMPARISON_PERIOD) {
+    if is_last || (index.is_multiple_of(COMPARISON_PERIOD) && plan().bad_release.is_none()) {
         match (release.digest)(state) {
             Ok(digest) => compare(index, digest),
             Err(error) => violate("the state can be stored", error),
         }
     }
-    if is_last && index > furthest && story::is_going_to_be_compared() {
-        story::add_digest(index, (release.ordered_digest)(state).unwrap_or_default());
-    }
 }
 
-fn compare(index: Index, digest: u64) {
+fn compare(index: Index, digest: StateDigest) {
     count("compared states");
-    story::add_digest(index, digest);
+    story::add_digest(index, digest.in_any_order);
     let own = State { digest, machine: machine(), release: own_release() };
     let (first, agreed_at) = SEEN.with_borrow_mut(|seen| {
         let previous = replace(seen.last_compared.entry(own.machine).or_default(), index);
@@ -162,7 +170,8 @@ fn compare(index: Index, digest: u64) {
     };
     let cause = if first.release == own.release {
         "Look for an `apply` that is not deterministic, as with the real clock or the order of a \
-         `HashMap`, and for data that a snapshot leaves out."
+         `HashMap`, for a snapshot that leaves data out or is taken late, and for a `restore` \
+         that leaves old data behind."
             .into()
     } else {
         format!(
@@ -173,18 +182,34 @@ fn compare(index: Index, digest: u64) {
         )
     };
     check!(
-        first.digest == own.digest,
+        first.digest.matches_in_order(own.digest),
         REPLICAS_AGREE,
         "after entry {index}, its state differs from the one that m{} had there.{since}\n{cause}",
         first.machine
     );
 }
 
-/// Fails with the message of the first `eventually` that does not hold at this replica.
-pub(crate) fn check_goals(replica: &dyn Replica) -> Result<(), String> {
-    let release = &plan().releases[own_release()];
+/// A new release may reword an error, so we only compare outcomes within one.
+fn compare_outcome(index: Index, number: usize, command: &[u8], outcome: &dyn Any) {
+    let command = Bytes::copy_from_slice(command);
+    let Some(name) = story::name_of(&command) else { return };
+    let release = own_release();
+    let own = plan().releases[release].service.describe_outcome(&command, outcome);
+    let first = SEEN.with_borrow_mut(|seen| {
+        seen.outcomes.entry((release, index, number)).or_insert_with(|| own.clone()).clone()
+    });
+    check!(
+        story::is_same_text(&own, &first) || plan().bad_release.is_some(),
+        REPLICAS_AGREE,
+        "{name} in entry {index} returns {own}, but has returned {first} before. An outcome must only \
+         depend on what a snapshot has, and no release may change what a command does."
+    );
+}
+
+/// Fails unless a linearizable read succeeds, and its state passes these assertions.
+pub(crate) fn read(replica: &dyn Replica, assertions: &[Closure]) -> Result<(), String> {
     let mut result = Err("it has no state".into());
-    let mut assert = |state: &dyn Any| result = assert_all(&release.goals, state);
+    let mut assert = |state: &dyn Any| result = assert_all(assertions, state);
     replica.read(&mut |store| show(store, &mut assert)).map_err(|error| error.to_string())?;
     result
 }

@@ -7,11 +7,11 @@ use crate::engine::os::scheduler::{self, MachineID, NEVER, Time, check, count, n
 use crate::engine::os::volume::Volume;
 use crate::engine::os::{self, disk, machines};
 use crate::engine::settings::{all_machines, settings};
-use crate::plan::{NEW, OLD, ReleaseID, plan};
+use crate::plan::{BadRelease, NEW, OLD, ReleaseID, plan};
 use crate::program::{self, ask, name_of_release};
 use crate::{nemesis, observer, story};
 use little_raft_cluster::Config;
-use little_raft_cluster::health::Phase;
+use little_raft_cluster::health::{Health, Phase};
 use std::time::Duration;
 
 const RECOVERS: &str = "the group recovers";
@@ -36,7 +36,9 @@ pub(crate) fn run(config: &Config) {
     let call_timeout = config.call_timeout.min(PATIENCE);
     scheduler::spawn("nemesis", move || nemesis::run(call_timeout));
     scheduler::sleep(dice::around(plan().duration() / 6));
-    if plan().has_upgrade() {
+    if let Some(bad_release) = plan().bad_release {
+        try_bad_release(bad_release);
+    } else if plan().has_upgrade() {
         upgrade();
     } else {
         maybe_replace(0.4);
@@ -79,7 +81,7 @@ fn wait_until_serving(machine: MachineID) {
             if health.phase != Phase::Serving {
                 return Err(health.reason);
             }
-            replica.read(&mut |_| {}).map_err(|error| error.to_string())
+            observer::read(replica, &[])
         })
     });
 }
@@ -105,9 +107,27 @@ fn maybe_replace(probability: f64) {
     add(victim);
 }
 
-fn upgrade() {
+fn shuffled_machines() -> Vec<MachineID> {
     let mut order = Vec::from_iter(all_machines());
     order.sort_by_cached_key(|_| dice::number());
+    order
+}
+
+fn wait_for_health(
+    invariant: &'static str, machine: MachineID, is_wanted: impl Fn(&Health) -> bool,
+) {
+    insist(invariant, machine, || {
+        let health = ask(machine, |replica| Ok(replica.health()))?;
+        if is_wanted(&health) {
+            Ok(())
+        } else {
+            Err(format!("it is {} {}", health.phase, health.reason))
+        }
+    });
+}
+
+fn upgrade() {
+    let order = shuffled_machines();
     if order.len() > 1 && chance(0.5) {
         let canaries = &order[..dice::within(1..order.len())];
         roll_out(NEW, canaries);
@@ -121,7 +141,13 @@ fn upgrade() {
     } else {
         roll_out(NEW, &order);
     }
+    for machine in all_machines() {
+        wait_for_health("the new release is accepted", machine, |health| {
+            health.is_release_accepted
+        });
+    }
     count("upgrades");
+    story::add_event(story::ALL, "have accepted the new release".into());
     program::IS_UPGRADED.set(true);
     let_clients_work(3);
     if chance(0.5) {
@@ -130,6 +156,32 @@ fn upgrade() {
         install(OLD, &order[..1]);
         let_clients_work(3);
         roll_out(NEW, &order[..1]);
+    }
+}
+
+fn try_bad_release(BadRelease { machines, on_begin }: BadRelease) {
+    const REJECTED: &str = "a bad release is rejected";
+    let order = shuffled_machines();
+    let (upgraded, others) = order.split_at(machines);
+    if others.is_empty() {
+        scheduler::sleep_until(settings().faults_end);
+        end_clients(PATIENCE);
+    }
+    on_begin();
+    install(NEW, upgraded);
+    for &machine in upgraded {
+        // If it has no command to apply again, even a bad release changes nothing.
+        let is_harmless = |health: &Health| others.is_empty() && health.is_release_accepted;
+        wait_for_health(REJECTED, machine, |it| it.phase == Phase::Rejected || is_harmless(it));
+        if ask(machine, |replica| Ok(replica.health().is_release_accepted)) == Ok(true) {
+            return;
+        }
+    }
+    count("rejected releases");
+    others.iter().copied().for_each(wait_until_serving);
+    for &machine in upgraded {
+        install(OLD, &[machine]);
+        let_clients_work(1);
     }
 }
 
@@ -180,7 +232,9 @@ fn judge() {
         insist("the migration succeeds", machine, || {
             ask(machine, |it| plan().releases[program::own_release()].service.check_migrated(it))
         });
-        insist("your `eventually`", machine, || ask(machine, observer::check_goals));
+        insist("your `eventually`", machine, || {
+            ask(machine, |it| observer::read(it, &plan().releases[program::own_release()].goals))
+        });
     }
     observer::compare_from_now_on();
     // A probe gives all replicas one more entry to apply.

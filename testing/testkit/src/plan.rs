@@ -5,6 +5,7 @@ use crate::engine::os::scheduler::MachineID;
 use little_raft_cluster::health::Health;
 use little_raft_cluster::store::{Bytes, Encode};
 use little_raft_cluster::{Config, Error, Handle, Host, Store};
+use little_raft_codec::StateDigest;
 use std::any::Any;
 use std::cell::OnceCell;
 use std::fmt::Debug;
@@ -35,6 +36,14 @@ pub(crate) struct Plan {
     pub(crate) wrong_clocks: Option<usize>,
     pub(crate) duration: Option<Duration>,
     pub(crate) configure: Vec<Configure>,
+    pub(crate) bad_release: Option<BadRelease>,
+}
+
+/// As in `Simulation::try_bad_release`.
+#[derive(Clone, Copy)]
+pub(crate) struct BadRelease {
+    pub(crate) machines: usize,
+    pub(crate) on_begin: fn(),
 }
 
 pub(crate) struct Release {
@@ -45,9 +54,7 @@ pub(crate) struct Release {
     /// The rest get the state.
     pub(crate) invariants: Vec<Closure>,
     pub(crate) goals: Vec<Closure>,
-    pub(crate) digest: Closure<Result<u64, String>>,
-    /// Unlike `digest`, this sees the order of lists. It is `None` if that order is arbitrary.
-    pub(crate) ordered_digest: Closure<Option<u64>>,
+    pub(crate) digest: Closure<Result<StateDigest, String>>,
 }
 
 /// All that differs between a store and a `#[replicated]` struct.

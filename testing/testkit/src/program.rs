@@ -155,13 +155,19 @@ fn take_step(step: &Closure, replica: &dyn Replica) {
 
 fn check_health(replica: &dyn Replica, release: ReleaseID) {
     let health = replica.health();
+    check!(
+        health.phase != Phase::Rejected || plan().bad_release.is_some(),
+        REPLICAS_AGREE,
+        "{}",
+        health.reason
+    );
     let is_too_late_to_roll_back = release == OLD && IS_UPGRADED.get();
     check!(
         health.phase != Phase::Outdated || is_too_late_to_roll_back,
         "each release can read what the group has written",
         "{}\nUntil the rollout is complete, the new release must write nothing that the old one \
-         lacks. Give a new field `#[serde(default, skip_serializing_if = ..)]`, and only use a new \
-         command once `is_upgraded()`.",
+         lacks, so only use a new command or field once `is_upgraded()`. And it must still read \
+         all that the old one has written.",
         health.reason
     );
 }

@@ -34,30 +34,22 @@ struct Run {
     story: Story,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    Plain,
-    Traced,
-    /// We are going to compare the run with another of the same seed.
-    Repeated,
-}
-
 pub(crate) fn run_all(plan: &Arc<Plan>) -> Result<(), Failure> {
     assert!(plan.last_voter() > 0, "a simulation needs a voter");
     assert!(plan.releases.iter().all(|it| !it.clients.is_empty()), "each release needs a `client`");
     let chosen = number_in("SEED");
     let mut seeds = number_in("SEEDS").map(|end| 0..end).or(plan.seeds.clone()).unwrap_or(0..20);
     let first_seed = chosen.or(seeds.next()).expect("a simulation needs a seed");
-    let first = run(plan, first_seed, Mode::Repeated);
+    let first = run(plan, first_seed);
     if chosen.is_some() {
         println!("{}", first.story.in_full());
     }
     check_passed(plan, first_seed, &first)?;
     if chosen.is_none() {
-        seeds.try_for_each(|seed| check_passed(plan, seed, &run(plan, seed, Mode::Plain)))?;
+        seeds.try_for_each(|seed| check_passed(plan, seed, &run(plan, seed)))?;
     }
     // This comes last, so that even a coarse clock has moved on since the first run.
-    match first.story.difference(&run(plan, first_seed, Mode::Repeated).story) {
+    match first.story.difference(&run(plan, first_seed).story) {
         Some(difference) => {
             Err(Failure::new(first_seed, "a seed repeats", unrepeatable(&difference)))
         }
@@ -66,7 +58,7 @@ pub(crate) fn run_all(plan: &Arc<Plan>) -> Result<(), Failure> {
 }
 
 pub(crate) fn report(plan: &Arc<Plan>, seed: u64, is_traced: bool) -> Report {
-    run(plan, seed, if is_traced { Mode::Traced } else { Mode::Plain }).report
+    run_with_watchdog(plan, seed, is_traced).report
 }
 
 fn number_in(variable: &str) -> Option<u64> {
@@ -84,8 +76,7 @@ fn check_passed(plan: &Arc<Plan>, seed: u64, Run { report, story }: &Run) -> Res
         at.as_secs_f64(),
         story.in_short(detail)
     );
-    let mode = if story.is_going_to_be_compared { Mode::Repeated } else { Mode::Plain };
-    if let Some(difference) = story.difference(&run(plan, seed, mode).story) {
+    if let Some(difference) = story.difference(&run(plan, seed).story) {
         explanation += &format!("\n{}", unrepeatable(&difference));
     }
     Err(Failure::new(seed, invariant, explanation))
@@ -100,10 +91,14 @@ fn unrepeatable(difference: &str) -> String {
     )
 }
 
-fn run(plan: &Arc<Plan>, seed: u64, mode: Mode) -> Run {
+fn run(plan: &Arc<Plan>, seed: u64) -> Run {
+    run_with_watchdog(plan, seed, false)
+}
+
+fn run_with_watchdog(plan: &Arc<Plan>, seed: u64, is_traced: bool) -> Run {
     let (signs_of_life, watchdog) = channel();
     let plan = plan.clone();
-    let thread = thread::spawn(move || run_on_this_thread(plan, seed, mode, signs_of_life));
+    let thread = thread::spawn(move || run_on_this_thread(plan, seed, is_traced, signs_of_life));
     loop {
         match watchdog.recv_timeout(MAX_STALL) {
             Ok(()) => {}
@@ -118,17 +113,18 @@ fn run(plan: &Arc<Plan>, seed: u64, mode: Mode) -> Run {
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-fn run_on_this_thread(plan: Arc<Plan>, seed: u64, mode: Mode, signs_of_life: Sender<()>) -> Run {
+fn run_on_this_thread(
+    plan: Arc<Plan>, seed: u64, is_traced: bool, signs_of_life: Sender<()>,
+) -> Run {
     dice::seed(seed);
     plan.clone().install();
-    story::begin(mode == Mode::Repeated);
     let config = operator::draw_config();
     let (election_timeout, _) = config.election_timeout_range;
     // It takes about this long to bootstrap a group.
     let bootstrap_time = 3 * election_timeout;
     let settings = Settings {
         observer: &observer::Checks,
-        is_traced: mode == Mode::Traced,
+        is_traced,
         last_machine: plan.last_machine(),
         election_timeout,
         faults_end: bootstrap_time + plan.duration(),

@@ -1,10 +1,10 @@
 //! How a user describes a simulation.
 
 use crate::engine::os::scheduler::Report;
-use crate::plan::{Plan, Release, Service, StoreService, erase};
+use crate::plan::{BadRelease, Plan, Release, Service, StoreService, erase};
 use crate::seeds::{self, Failure};
 use little_raft_cluster::{Config, Handle, State, Store, StoreResult};
-use little_raft_codec::{decode, digest, digest_exactly, digest_of_loaded_copy, encode};
+use little_raft_codec::{StateDigest, digest, digest_of_loaded_copy};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Debug};
@@ -39,31 +39,22 @@ where
     S: Store<Command: Debug, Outcome: Debug>,
 {
     Simulation::new(StoreService { open }, |store: &S| match store.digest()? {
-        Some(digest) => Ok(digest),
-        None => Ok(store.snapshot()?.fingerprint()?),
+        Some(digest) => Ok(digest.into()),
+        None => match store.scan()? {
+            Some(scan) => Ok(scan.run(&|| false)?),
+            None => Ok(store.snapshot()?.fingerprint()?.into()),
+        },
     })
 }
 
 impl<R: 'static, S: Clone + Serialize + DeserializeOwned + 'static> Simulation<R, S> {
     pub(crate) fn of_value(service: impl Service + 'static) -> Self {
-        let mut simulation = Self::new(service, |state| Ok(digest_of_loaded_copy(state.clone())?));
-        simulation.latest_release().ordered_digest = erase(ordered_digest::<S>);
-        simulation
+        Self::new(service, |state| Ok(digest_of_loaded_copy(state.clone())?))
     }
 }
 
-/// Serde shows a `HashSet` as a list. We recognize one because its copies come in other orders.
-fn ordered_digest<S: Serialize + DeserializeOwned>(state: &S) -> Option<u64> {
-    /// A set of two items keeps its order this often in less than one of 100,000 cases.
-    const COPIES: usize = 20;
-    let encoded = encode(state).ok()?;
-    let digest_of_copy = || digest_exactly(&decode::<S>(&encoded, &[]).ok()?).ok();
-    let first = digest_of_copy()?;
-    (1..COPIES).all(|_| digest_of_copy() == Some(first)).then_some(first)
-}
-
 impl<R: 'static, S: 'static> Simulation<R, S> {
-    fn new(service: impl Service + 'static, digest: fn(&S) -> StoreResult<u64>) -> Self {
+    fn new(service: impl Service + 'static, digest: fn(&S) -> StoreResult<StateDigest>) -> Self {
         let release = Release {
             service: Box::new(service),
             clients: Vec::new(),
@@ -71,7 +62,6 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
             invariants: Vec::new(),
             goals: Vec::new(),
             digest: erase(move |state| digest(state).map_err(|error| error.to_string())),
-            ordered_digest: Box::new(|_| None),
         };
         Simulation { plan: Plan { releases: vec![release], ..Plan::default() }, types: PhantomData }
     }
@@ -113,8 +103,9 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
     /// Compares the replicas by this view of their states. The order of its lists counts, so it
     /// must not have a `HashSet`. In an upgrade, give both releases a view, or neither.
     pub fn compare<V: Serialize>(mut self, view: impl Fn(&S) -> V + Send + Sync + 'static) -> Self {
-        self.latest_release().digest =
-            erase(move |state| digest(&view(state)).map_err(|error| error.to_string()));
+        self.latest_release().digest = erase(move |state| {
+            digest(&view(state)).map(Into::into).map_err(|error| error.to_string())
+        });
         self
     }
 
@@ -127,6 +118,21 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
     /// [`eventually`](Self::eventually), which would never run.
     pub fn upgrade_to<NewR, NewS>(mut self, new: Simulation<NewR, NewS>) -> Simulation<NewR, NewS> {
         assert!(self.latest_release().goals.is_empty(), "give `eventually` to the new release");
+        self.merge(new, None)
+    }
+
+    /// Not part of the public API. Gives this many machines a release that the library has to reject,
+    /// and then goes back. If that is all of them, they are stopped cleanly and together.
+    #[doc(hidden)]
+    pub fn try_bad_release<NewR, NewS>(
+        self, new: Simulation<NewR, NewS>, machines: usize, on_begin: fn(),
+    ) -> Simulation<NewR, NewS> {
+        self.merge(new, Some(BadRelease { machines, on_begin }))
+    }
+
+    fn merge<NewR, NewS>(
+        self, new: Simulation<NewR, NewS>, bad_release: Option<BadRelease>,
+    ) -> Simulation<NewR, NewS> {
         let old = self.plan;
         let new = new.plan;
         assert!(!old.has_upgrade() && !new.has_upgrade(), "simulate one upgrade at a time");
@@ -138,6 +144,7 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
             wrong_clocks: new.wrong_clocks.or(old.wrong_clocks),
             duration: new.duration.or(old.duration),
             configure: old.configure.into_iter().chain(new.configure).collect(),
+            bad_release,
         };
         Simulation { plan, types: PhantomData }
     }

@@ -10,6 +10,7 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
+use std::time::Duration;
 
 /// Stands for all machines.
 pub(crate) const ALL: MachineID = 0;
@@ -22,7 +23,8 @@ pub(crate) struct Story {
     lines: Vec<Line>,
     /// The digests of the states that we have compared, in the order in which we did.
     digests: Vec<(Index, u64)>,
-    pub(crate) is_going_to_be_compared: bool,
+    /// Each machine's latest event, and its latest call that has failed at once.
+    latest: BTreeMap<(MachineID, Kind), String>,
     /// What each of the clients' commands is called.
     commands: BTreeMap<Bytes, String>,
     /// By the library's number for the call.
@@ -34,9 +36,11 @@ struct Line {
     machine: MachineID,
     kind: Kind,
     text: String,
+    /// We leave out a crash loop, or a client that retries in a tight loop.
+    is_repeat: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     /// A fault, an election, or something that the operator does.
     Event,
@@ -57,23 +61,18 @@ thread_local! {
     static STORY: RefCell<Story> = RefCell::default();
 }
 
-pub(crate) fn begin(is_going_to_be_compared: bool) {
-    STORY.set(Story { is_going_to_be_compared, ..Story::default() });
-}
-
 pub(crate) fn finish() -> Story {
     STORY.take()
-}
-
-/// If not, it needs no digests that only serve for the comparison with another run.
-pub(crate) fn is_going_to_be_compared() -> bool {
-    STORY.with_borrow(|story| story.is_going_to_be_compared)
 }
 
 fn add(machine: MachineID, kind: Kind, text: String) {
     if is_alive() {
         trace!("m{machine} {text}");
-        STORY.with_borrow_mut(|story| story.lines.push(Line { at: now(), machine, kind, text }));
+        STORY.with_borrow_mut(|story| {
+            let is_repeat = kind == Kind::Event
+                && story.latest.insert((machine, kind), text.clone()).is_some_and(|it| it == text);
+            story.lines.push(Line { at: now(), machine, kind, text, is_repeat });
+        });
     }
 }
 
@@ -85,8 +84,18 @@ pub(crate) fn add_note(text: String) {
     add(machine(), Kind::Call, text);
 }
 
+/// `None` unless a client has submitted this command.
+pub(crate) fn name_of(command: &Bytes) -> Option<String> {
+    STORY.with_borrow(|story| story.commands.get(command).cloned())
+}
+
+/// A command or an outcome may have a `HashMap`, which is printed in any order.
+pub(crate) fn is_same_text(one: &str, other: &str) -> bool {
+    one == other || hash_in_any_order(one.as_bytes()) == hash_in_any_order(other.as_bytes())
+}
+
 pub(crate) fn add_commit(index: Index, command: &Bytes) {
-    if let Some(text) = STORY.with_borrow(|story| story.commands.get(command).cloned()) {
+    if let Some(text) = name_of(command) {
         count("committed calls");
         add(machine(), Kind::Commit, format!("commits {text} in entry {index}"));
     }
@@ -117,6 +126,11 @@ pub(crate) fn end_call(call: u64, result: Result<&dyn Any, &dyn Debug>) {
     trace!("gets {text}");
     STORY.with_borrow_mut(|story| {
         let line = &mut story.lines[line];
+        if result.is_err() && now() - line.at < Duration::from_millis(50) {
+            let attempt = format!("{} {text}", line.text);
+            line.is_repeat =
+                story.latest.insert((line.machine, line.kind), attempt.clone()) == Some(attempt);
+        }
         line.text += &format!(", and at {:.3} s gets {text}", now().as_secs_f64());
         line.kind = if result.is_ok() { Kind::Call } else { Kind::FailedCall };
     });
@@ -129,7 +143,7 @@ fn ids_in(text: &str) -> impl Iterator<Item = &str> {
 
 impl Story {
     pub(crate) fn in_full(&self) -> String {
-        self.lines.iter().map(Line::to_string).collect()
+        self.lines.iter().filter(|line| !line.is_repeat).map(Line::to_string).collect()
     }
 
     /// The calls that most likely have to do with a failure, and the events that led up to them.
@@ -151,13 +165,11 @@ impl Story {
         shown.into_iter().map(|position| self.lines[position].to_string()).collect()
     }
 
-    /// The positions of the last few lines before `end` that are wanted. A client may retry in a
-    /// tight loop, so we only take the first two of the lines that follow each other closely.
+    /// The positions of the last few lines before `end` that are wanted.
     fn latest(&self, end: usize, is_wanted: impl Fn(&Line) -> bool) -> BTreeSet<usize> {
-        let wanted = Vec::from_iter((0..end).filter(|position| is_wanted(&self.lines[*position])));
-        let bursts = wanted.chunk_by(|a, b| self.lines[*a].is_retried_by(&self.lines[*b]));
-        let thinned = bursts.flat_map(|burst| burst.iter().take(2).copied());
-        thinned.rev().take(LINES_PER_SORT).collect()
+        let wanted =
+            (0..end).rev().filter(|it| !self.lines[*it].is_repeat && is_wanted(&self.lines[*it]));
+        wanted.take(LINES_PER_SORT).collect()
     }
 
     /// Describes where another run of the same seed has gone another way.
@@ -178,15 +190,10 @@ impl Story {
 }
 
 impl Line {
-    /// A command or an outcome may have a `HashMap`, which is printed in any order.
     fn resembles(&self, other: &Line) -> bool {
-        let hash = |line: &Line| hash_in_any_order(line.text.as_bytes());
-        self.at == other.at && self.machine == other.machine && hash(self) == hash(other)
-    }
-
-    fn is_retried_by(&self, next: &Line) -> bool {
-        let have_failed = self.kind == Kind::FailedCall && next.kind == Kind::FailedCall;
-        have_failed && self.machine == next.machine && (next.at - self.at).as_millis() < 50
+        self.at == other.at
+            && self.machine == other.machine
+            && is_same_text(&self.text, &other.text)
     }
 }
 

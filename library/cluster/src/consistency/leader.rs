@@ -11,7 +11,7 @@ use super::ROLLOUT_SPEEDUP;
 use super::result::Reports;
 use crate::api::config::Config;
 use crate::api::health::{MemberHealth, Phase, ReleaseID};
-use crate::protocol::check::{Accepted, CheckResult, DigestReport};
+use crate::protocol::check::{Accepted, CheckResult, DigestReport, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
 use crate::protocol::meta::ORIGIN;
@@ -39,12 +39,6 @@ pub(crate) struct ConsistencyCheck {
     cost: Duration,
     /// The latest round of ours that we have survived.
     survived: Index,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Urgency {
-    Routine,
-    Now,
 }
 
 enum Stage {
@@ -175,7 +169,10 @@ impl ConsistencyCheck {
     }
 
     fn conclude(&self, round: &Round, group: &Group<'_>, now: Instant) -> Option<CheckResult> {
-        round.reports.get(&self.own_id)?;
+        let has_answered = |id| round.reports.contains_key(&id) || group.awaits_snapshot(id);
+        if !has_answered(self.own_id) || !group.status.membership.reached_by_quorum(has_answered) {
+            return None;
+        }
         let reports = Reports::new(round.index, &group.status.membership, round.reports.clone());
         let has_quorum = reports.confirmed(group.accepted.release).is_some();
         let successor = group.successor();
@@ -200,7 +197,7 @@ impl ConsistencyCheck {
         // If all are on trial, a member that needs a snapshot may only get one after the acceptance.
         let is_complete =
             group.members().all(|it| reports.has(it.id) || group.awaits_snapshot(it.id));
-        Some(reports.result(group.accepted, if is_complete { successor } else { None }))
+        Some(reports.result(group.accepted, successor, is_complete))
     }
 
     fn ask_again(&mut self, group: &Group<'_>, now: Instant, output: &mut Output) {

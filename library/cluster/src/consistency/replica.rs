@@ -125,7 +125,9 @@ impl DigestVerifier {
     /// If we may take snapshots, the index that ours should reach, so that nobody applies the
     /// entries of an earlier release again.
     pub(crate) fn snapshot_floor(&self) -> Option<Index> {
-        let may_take_snapshots = self.is_accepted() && self.verdict == Verdict::Passed;
+        let is_trusted = self.meta.trust >= Trust::Unconfirmed || self.interval.is_none();
+        let may_take_snapshots =
+            self.is_accepted() && is_trusted && self.verdict == Verdict::Passed;
         may_take_snapshots.then_some(self.meta.accepted?.index)
     }
 
@@ -282,8 +284,9 @@ impl DigestVerifier {
             comparison.result.get_or_insert_with(|| result.clone());
             self.judge(result.round);
         }
-        // Another round may have a quorum, and otherwise it repeats the warning.
-        if result.is_disputed {
+        // Another round may have more participants. In a dispute, it also repeats the warning.
+        let is_in_doubt = self.is_accepted() && self.meta.trust < Trust::Unconfirmed;
+        if result.is_disputed || is_in_doubt {
             self.want_round(now);
         }
     }

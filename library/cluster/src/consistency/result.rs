@@ -73,13 +73,21 @@ impl<'a> Reports<'a> {
         sources.iter().all(|source| source.matches(digest)).then_some(reference)
     }
 
-    /// `successor` is the release that all members run, if they have all taken part.
-    pub(super) fn result(&self, accepted: Accepted, successor: Option<ReleaseID>) -> CheckResult {
+    /// `successor` is the new release that all members run, if there is one. The round `is_complete`
+    /// if all of them have taken part.
+    pub(super) fn result(
+        &self, accepted: Accepted, successor: Option<ReleaseID>, is_complete: bool,
+    ) -> CheckResult {
         let best = most_trusted(self.of(accepted.release).filter(|it| it.trust > Trust::Refuted));
         let candidates = digests(best.iter().copied());
+        // If nobody has a better state, even a doubtful one is what the group has to go on with.
+        let is_best_of_all = is_complete
+            && self.by_id.values().all(|it| best.iter().all(|best| rank(it) <= rank(best)));
+        let trust =
+            if is_best_of_all { Some(Trust::Unconfirmed) } else { best.first().map(|it| rank(it)) };
         let reference = self
             .confirmed(accepted.release)
-            .or_else(|| self.reference(accepted.release, &candidates, rank(best.first()?)));
+            .or_else(|| self.reference(accepted.release, &candidates, trust?));
         let is_disputed = reference.is_none() && !candidates.is_empty();
         let releases = BTreeSet::from_iter(self.by_id.values().map(|report| report.release));
         let on_trial = releases.into_iter().filter(|release| accepted.is_on_trial(*release));
@@ -87,7 +95,9 @@ impl<'a> Reports<'a> {
         let rejected =
             Vec::from_iter(on_trial.filter(|it| is_disputed || self.differs(*it, reference)));
         let successor = successor.filter(|release| {
-            self.by_id.values().all(|it| it.release == *release) && !self.differs(*release, None)
+            is_complete
+                && self.by_id.values().all(|it| it.release == *release)
+                && !self.differs(*release, None)
         });
         let reference_of =
             |release| self.reference(release, &digests(self.of(release)), Trust::Confirmed);
@@ -148,8 +158,11 @@ mod tests {
             DigestReport { round: 9, outcome, release, trust, is_rejected: false }
         }));
         let accepted = Accepted { index: 1, release: OLD, waiver: None };
-        Reports::new(9, &membership, by_id.collect())
-            .result(accepted, (reports.len() == 3).then_some(NEW))
+        Reports::new(9, &membership, by_id.collect()).result(
+            accepted,
+            Some(NEW),
+            reports.len() == 3,
+        )
     }
 
     fn reference(reports: &[(ReleaseID, Trust, u64)]) -> Option<(u64, Trust)> {
@@ -185,7 +198,7 @@ mod tests {
         let later = Doubtful { after: 7 };
         assert_eq!(
             reference(&[(OLD, TRIED, 5), (OLD, TRIED, 5), (OLD, later, 6)]),
-            Some((6, later))
+            Some((6, Unconfirmed))
         );
         assert_eq!(reference(&[(OLD, Refuted, 5), (OLD, Refuted, 5)]), None);
     }

@@ -61,6 +61,13 @@ pub struct Reference {
     pub trust: Trust,
 }
 
+/// How soon somebody wants a round.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) enum Urgency {
+    Routine,
+    Now,
+}
+
 /// What a store has said when it was asked for its digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DigestOutcome {

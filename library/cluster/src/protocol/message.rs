@@ -1,7 +1,7 @@
 //! What the replicas of a group say to each other. A packet is a [`Header`] and one
 //! [`PeerMessage`], in postcard.
 
-use super::check::DigestReport;
+use super::check::{DigestReport, Urgency};
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{StreamID, Transition};
 use super::meta::GroupID;
@@ -50,7 +50,7 @@ pub(crate) enum PeerMessage {
     /// Tells the leader that its snapshot does not match its checksum.
     Corrupt(SnapshotID),
     /// Asks the leader to start a consistency check.
-    CheckRequest,
+    CheckRequest(Urgency),
     /// Asks again for the report of the round at this index.
     DigestRequest(Index),
     /// The sender's digest for a consistency check.

@@ -14,7 +14,7 @@ use super::shared::Shared;
 use crate::api::error::Error;
 use crate::api::store::Owner;
 use crate::consistency::replica::Verdict;
-use crate::protocol::check::{Accepted, CheckResult, DigestOutcome};
+use crate::protocol::check::{Accepted, CheckResult, DigestOutcome, Urgency};
 use crate::protocol::entry::{Transition, contains, entry_size};
 use crate::protocol::message::{Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
@@ -236,7 +236,7 @@ impl Driver {
         let mut output = Output::default();
         leader.report_health(status, addresses, monitor, now, &mut output);
         let snapshots_fail =
-            self.snapshot_policy.cannot_serve_followers() || !verifier.is_accepted();
+            self.snapshot_policy.cannot_serve_followers() || verifier.snapshot_floor().is_none();
         let handover = leader.hand_over_if_due(status, monitor, snapshots_fail, now);
         if let Some((successor, reason)) = handover
             && let Some(address) = addresses.get(&successor)
@@ -324,6 +324,10 @@ impl Driver {
                 Event::Digest { index, outcome, cost } => self.on_digest(index, outcome, cost, now),
                 Event::Restored(index) if self.installing == Some(index) => {
                     self.router.verifier.on_installed(index);
+                    // Until that has been compared, the group is less able to outvote anybody.
+                    if self.shared.config.consistency_check_interval.is_some() {
+                        self.router.send_to_leader(PeerMessage::CheckRequest(Urgency::Now));
+                    }
                     self.follow_verifier();
                 }
                 Event::Restored(_) => {}
@@ -423,16 +427,19 @@ impl Driver {
 
     /// A release that is not accepted takes no snapshots. That only matters if the rollout stalls.
     fn warn_of_stalled_rollout(&self) {
-        if self.router.verifier.is_accepted() || self.router.verifier.verdict() != Verdict::Passed {
+        let verifier = &self.router.verifier;
+        if verifier.snapshot_floor().is_some() || verifier.verdict() != Verdict::Passed {
             return;
         }
-        let error = Error::ReleaseNotAccepted;
-        self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
+        if !verifier.is_accepted() {
+            let error = Error::ReleaseNotAccepted;
+            self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
+        }
         let is_needed =
             self.router.leader.as_ref().is_some_and(|it| it.snapshot_sender.needs_snapshot());
         if is_needed || self.snapshot_policy.is_overdue() {
             self.shared.mailbox.logger.warn(
-                "keeps its whole log and takes no snapshot, because its release is not accepted: \
+                "keeps its whole log and takes no snapshot, because a rollout is not finished: \
                  give all members the same release, and remove any that are gone for good",
             );
         }
@@ -483,7 +490,7 @@ impl Driver {
             self.router.verifier.want_round(now);
         }
         if self.router.verifier.take_request(now) {
-            self.router.send_to_leader(PeerMessage::CheckRequest);
+            self.router.send_to_leader(PeerMessage::CheckRequest(Urgency::Routine));
         }
     }
 

@@ -307,11 +307,6 @@ impl MessageBus {
         }
     }
 
-    pub(super) fn fence(&mut self, reason: FenceReason) {
-        self.local_member.fence(reason);
-        self.store_meta();
-    }
-
     /// Makes any change of the metadata durable, and begins to stop if we are now fenced. If the
     /// disk fails, it stops the replica and returns false.
     pub(super) fn store_meta(&mut self) -> bool {

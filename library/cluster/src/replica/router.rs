@@ -6,7 +6,7 @@ use super::monitor::Monitor;
 use super::shared::Shared;
 use crate::api::error::FenceReason;
 use crate::calls::reconfigure::ChangeRequest;
-use crate::consistency::leader::{ConsistencyCheck, Urgency};
+use crate::consistency::leader::ConsistencyCheck;
 use crate::consistency::replica::{DigestVerifier, Verdict};
 use crate::protocol::message::ReadRequestID;
 use crate::protocol::message::{Change, Forward, Leadership, Output, PeerMessage, RaftMessage};
@@ -323,9 +323,9 @@ impl Router {
             }
 
             // The consistency check
-            PeerMessage::CheckRequest => {
+            PeerMessage::CheckRequest(urgency) => {
                 if let Some(check) = self.consistency_check() {
-                    check.on_request(Urgency::Routine);
+                    check.on_request(urgency);
                 }
             }
             PeerMessage::DigestRequest(round) => {

@@ -4,6 +4,7 @@
 
 #![allow(unreachable_pub)] // Only public methods are replicated.
 
+use super::choice;
 use crate::os::machines::BEGINNING;
 use crate::os::scheduler::{Report, count};
 use little_raft_methods::yield_to_writes;
@@ -253,10 +254,9 @@ fn call_new_methods(node: &Replicated<New>) {
 }
 
 /// The seed also chooses the clocks, the size of the group, and whether there is an upgrade.
-pub(crate) fn run(seed: u64, is_traced: bool) -> Report {
-    let choice = |salt, count| little_raft_codec::structure::mix(seed, salt) as usize % count;
-    let voters = [1, 3, 3, 3, 3, 5][choice(1, 6)];
-    let (wrong_clocks, wrong_count) = match choice(2, 4) {
+pub(super) fn run(seed: u64, is_traced: bool) -> Report {
+    let voters = [1, 3, 3, 3, 3, 5][choice(seed, "voters", 6)];
+    let (wrong_clocks, wrong_count) = match choice(seed, "clocks", 4) {
         0 => (WrongClocks::None, 0),
         1 => (WrongClocks::All, voters),
         _ => (WrongClocks::Minority, voters / 2),
@@ -266,12 +266,12 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Report {
         .client(call_new_methods)
         .invariant(|state| state.leases.check())
         .eventually(|state| assert!(state.leases.ends.is_empty(), "a lease does not end"));
-    if choice(3, 2) == 0 {
+    if choice(seed, "upgrade", 2) == 0 {
         simulation = simulate_methods::<Old>()
             .client(move |node| call(node, wrong_clocks))
             .invariant(|state| state.leases.check())
             .upgrade_to(simulation);
     }
-    let learners = usize::from(choice(4, 5) == 0);
+    let learners = usize::from(choice(seed, "learners", 5) == 0);
     simulation.voters(voters).learners(learners).wrong_clocks(wrong_count).report(seed, is_traced)
 }

@@ -1,9 +1,11 @@
 //! Services that we run through the testkit's public API, as a user would.
 
+mod account;
 mod leases;
 
 use crate::os::scheduler::Report;
 use clap::ValueEnum;
+use little_raft_codec::structure::{mix, mix_bytes};
 
 /// What a run replicates, if it is not the ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -11,16 +13,28 @@ use clap::ValueEnum;
 pub enum Service {
     /// `#[replicated]` methods, with timers, idempotency keys, wrong clocks and a migration.
     Methods,
+    /// Good and bad upgrades of a `State`, and of a `Store` in memory or on disk.
+    Upgrades,
 }
 
 impl Service {
     pub(crate) fn of_seed(seed: u64) -> Option<Service> {
-        (seed % 10 == 9).then_some(Service::Methods)
+        match seed % 10 {
+            8 => Some(Service::Upgrades),
+            9 => Some(Service::Methods),
+            _ => None,
+        }
     }
 
     pub(crate) fn run(self, seed: u64, is_traced: bool) -> Report {
         match self {
             Service::Methods => leases::run(seed, is_traced),
+            Service::Upgrades => account::run(seed, is_traced),
         }
     }
+}
+
+/// A number below `count` that follows from the seed, for a choice before the run begins.
+fn choice(seed: u64, what: &str, count: usize) -> usize {
+    (mix(seed, mix_bytes(what.as_bytes())) >> 32) as usize % count
 }

@@ -19,6 +19,7 @@ fn pass(seeds: Range<u64>) -> BTreeSet<&'static str> {
 fn hosts_keep_their_promises() {
     let mut events = pass(0..25);
     events.extend(survive(Situation::Dispute, 3));
+    events.extend(survive(Situation::DivergedLeader, 2));
     for event in ["writes", "reads", "changes", "installed snapshots", "power cuts", "audits"] {
         assert!(events.contains(event), "there were no {event}");
     }
@@ -112,20 +113,22 @@ fn survive(situation: Situation, seeds: u64) -> BTreeSet<&'static str> {
 }
 
 #[test]
-fn a_laggard_gets_no_state_from_a_leader_that_is_contradicted() {
+fn a_laggard_catches_up_during_a_dispute_without_deciding_it_for_its_sender() {
     let events = survive(Situation::Dispute, 6);
     assert!(events.contains("rule: a dispute takes two digests that differ"));
 }
 
-/// The guide admits this limit. Once it is gone, let the seeds draw this situation too.
 #[test]
-fn a_leader_that_nobody_contradicts_still_passes_its_diverged_state_on() {
-    let invariants = [0, 1, 2].map(|seed| {
-        let mut run = Run::new(seed);
-        run.situation = Some(Situation::UnwitnessedDivergence);
-        run.finish().violation.map(|violation| violation.invariant)
-    });
-    assert!(invariants.contains(&Some("rule: a state that has diverged is sent to nobody")));
+fn a_diverged_leader_and_its_copy_do_not_outvote_the_replica_that_is_right() {
+    survive(Situation::UnwitnessedDivergence, 3);
+}
+
+#[test]
+fn good_upgrades_go_through_and_bad_ones_are_rejected_and_undone() {
+    let events = serve(Service::Upgrades, 16);
+    for event in ["upgrades", "rejected releases", "repaired stores"] {
+        assert!(events.contains(event), "there were no {event}");
+    }
 }
 
 #[test]

@@ -5,6 +5,8 @@ use little_raft_testkit::{Simulation, block_on, outside, simulate, simulate_stor
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 use std::io::Read;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::UNIX_EPOCH;
 
 /// A `HashMap` must not keep a seed from repeating.
@@ -107,11 +109,13 @@ fn an_apply_that_reads_the_clock_is_found_without_an_invariant() {
 #[test]
 fn a_seed_that_cannot_repeat_is_reported() {
     let with_clock = shop().client(retrying(|_| Command::ChargeOnce(real_time())));
-    let with_hash_order =
-        shop().client(retrying(Command::ChargeOnce)).client(retrying(|_| Command::List));
-    for simulation in [with_clock, with_hash_order] {
-        assert_eq!(simulation.seeds(0..1).try_run().unwrap_err().check, "a seed repeats");
-    }
+    assert_eq!(with_clock.seeds(0..1).try_run().unwrap_err().check, "a seed repeats");
+}
+
+#[test]
+fn a_list_in_the_order_of_a_hash_map_is_found() {
+    let shop = shop().client(retrying(Command::ChargeOnce)).client(retrying(|_| Command::List));
+    assert_eq!(shop.try_run().unwrap_err().check, "replicas agree");
 }
 
 #[test]
@@ -152,39 +156,67 @@ fn an_outbox_loses_mail_if_it_is_emptied_before_the_mail_is_sent() {
     outbox(true).run();
 }
 
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Mistake {
+    RestoreLeavesOldData,
+    LateSnapshot,
+    OutcomeIsNotStored,
+}
+
+#[derive(Default)]
 struct Counter {
-    value: u64,
-    /// If not, a restore adds to the old data.
-    clears: bool,
+    value: Arc<AtomicU64>,
+    calls_since_start: u64,
+    mistake: Option<Mistake>,
 }
 
 impl Store for Counter {
     type Command = u64;
-    type Outcome = ();
+    type Outcome = u64;
 
-    fn apply(&mut self, amount: u64, _: Term) -> StoreResult<()> {
-        self.value += amount;
-        Ok(())
+    fn apply(&mut self, amount: u64, _: Term) -> StoreResult<u64> {
+        self.calls_since_start += 1;
+        let before = self.value.fetch_add(amount, Relaxed);
+        Ok(if self.mistake == Some(Mistake::OutcomeIsNotStored) {
+            self.calls_since_start
+        } else {
+            before
+        })
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
-        let bytes = self.value.to_le_bytes();
-        Ok(SnapshotWriter::new(move |to| Ok(to.write_all(&bytes)?)))
+        let value = match self.mistake {
+            Some(Mistake::LateSnapshot) => self.value.clone(),
+            _ => Arc::new(self.value.load(Relaxed).into()),
+        };
+        Ok(SnapshotWriter::new(move |to| Ok(to.write_all(&value.load(Relaxed).to_le_bytes())?)))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut bytes = [0; 8];
         from.read_exact(&mut bytes)?;
-        self.value = u64::from_le_bytes(bytes) + if self.clears { 0 } else { self.value };
+        if self.mistake != Some(Mistake::RestoreLeavesOldData) {
+            self.value.store(0, Relaxed);
+        }
+        self.value.fetch_add(u64::from_le_bytes(bytes), Relaxed);
         Ok(())
     }
 }
 
 #[test]
-fn a_store_whose_restore_leaves_old_data_is_found_even_without_a_digest() {
-    let counter = |clears| {
-        simulate_store(move || Counter { value: 0, clears }).client(|it| _ = it.submit(1).wait())
+fn mistakes_in_a_store_are_found_even_without_a_digest() {
+    let counter = |mistake| {
+        simulate_store(move || Counter { mistake, ..Counter::default() })
+            .client(|it| _ = it.submit(1).wait())
     };
-    assert_eq!(counter(false).try_run().unwrap_err().check, "replicas agree");
-    counter(true).learners(1).seeds(0..3).run();
+    for mistake in
+        [Mistake::RestoreLeavesOldData, Mistake::LateSnapshot, Mistake::OutcomeIsNotStored]
+    {
+        assert_eq!(
+            counter(Some(mistake)).try_run().map_err(|it| it.check),
+            Err("replicas agree"),
+            "{mistake:?}"
+        );
+    }
+    counter(None).learners(1).seeds(0..3).run();
 }

@@ -73,7 +73,6 @@ fn a_new_command_that_is_used_during_the_rollout_is_found() {
     assert_eq!(failure.check, "each release can read what the group has written");
 }
 
-/// The library should stop this rollout by itself, but does not yet.
 #[test]
 fn a_changed_rule_is_found() {
     assert_eq!(upgrade(100, is_upgraded).try_run().unwrap_err().check, "replicas agree");

@@ -136,7 +136,10 @@ impl Applier {
                     if let Some(crash_marker) = &mut applier.crash_marker {
                         crash_marker.begin(CommandPlace { index, number: applier.commands_begun });
                     }
-                    applier.outcomes.push((*stream, store.apply(command, term)?));
+                    let outcome = store.apply(command, term)?;
+                    let number = applier.commands_begun;
+                    observe(Observation::Outcome { index, number, command, outcome: &*outcome });
+                    applier.outcomes.push((*stream, outcome));
                 }
             }
             position.map_or(Ok(()), |position| store.commit(position, false))
@@ -401,6 +404,7 @@ impl Applier {
                         locked.set(());
                         freeze(store)
                     });
+                    observe(Observation::Frozen);
                     job(&shared, view?)
                 };
                 let result = catch_unwind(AssertUnwindSafe(take_and_use));

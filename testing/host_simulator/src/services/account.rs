@@ -1,0 +1,219 @@
+//! An account whose next release may take another fee for each deposit. A good upgrade has to go
+//! through. A bad one has to be rejected, and going back has to repair it.
+
+use super::choice;
+use crate::os::dice::chance;
+use crate::os::scheduler::{Report, count, is_alive};
+use little_raft_cluster::storage::write_atomically;
+use little_raft_cluster::store::Scan;
+use little_raft_cluster::{Handle, Position, SnapshotWriter, State, Store, StoreResult, Term};
+use little_raft_codec::structure::mix;
+use little_raft_system::{files, thread};
+use little_raft_testkit::{Simulation, outside, random, simulate, simulate_store};
+use serde::{Deserialize, Serialize};
+use std::io::{ErrorKind, Read, Write};
+use std::path::Path;
+use std::time::Duration;
+
+const FILE: &str = "/srv/account";
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Account {
+    deposits: u64,
+    /// The number of the first deposit that was charged the new fee, or 0.
+    first_overcharged: u64,
+}
+
+impl Account {
+    fn deposit(&mut self, has_new_fee: bool) -> Account {
+        self.deposits += 1;
+        if has_new_fee && self.first_overcharged == 0 {
+            self.first_overcharged = self.deposits;
+        }
+        *self
+    }
+
+    fn to_bytes(self) -> Vec<u8> {
+        [self.deposits, self.first_overcharged].map(u64::to_le_bytes).concat()
+    }
+
+    fn read(from: &mut dyn Read) -> StoreResult<Account> {
+        let mut bytes = [[0; 8]; 2];
+        from.read_exact(bytes.as_flattened_mut())?;
+        let [deposits, first_overcharged] = bytes.map(u64::from_le_bytes);
+        Ok(Account { deposits, first_overcharged })
+    }
+}
+
+trait Release: Store<Command = (), Outcome = Account> {
+    fn account(&self) -> Account;
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Value<const HAS_NEW_FEE: bool> {
+    account: Account,
+}
+
+impl<const HAS_NEW_FEE: bool> State for Value<HAS_NEW_FEE> {
+    type Command = ();
+    type Outcome = Account;
+
+    fn apply(&mut self, (): ()) -> Account {
+        self.account.deposit(HAS_NEW_FEE)
+    }
+}
+
+impl<const HAS_NEW_FEE: bool> Release for Value<HAS_NEW_FEE> {
+    fn account(&self) -> Account {
+        self.account
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct Database {
+    account: Account,
+    position: Option<Position>,
+    has_new_fee: bool,
+    is_durable: bool,
+    /// If so, it has no digest, and its scans take a while.
+    is_scanned: bool,
+}
+
+impl Database {
+    fn open(mut self) -> Database {
+        match files().read(Path::new(FILE)) {
+            Ok(bytes) => {
+                let mut rest = &bytes[..];
+                self.account = Account::read(&mut rest).expect("it was written atomically");
+                self.position = Position::from_bytes(rest).ok();
+            }
+            Err(error) => assert!(error.kind() == ErrorKind::NotFound || !is_alive()),
+        }
+        self
+    }
+
+    fn hash(&self) -> u64 {
+        mix(self.account.deposits, self.account.first_overcharged)
+    }
+}
+
+impl Store for Database {
+    type Command = ();
+    type Outcome = Account;
+
+    fn apply(&mut self, (): (), _: Term) -> StoreResult<Account> {
+        Ok(self.account.deposit(self.has_new_fee))
+    }
+
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
+        assert_eq!(self.account.first_overcharged, 0, "a snapshot has what a bad release computed");
+        let bytes = self.account.to_bytes();
+        Ok(SnapshotWriter::new(move |to| Ok(to.write_all(&bytes)?)))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        if self.account.first_overcharged > 0 && !self.has_new_fee {
+            count("repaired stores");
+        }
+        self.account = Account::read(from)?;
+        Ok(())
+    }
+
+    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+        self.position = self.is_durable.then_some(position);
+        if self.is_durable && (sync || chance(0.1)) {
+            let bytes = [self.account.to_bytes(), position.to_bytes()].concat();
+            write_atomically(Path::new(FILE), |file, _| file.write_all(&bytes))?;
+        }
+        Ok(())
+    }
+
+    fn committed(&self) -> StoreResult<Option<Position>> {
+        Ok(self.position)
+    }
+
+    fn digest(&self) -> StoreResult<Option<u64>> {
+        Ok((!self.is_scanned).then_some(self.hash()))
+    }
+
+    fn scan(&self) -> StoreResult<Option<Scan>> {
+        let hash = self.hash();
+        Ok(Some(Scan::new(move |_| {
+            thread::sleep(Duration::from_millis(random(0..1500) >> random(0..8)));
+            Ok(hash)
+        })))
+    }
+}
+
+impl Release for Database {
+    fn account(&self) -> Account {
+        self.account
+    }
+}
+
+/// How many deposits have been acknowledged.
+#[derive(Default)]
+struct Acknowledged {
+    so_far: u64,
+    before_upgrade: Option<u64>,
+}
+
+fn call<S: Release>(replica: &Handle<S>) -> Option<Account> {
+    let result = match random(0..3) {
+        0 => replica.read_stale(S::account),
+        _ => replica.submit(()).wait(),
+    };
+    let account = result.ok()?;
+    outside(|it: &mut Acknowledged| it.so_far = it.so_far.max(account.deposits));
+    Some(account)
+}
+
+fn check_final<S: Release>(store: &S) {
+    assert_eq!(store.account().first_overcharged, 0, "a deposit has been changed");
+    assert!(store.account().deposits >= outside(|it: &mut Acknowledged| it.so_far));
+}
+
+fn upgrade<Old: Release, New: Release>(
+    old: Simulation<Handle<Old>, Old>, new: Simulation<Handle<New>, New>, seed: u64, is_bad: bool,
+) -> Simulation<Handle<New>, New> {
+    let voters = [1, 2, 3, 3, 3, 3, 3, 5][choice(seed, "voters", 8)];
+    let learners = usize::from(choice(seed, "learners", 4) == 0);
+    let upgraded = 1 + choice(seed, "upgraded", voters + learners);
+    // A quorum on trial has to serve while the others are down, and so may give wrong answers.
+    let is_always_compared = !is_bad || upgraded <= voters / 2;
+    let old = old.compare(Old::account).client(move |replica| {
+        let changed = call(replica).map_or(0, |account| account.first_overcharged);
+        assert!(changed == 0 || !is_always_compared, "the old release shows a changed deposit");
+    });
+    let new = new.compare(New::account).eventually(check_final).client(move |replica| {
+        let floor = outside(|it: &mut Acknowledged| it.before_upgrade.unwrap_or_default());
+        let changed = call(replica).map_or(0, |account| account.first_overcharged);
+        let is_exact = is_always_compared || upgraded == voters + learners;
+        assert!(!(1..=floor).contains(&changed) || !is_exact, "deposit {changed} has been changed");
+    });
+    let new = new.voters(voters).learners(learners).duration(Duration::from_secs(15));
+    if !is_bad {
+        return old.upgrade_to(new);
+    }
+    let begin = || outside(|it: &mut Acknowledged| it.before_upgrade = Some(it.so_far));
+    old.eventually(check_final).try_bad_release(new, upgraded, begin)
+}
+
+pub(super) fn run(seed: u64, is_traced: bool) -> Report {
+    let is_bad = choice(seed, "is bad", 5) < 3;
+    let kind = choice(seed, "kind", 4);
+    let value = || simulate(Value::<false>::default());
+    if kind == 0 && is_bad {
+        return upgrade(value(), simulate(Value::<true>::default()), seed, true)
+            .report(seed, is_traced);
+    } else if kind == 0 {
+        return upgrade(value(), value(), seed, false).report(seed, is_traced);
+    }
+    let is_scanned = choice(seed, "is scanned", 2) == 0;
+    let store = |has_new_fee| {
+        let database =
+            Database { has_new_fee, is_durable: kind > 1, is_scanned, ..Database::default() };
+        simulate_store(move || database.open())
+    };
+    upgrade(store(false), store(is_bad), seed, is_bad).report(seed, is_traced)
+}
