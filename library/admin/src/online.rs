@@ -165,6 +165,9 @@ impl Client<'_> {
 
     pub(crate) fn check(&self) -> StoreResult<Report> {
         for (group, before) in self.healths()? {
+            if before.members.is_empty() {
+                return Err(format!("{group}: {}", before.reason).into());
+            }
             let health =
                 self.compare(&group, before.commit).map_err(|error| format!("{group}: {error}"))?;
             let agrees = |it: &&MemberHealth| {

@@ -138,6 +138,27 @@ fn the_probes_and_the_status_follow_a_group_from_its_bootstrap_to_a_lost_quorum(
 }
 
 #[test]
+fn a_rollout_shows_in_the_status_and_a_check_needs_all_members() {
+    let mut machines = Machines::new(3, 0);
+    let _first = machines.start(0);
+    machines.fail(0, "check");
+    let [_second, third] = [1, 2].map(|machine| machines.start(machine));
+    machines.run(0, "wait 60");
+    assert!(machines.run(0, "check").contains("the same data"));
+    machines.run(0, &format!("make-leader {}", machines.addresses[0]));
+    drop(third);
+    assert!(machines.fail(0, "check").contains("could not be compared"));
+
+    machines.config.release = Some("the next one".into());
+    let _third = machines.start(2);
+    machines.run(2, "wait 60");
+    assert!(machines.run(2, "status").contains("is not accepted"));
+    machines.run(2, "accept-release");
+    wait_until(|| machines.run(2, "status").contains("is accepted"));
+    wait_until(|| machines.run(0, "status").contains("is not accepted"));
+}
+
+#[test]
 fn members_change_in_all_groups_or_in_one() {
     let machines = Machines::new(1, 1);
     let programs = [0, 1].map(|machine| machines.start(machine));

@@ -12,12 +12,18 @@ use crate::program::{self, ask, name_of_release};
 use crate::{nemesis, observer, story};
 use little_raft_cluster::Config;
 use little_raft_cluster::health::{Health, Phase};
+use std::cell::Cell;
 use std::time::Duration;
 
 const RECOVERS: &str = "the group recovers";
 /// Far longer than a healthy group takes for anything.
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+thread_local! {
+    /// The release that all machines get if a rollout has to end.
+    static TARGET: Cell<ReleaseID> = const { Cell::new(OLD) };
+}
 
 /// Draws the settings of all replicas.
 pub(crate) fn draw_config() -> Config {
@@ -67,11 +73,41 @@ fn start_group(config: &Config) {
 
 /// Repeats an attempt until it succeeds. It only has to once the faults have ended.
 fn insist(invariant: &'static str, machine: MachineID, attempt: impl Fn() -> Result<(), String>) {
-    let deadline = now().max(settings().faults_end) + PATIENCE.max(plan().duration());
+    let calm_since = now().max(settings().faults_end);
+    let deadline = calm_since + PATIENCE.max(plan().duration());
     while let Err(reason) = attempt() {
         check!(now() < deadline, invariant, "we have waited in vain for m{machine}: {reason}");
+        if plan().has_upgrade() && now() > calm_since + PATIENCE / 3 {
+            provide_snapshot_for(machine);
+        }
         scheduler::sleep(POLL_INTERVAL);
     }
+}
+
+/// Only a voter with the accepted release's data can make a snapshot. If a member is waiting for one
+/// and there is no such voter, this does what the replicas' warnings advise.
+fn provide_snapshot_for(machine: MachineID) {
+    let health_of = |id| ask(id, |replica| Ok(replica.health()));
+    let source = all_machines().find(|id| {
+        health_of(*id).is_ok_and(|it| it.phase == Phase::Serving && it.is_release_accepted)
+    });
+    let is_waiting =
+        health_of(machine).is_ok_and(|it| matches!(it.phase, Phase::Loading | Phase::Joining));
+    if !is_waiting || source.is_some_and(|id| id <= plan().last_voter()) {
+        return;
+    }
+    let lacks_target = |id: &MachineID| program::with(*id, |it| it.installed != TARGET.get());
+    let remaining = Vec::from_iter(all_machines().filter(lacks_target));
+    if !remaining.is_empty() {
+        count("rollouts that were ended for a snapshot");
+        install(TARGET.get(), &remaining);
+    } else if let Some(learner) = source {
+        count("learners that were promoted for a snapshot");
+        story::add_event(learner, "is made a voter".into());
+        // If this fails, we get here again.
+        _ = ask(learner, move |replica| Ok(replica.add(&name_of(learner), true)));
+    }
+    scheduler::sleep(PATIENCE / 6);
 }
 
 fn wait_until_serving(machine: MachineID) {
@@ -134,6 +170,7 @@ fn upgrade() {
         count("rollbacks");
         roll_out(OLD, canaries);
     }
+    TARGET.set(NEW);
     if chance(0.2) {
         count("upgrades of all replicas at once");
         install(NEW, &order);

@@ -125,8 +125,7 @@ pub trait Store: Send + Sync + 'static {
     /// the store while it has changes that are not committed.
     ///
     /// If `sync` is set, everything must be durable when you return, for example because we are about
-    /// to compact the log.
-    /// Otherwise you may keep it in memory, as long as reads see it. A crash must
+    /// to compact the log. Otherwise you may keep it in memory, as long as reads see it. A crash must
     /// always leave the data exactly as it was at one of these calls, unless it interrupts a
     /// restore.
     fn commit(&mut self, _position: Position, _sync: bool) -> StoreResult<()> {

@@ -16,7 +16,8 @@ use crate::consistency::replica::Verdict;
 use std::io;
 
 pub(super) const NEEDS_REPAIR: &str = "a release that was not accepted has changed its data, so it \
-                                       fetches that again from a voter with the accepted release";
+                                       fetches that again from a voter with the accepted release. If \
+                                       only a learner is left with that, make it a voter";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {

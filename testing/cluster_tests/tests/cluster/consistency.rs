@@ -4,7 +4,7 @@ use crate::rows::*;
 use crate::support::{wait_for_status, *};
 use little_raft_cluster::backup::{Recovery, recover};
 use little_raft_cluster::error::FenceReason;
-use little_raft_cluster::health::{Role, Status};
+use little_raft_cluster::health::Phase;
 use little_raft_cluster::{Error, Handle, State, Store};
 use priority_queue::PriorityQueue;
 use rust_decimal::Decimal;
@@ -93,9 +93,6 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     keep_warnings();
     let mut group = Group::new(3, 0, true);
     group.disks.config.call_timeout = DEADLINE;
-    // A dispute is measured in the longest election timeout.
-    group.disks.config.election_timeout_range =
-        (Duration::from_secs(1), Duration::from_millis(1100));
     let [first, second, third] = group.bootstrap();
     first.submit("row".into()).wait().unwrap();
     drop(third);
@@ -106,31 +103,21 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     wait_for_dispute(&second);
     assert_eq!(insist(|| second.submit("row".into()).wait()), 6);
 
-    // With either one's snapshot, the third would settle the dispute for no good reason.
-    let restores = group.machine(3).restore.calls();
+    // The third catches up all the same. But as a copy of the first, it does not outvote the second.
     let third = group.start(3);
-    let is_waiting = |status: &Status| match &status.role {
-        Role::Leader { peers, .. } => peers[&third.id()].snapshot_sent_at.is_some(),
-        _ => false,
-    };
-    let commit = wait_for_status(&first, is_waiting).commit;
-    // With three more entries, a whole round has begun and ended since.
-    wait_for_status(&first, |status| status.applied >= commit + 3);
-    assert_eq!(group.machine(3).restore.calls(), restores);
-    assert_eq!(first.remove_member(second.address()).wait(), Err(Error::NoQuorum));
-    drop(second);
-    assert_eq!(insist(|| third.read(|rows| rows.table[&0].clone()).wait()), "row");
-}
-
-#[test]
-fn different_releases_are_not_compared() {
-    keep_warnings();
-    let mut group = Group::new(3, 0, true);
-    let [first, second, third] = group.bootstrap();
-    first.submit("row".into()).wait().unwrap();
-    group.disks.config.release = Some("the next one".into());
-    let third = tamper(&group, 3, third);
-    compare_a_few_times(&[&first, &second, &third], || "row".into());
+    assert_eq!(rows_at(&third), 6);
+    for _ in 0..3 {
+        let commit = first.status().unwrap().commit;
+        insist(|| first.check_consistency().wait());
+        wait_until("a round with all three", || {
+            first
+                .health()
+                .members
+                .iter()
+                .all(|it| it.last_check.is_some_and(|it| it.index > commit && !it.agrees))
+        });
+    }
+    assert_eq!(rows_at(&second), 6);
 }
 
 #[test]
@@ -262,8 +249,7 @@ impl State for StampedSum {
 }
 
 #[test]
-fn an_upgrade_that_makes_the_replicas_differ_is_noticed() {
-    keep_warnings();
+fn an_upgrade_that_makes_the_replicas_differ_is_rejected() {
     let disks = Disks::new(3, 0).calm();
     let old = disks.bootstrap::<Sum, 3>();
     // The upgrade must be noticed although the log ends with a round, or with the first half of
@@ -272,7 +258,7 @@ fn an_upgrade_that_makes_the_replicas_differ_is_noticed() {
     old[0].submit(1).wait().unwrap();
     wait_for_status(&old[0], |status| status.commit >= commit + 2);
     drop(old);
-    let replicas = disks.bootstrap::<StampedSum, 3>();
-    replicas.iter().for_each(wait_for_dispute);
-    insist(|| replicas[0].submit(1).wait());
+    for replica in &[1, 2, 3].map(|id| disks.start::<StampedSum>(id)) {
+        wait_until_eq(|| replica.health().phase, Phase::Rejected);
+    }
 }

@@ -20,6 +20,7 @@ mod moves;
 mod notes;
 mod operator;
 mod proxy;
+mod releases;
 mod restarts;
 mod rows;
 mod stores;

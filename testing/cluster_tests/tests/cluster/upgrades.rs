@@ -102,7 +102,9 @@ fn a_field_with_data_is_only_dropped_on_request() {
     let frozen = second::Account { is_frozen: true, balance: 9 };
     disks.try_start(1, frozen).unwrap().read(|_| ()).wait().unwrap();
     assert!(is_outdated(disks.start::<first::Account>(1).read(|_| ()).wait()));
-    assert_eq!(disks.start::<third::Account>(1).read(|account| account.balance).wait(), Ok(9));
+    let new = disks.start::<third::Account>(1);
+    insist(|| new.accept_release().wait());
+    wait_until_eq(|| new.read(|account| account.balance).wait(), Ok(9));
 }
 
 #[test]
@@ -169,12 +171,10 @@ fn old_and_new_replicas_serve_side_by_side() {
     assert_eq!(new.submit(second::Change::Deposit { amount: 10, fee: 0 }).wait(), Ok(10));
     assert_eq!(old.submit(first::Change::Deposit { amount: 5 }).wait(), Ok(15));
 
-    // An old replica can also install a new one's snapshot.
+    // The new replica takes no snapshot yet, so an old one can always catch up from it.
     drop(behind);
-    for _ in 0..3 {
-        new.submit(second::Change::Deposit { amount: 1, fee: 0 }).wait().unwrap();
-        new.snapshot().wait().unwrap();
-    }
+    new.submit(second::Change::Deposit { amount: 3, fee: 0 }).wait().unwrap();
+    assert_eq!(new.snapshot().wait(), Err(Error::ReleaseNotAccepted));
     make_leader(&new);
     assert_eq!(disks.start::<first::Account>(3).read(|account| account.balance).wait(), Ok(18));
 }
