@@ -112,12 +112,36 @@ impl<S: Service> Node<S> {
                     Outcome::TooEarly => {}
                     // The stamp before it has made some keys expire.
                     Outcome::NoRoomForKey if node.shared.summary.lock().has_room_for_keys => {}
-                    outcome => return Ok(outcome),
+                    outcome => {
+                        node.wait_for_witnesses().await.map_err(|_| Error::OutcomeUnknown)?;
+                        return Ok(outcome);
+                    }
                 }
                 node.wait_until_running(began).await?;
                 attempt = node.handle.submit(command());
             }
         }
+    }
+
+    /// Waits until we know that our state has skipped no timer so far. See `witnesses.rs`.
+    async fn wait_for_witnesses(&self) -> Result<(), Error> {
+        let shown = self.shared.header();
+        if shown.timers_other_than(S::TIMERS).next().is_none() {
+            return Ok(());
+        }
+        let began = system::now();
+        let look = || {
+            let latest = self.shared.header();
+            let testimony = self.shared.testimony.lock();
+            if let Some(reason) = testimony.objection(&shown, S::TIMERS) {
+                return Some(Err(Error::Outdated(reason.into())));
+            }
+            if latest.timers_other_than(S::TIMERS).all(|timer| testimony.covers(&shown, timer)) {
+                return Some(Ok(()));
+            }
+            (system::now() - began >= self.call_timeout).then_some(Err(Error::Timeout))
+        };
+        self.shared.wait_for(look).await?
     }
 
     /// Waits for a moment, and then until the state is neither new nor frozen.
@@ -167,7 +191,10 @@ impl<S: Service> Node<S> {
                 run => run?,
             };
             match run {
-                Run::Over(result) => return result,
+                Run::Over(result) => {
+                    self.wait_for_witnesses().await?;
+                    return result;
+                }
                 Run::StateIsNew => self.wait_until_running(began).await?,
                 Run::TimeIsOld => match self.write(|| Command::new(&Action::Tick)).await {
                     Ok(_) => min_time = 0,

@@ -28,8 +28,6 @@ pub(crate) enum Action<'a> {
     ResetTime(Stamp),
     /// A step of an upgrade. `after` is the header's number of steps that its author has seen.
     Upgrade { after: u64, step: Step },
-    /// Starts the header's digest over, because some node has changed its release.
-    ResetDigest,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,12 +1,15 @@
 //! The part of the replicated state that is ours rather than the user's, apart from the idempotency
 //! keys.
 
+use crate::command::encode;
 use crate::context::Context;
 use crate::service::Service;
+use fnv::FnvHasher;
 use little_raft_cluster::store::outdated;
 use little_raft_cluster::{StoreResult, Term};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hasher;
 use std::sync::Arc;
 
 /// It is cheap to clone. All times are in microseconds since 1970.
@@ -24,13 +27,13 @@ pub(crate) struct Header {
     /// predecessors have used, even after their last backup. So its first `Enable` adds the time in
     /// milliseconds, which grows faster than terms do.
     pub(crate) term_base: Term,
-    /// For a durable state, a hash of all that its methods have got and returned since the latest
-    /// `ResetDigest` or `Enable`.
-    pub(crate) digest: u64,
-    /// The release that has computed all of `digest`. Another one may word an error differently, or
-    /// return a wider type, so if several have had a part in it, this is `None`, and the digest is
-    /// of no use until it is reset. This is the only field in which nodes can differ.
-    pub(crate) digested_by: Option<u64>,
+    /// That of the backup from which the group was bootstrapped, or 0. Initial members have to
+    /// notice if their backups differ, even if only in the idempotency keys.
+    pub(crate) checksum_of_backup: u32,
+    /// How many commands have been applied, and how often each timer has fired. `witnesses.rs`
+    /// explains why we count them.
+    pub(crate) commands: u64,
+    pub(crate) firings: Arc<BTreeMap<String, u64>>,
     /// The cluster version, which says what the data means.
     pub(crate) version: u32,
     /// That of the [`Program`] that was last enabled, even if that was before a restore.
@@ -55,6 +58,7 @@ pub(crate) struct Program {
     pub(crate) checksum: Option<u32>,
     pub(crate) commands: BTreeSet<String>,
     pub(crate) queries: BTreeSet<String>,
+    pub(crate) timers: BTreeSet<String>,
 }
 
 /// A migration that is waiting for the verdict of its trial.
@@ -75,8 +79,9 @@ impl Header {
             stamped_in: None,
             term: 0,
             term_base: 0,
-            digest: 0,
-            digested_by: None,
+            checksum_of_backup: 0,
+            commands: 0,
+            firings: Arc::default(),
             version,
             checksum: None,
             enabled: None,
@@ -94,8 +99,7 @@ impl Header {
             term: self.term,
             // The terms are only ahead of the time if that has been set back.
             term_base: self.term.saturating_sub(self.time_in_terms()),
-            // Initial members compare their digests, and have to notice if their backups differ.
-            digest: checksum_of_backup.into(),
+            checksum_of_backup,
             checksum: self.checksum,
             ..Header::new(self.version)
         }
@@ -106,15 +110,26 @@ impl Header {
         Term::try_from(self.time / 1000).unwrap_or(0)
     }
 
-    /// Whether this release could compare `digest` with that of other nodes. Initial members always
-    /// can.
-    pub(crate) fn has_digest_of(&self, release: u64) -> bool {
-        self.enabled.is_none() || self.digested_by == Some(release)
+    /// What nodes compare beside the user's data. The rest only depends on the log.
+    pub(crate) fn digest(&self) -> u64 {
+        let mut hasher = FnvHasher::default();
+        hasher.write(&encode(&(self.version, self.checksum_of_backup, &self.firings)));
+        hasher.finish()
     }
 
-    pub(crate) fn reset_digest(&mut self, release: u64) {
-        self.digest = 0;
-        self.digested_by = Some(release);
+    pub(crate) fn firings_of(&self, timer: &str) -> u64 {
+        self.firings.get(timer).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn count_firing(&mut self, timer: &str) {
+        let firings = self.firings_of(timer).saturating_add(1);
+        Arc::make_mut(&mut self.firings).insert(timer.into(), firings);
+    }
+
+    /// The enabled timers that a release lacks if it only has `own_timers`.
+    pub(crate) fn timers_other_than(&self, own_timers: &[&str]) -> impl Iterator<Item = &str> {
+        let enabled = self.enabled.iter().flat_map(|program| &program.timers);
+        enabled.map(String::as_str).filter(|timer| !own_timers.contains(timer))
     }
 
     pub(crate) fn context(&self) -> Context {
@@ -138,6 +153,7 @@ impl Program {
             version: S::VERSION,
             checksum: S::migration_checksums().pop(),
             commands: S::COMMANDS.iter().map(ToString::to_string).collect(),
+            timers: S::TIMERS.iter().map(ToString::to_string).collect(),
             queries: S::QUERIES.iter().map(ToString::to_string).collect(),
         }
     }

@@ -41,6 +41,7 @@ mod state_dir;
 mod timers;
 mod upgrade;
 mod views;
+mod witnesses;
 
 #[cfg(feature = "check")]
 pub mod check;
@@ -56,7 +57,7 @@ pub use little_raft_methods_macros::replicated;
 pub use replicated::Replicated;
 pub use service::Service;
 pub use service_store::ServiceStore;
-pub use state::{Durable, Records, WriteSnapshot};
+pub use state::{Digest, Durable, Records, WriteSnapshot};
 
 /// Lets you test your methods on a plain value, by setting what they would get from the cluster.
 pub mod testing {

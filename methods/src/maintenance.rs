@@ -11,6 +11,7 @@ use crate::service_store::ServiceStore;
 use crate::shared::Shared;
 use crate::state::Kind;
 use crate::upgrade::{Member, Situation};
+use crate::witnesses::Testimony;
 use little_raft_cluster::health::Status;
 use little_raft_cluster::{Error, Handle, Pending, ReplicaID};
 use little_raft_system as system;
@@ -30,6 +31,8 @@ const NOTE_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_NOTE_AGE: Duration = Duration::from_secs(5);
 /// A lead of this much takes more than an hour and a half to go away by itself.
 const LARGE_LEAD: Duration = Duration::from_secs(60);
+/// A snapshot that fails may fill the disk each time, so we don't hurry. The value is arbitrary.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// A later release may only add fields, at the end.
 #[derive(Serialize, Deserialize)]
@@ -40,14 +43,13 @@ struct Note {
     /// A digest of the node's [`Program`].
     program: u64,
     engine: Option<String>,
+    testimony: Testimony,
 }
 
 pub(crate) struct Maintenance<S: Service> {
     handle: Arc<Handle<ServiceStore<S>>>,
     shared: Arc<Shared>,
     wall_clock: fn() -> SystemTime,
-    /// Only for a durable state, whose digest depends on it.
-    release: Option<u64>,
     program: Program,
     own: Note,
     published_at: Option<Instant>,
@@ -55,13 +57,21 @@ pub(crate) struct Maintenance<S: Service> {
     known_since: BTreeMap<ReplicaID, Instant>,
     tick: Option<Pending<Outcome>>,
     step: Option<Pending<Outcome>>,
-    reset: Option<Pending<Outcome>>,
+    snapshot: Option<SnapshotRequest>,
+    /// The summary's number of `enables` that our latest snapshot covers.
+    saved_enables: u64,
+}
+
+struct SnapshotRequest {
+    enables: u64,
+    made_at: Instant,
+    /// `None` once it has ended.
+    pending: Option<Pending<()>>,
 }
 
 impl<S: Service> Maintenance<S> {
     pub(crate) fn new(
         handle: Arc<Handle<ServiceStore<S>>>, shared: Arc<Shared>, wall_clock: fn() -> SystemTime,
-        release: Option<u64>,
     ) -> Maintenance<S> {
         let program = Program::of::<S>();
         let own = Note {
@@ -69,6 +79,7 @@ impl<S: Service> Maintenance<S> {
             wall_clock: 0,
             program: little_raft_codec::digest(&program).expect("a program is only names"),
             engine: S::Kind::engine().map(String::from),
+            testimony: Testimony::default(),
         };
         let for_stamps = shared.clone();
         handle.stamp_entries(move || {
@@ -79,14 +90,14 @@ impl<S: Service> Maintenance<S> {
             handle,
             shared,
             wall_clock,
-            release,
             program,
             own,
             published_at: None,
             known_since: BTreeMap::new(),
             tick: None,
             step: None,
-            reset: None,
+            snapshot: None,
+            saved_enables: 0,
         }
     }
 
@@ -115,16 +126,25 @@ impl<S: Service> Maintenance<S> {
     }
 
     fn do_what_is_due(&mut self, has_state: bool, now: Instant) {
-        let is_note_due = self.published_at.is_none_or(|at| now - at >= NOTE_INTERVAL);
+        let header = self.shared.header();
+        // While the library hides our state, that may have skipped a timer under another release.
+        let testimony = Testimony::of(&header, if has_state { S::TIMERS } else { &[] });
+        let is_awaited = testimony != self.own.testimony
+            && self.recent_notes().values().any(|note| note.program != self.own.program);
+        let is_note_due =
+            is_awaited || self.published_at.is_none_or(|at| now - at >= NOTE_INTERVAL);
         if is_note_due {
             self.published_at = Some(now);
             self.own.wall_clock = microseconds((self.wall_clock)());
-            // It is far too small to be refused.
+            self.own.testimony = testimony;
+            // It would take hundreds of timers to make it too large.
             let _ = self.handle.publish_note(encode(&self.own));
         }
         let Some(status) = self.handle.status() else { return };
         let notes = self.recent_notes();
-        let header = self.shared.header();
+        for note in notes.values() {
+            self.shared.testimony.lock().merge(&note.testimony);
+        }
         let clock_of = |id| notes.get(&id).map(|note| note.wall_clock);
         let quorum = status.membership.reached_by_quorum(clock_of);
         if let Some(quorum) = quorum {
@@ -136,27 +156,60 @@ impl<S: Service> Maintenance<S> {
             return;
         }
         let is_leader = status.leader == Some(self.handle.id());
-        if is_leader && self.is_timer_due(now) {
+        // The store can only tell the library that it is outdated when it gets a command.
+        let is_outdated = self.shared.testimony.lock().objection(&header, S::TIMERS).is_some();
+        if is_outdated || (is_leader && self.is_timer_due(now)) {
             submit_unless_pending(&self.handle, &mut self.tick, &Action::Tick);
         }
-        if self.release.is_some_and(|release| !header.has_digest_of(release)) {
-            submit_unless_pending(&self.handle, &mut self.reset, &Action::ResetDigest);
+        if header.running() != Some(&self.program) {
+            self.advance_upgrade(&header, status.leader, members);
         }
+        self.snapshot_after_enable(now);
+        if is_note_due {
+            self.warn(&header, &notes, quorum);
+        }
+    }
+
+    fn advance_upgrade(
+        &mut self, header: &Header, leader: Option<ReplicaID>, members: Vec<Member>,
+    ) {
+        let health = self.handle.health();
+        let leader_health = health.members.iter().find(|member| Some(member.id) == leader);
+        let leader_release = leader_health.and_then(|member| member.release);
         let situation = Situation {
-            header: &header,
+            header,
             program: &self.program,
             has_migration: S::MIGRATE.is_some(),
             incarnation: self.shared.incarnation,
-            is_leader,
-            verdict: self.shared.verdict_for(&header),
+            is_leader: leader == Some(self.handle.id()),
+            is_accepted: health.is_release_accepted,
+            leader_runs_another_release: leader_release.is_some_and(|it| it != health.release),
+            verdict: self.shared.verdict_for(header),
             members,
         };
         if let Some(step) = situation.next_step() {
             let action = Action::Upgrade { after: header.steps, step };
             submit_unless_pending(&self.handle, &mut self.step, &action);
         }
-        if is_note_due {
-            self.warn(&header, &notes, quorum);
+    }
+
+    /// The entries before an `Enable` need the old rules, which the next release may have deleted.
+    /// The library's own snapshot at the acceptance comes too early to cover them all.
+    fn snapshot_after_enable(&mut self, now: Instant) {
+        if let Some(request) = &mut self.snapshot
+            && let Some(Poll::Ready(result)) = request.pending.as_mut().map(poll_once)
+        {
+            request.pending = None;
+            if result.is_ok() {
+                self.saved_enables = request.enables;
+            }
+        }
+        let enables = self.shared.summary.lock().enables;
+        let is_recent =
+            |it: &SnapshotRequest| it.enables == enables && now - it.made_at < SNAPSHOT_RETRY_DELAY;
+        if enables > self.saved_enables && !self.snapshot.as_ref().is_some_and(is_recent) {
+            let pending = Some(self.handle.snapshot());
+            self.snapshot = Some(SnapshotRequest { enables, made_at: now, pending });
         }
     }
 
@@ -213,6 +266,12 @@ impl<S: Service> Maintenance<S> {
                 "has a cluster time that is more than a minute ahead of the clocks: if those are \
                  right, run `reset-time`",
             );
+        }
+        for timer in header.timers_other_than(S::TIMERS) {
+            self.handle.warn(&format!(
+                "lacks the timer `{timer}`, so until its release is enabled, it only answers calls \
+                 while a node with that timer is serving"
+            ));
         }
         let is_waiting = header.enabled.as_deref() != Some(&self.program);
         for (id, address) in self.handle.members() {

@@ -8,7 +8,6 @@ use crate::keys::Key;
 use crate::maintenance::Maintenance;
 use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
-use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
 use little_raft_cluster::{Config, Error, Handle, Host, Term};
 use little_raft_codec::{decode, digest_exactly, encode_command};
@@ -64,17 +63,14 @@ impl<S: Service> Replicated<S> {
     /// # Errors
     /// Those of `start`, or if no thread can be started.
     pub fn start_with<H: Into<Arc<Handle<ServiceStore<S>>>>>(
-        config: Config, mut store: ServiceStore<S>,
+        config: Config, store: ServiceStore<S>,
         start: impl FnOnce(Config, ServiceStore<S>) -> io::Result<H>,
     ) -> io::Result<Replicated<S>> {
-        // A state in memory is hashed as a whole, so its digest has no history.
-        let release = S::Kind::IS_DURABLE.then_some(0);
-        store.set_release(release.unwrap_or_default());
         let shared = store.shared.clone();
         let wall_clock = store.wall_clock;
         let call_timeout = config.call_timeout;
         let handle = start(config, store)?.into();
-        let maintenance = Maintenance::new(handle.clone(), shared.clone(), wall_clock, release);
+        let maintenance = Maintenance::new(handle.clone(), shared.clone(), wall_clock);
         let maintenance = thread::spawn("maintenance", || maintenance.run())?;
         let node = Arc::new(Node { handle, shared, call_timeout });
         Ok(Replicated { running: Arc::new(Running { node, maintenance: Some(maintenance) }) })

@@ -34,6 +34,10 @@ pub trait Service: Sized + Send + 'static {
     #[doc(hidden)]
     const QUERIES: &'static [&'static str];
 
+    /// Those of the [`COMMANDS`](Self::COMMANDS) that the cluster calls by itself.
+    #[doc(hidden)]
+    const TIMERS: &'static [&'static str];
+
     /// The highest cluster version that the methods support.
     #[doc(hidden)]
     const VERSION: u32 = 1;
@@ -86,22 +90,15 @@ pub trait Service: Sized + Send + 'static {
 pub type Migrate<S> = fn(state: &mut S, version: u32) -> StoreResult<()>;
 
 /// What a method has returned. A caller gets the value itself, but we have to store it for an
-/// idempotency key, and to compare it with that of other nodes.
+/// idempotency key.
 pub trait Reply: Any + Send {
     /// Encodes the value.
     fn encode(&self) -> Result<Vec<u8>, CodecError>;
-
-    /// A hash that is the same in all releases of a program.
-    fn digest(&self) -> u64;
 }
 
 impl<R: Serialize + DeserializeOwned + Send + 'static> Reply for R {
     fn encode(&self) -> Result<Vec<u8>, CodecError> {
         little_raft_codec::encode(self)
-    }
-
-    fn digest(&self) -> u64 {
-        little_raft_codec::digest(self).unwrap_or_default()
     }
 }
 

@@ -5,6 +5,7 @@ use crate::clock::Clock;
 use crate::header::Header;
 use crate::migration::Verdict;
 use crate::views::Views;
+use crate::witnesses::Testimony;
 use event_listener::Event;
 use little_raft_cluster::Error;
 use little_raft_system as system;
@@ -19,6 +20,8 @@ pub(crate) struct Shared {
     pub(crate) verdict: Mutex<Option<(u64, Verdict)>>,
     pub(crate) clock: Mutex<Clock>,
     pub(crate) views: Mutex<Views>,
+    /// What the notes of all nodes have said about their timers.
+    pub(crate) testimony: Mutex<Testimony>,
     /// Why the state must no longer be used. A read can find that out too, but only the maintenance
     /// thread can stop the replica for it.
     pub(crate) failure: OnceLock<String>,
@@ -40,17 +43,21 @@ pub(crate) struct Summary {
     pub(crate) has_room_for_keys: bool,
     /// It grows whenever the user's state may have changed.
     pub(crate) changes: u64,
+    /// How many programs this store has enabled since it was opened, which includes a replay.
+    pub(crate) enables: u64,
 }
 
 impl Shared {
     pub(crate) fn new(header: Header) -> Shared {
-        let summary = Summary { header, next_timer: None, has_room_for_keys: true, changes: 0 };
+        let summary =
+            Summary { header, next_timer: None, has_room_for_keys: true, changes: 0, enables: 0 };
         Shared {
             incarnation: system::random(),
             summary: Mutex::new(summary),
             verdict: Mutex::default(),
             clock: Mutex::default(),
             views: Mutex::default(),
+            testimony: Mutex::default(),
             failure: OnceLock::new(),
             stop: OnceLock::new(),
             stopping: Condvar::default(),

@@ -1,12 +1,14 @@
 //! The two kinds of state: one that lives in memory, and one that stores its own data on disk.
 
+use fnv::FnvHasher;
 use little_raft_cluster::StoreResult;
-use little_raft_cluster::store::outdated;
-use little_raft_codec::{decode, digest_exactly, digest_of_loaded_copy, encode};
+use little_raft_cluster::store::{Scan, outdated};
+use little_raft_codec::{decode, digest_exactly, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
+use std::hash::Hasher;
+use std::io::{self, Read, Write};
 use std::path::Path;
 
 /// The node's own records, which hold the idempotency keys and the position in the log. Treat the
@@ -15,6 +17,10 @@ pub type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A function that writes out a view of a [`Durable`] state. It runs on another thread.
 pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
+
+/// A function that hashes all data of a [`Durable`] state. If that takes long, it should call
+/// `is_cancelled` now and then, and give up with an error.
+pub type Digest<S> = fn(state: &S, is_cancelled: &dyn Fn() -> bool) -> StoreResult<u64>;
 
 /// A state that stores its own data in a directory, and so can be larger than memory. Mark its
 /// methods with `#[replicated(durable)]`. For SQLite, the package `little_raft_sqlite` implements
@@ -31,6 +37,12 @@ pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Sen
 /// for errors that concern this machine.
 #[allow(clippy::missing_errors_doc)]
 pub trait Durable: Sized + Send + 'static {
+    /// How nodes compare their data. By default they hash their [snapshots](Self::snapshot), so
+    /// **equal states must write the same bytes,** on every node and in every release. If yours
+    /// don't, name a function whose hash does stay the same, and leaves out the node's records.
+    /// A node runs it on a [`view`](Self::view), and `check` on the state itself.
+    const DIGEST: Option<Digest<Self>> = None;
+
     /// Opens the state in a directory that it has to itself. If the directory is empty, create a
     /// new state.
     fn open(dir: &Path) -> StoreResult<Self>;
@@ -60,18 +72,11 @@ pub trait Durable: Sized + Send + 'static {
     }
 
     /// Returns a frozen view of the current state. This is called right after a checkpoint, and you
-    /// only need it if your queries [yield](crate::should_yield). The node calls one
-    /// `&self` method on the view, on another thread, and then drops it. An error only fails that
-    /// query, and does not stop the node.
+    /// only need it for a [`DIGEST`](Self::DIGEST), or if your queries [yield](crate::should_yield).
+    /// The node runs one of those on the view, on another thread, and then drops it. An error does
+    /// not stop the node.
     fn view(&self) -> StoreResult<Self> {
         Err("the state does not implement `Durable::view`".into())
-    }
-
-    /// A hash that is the same for equal states, and almost always different otherwise. If there is
-    /// none, `check` compares snapshots, so equal states must write the same bytes. Only tests call
-    /// this, so it may be slow.
-    fn digest(&self) -> Option<u64> {
-        None
     }
 
     /// Names the software that executes the calls, such as `"SQLite 3.55.0"`, if another version of
@@ -119,10 +124,8 @@ pub trait Kind<S> {
     /// What `check` compares.
     fn digest_for_tests(state: &S) -> Option<u64>;
 
-    /// What nodes compare, if the state is small enough to be hashed as a whole.
-    fn digest(_state: &S) -> Option<u64> {
-        None
-    }
+    /// What nodes compare. It covers the digest of the header too.
+    fn scan(state: &S, header: u64) -> StoreResult<Scan>;
 
     /// The state as `check` shows it, if it can be shown.
     #[cfg(feature = "check")]
@@ -185,8 +188,8 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
         digest_exactly(state).ok()
     }
 
-    fn digest(state: &S) -> Option<u64> {
-        digest_of_loaded_copy(state.clone()).ok().map(|it| it.in_any_order)
+    fn scan(state: &S, header: u64) -> StoreResult<Scan> {
+        Ok(Scan::of_value((header, state.clone())))
     }
 
     #[cfg(feature = "check")]
@@ -221,7 +224,20 @@ impl<S: Durable> Kind<S> for OnDisk {
     }
 
     fn digest_for_tests(state: &S) -> Option<u64> {
-        state.digest()
+        S::DIGEST?(state, &|| false).ok()
+    }
+
+    fn scan(state: &S, header: u64) -> StoreResult<Scan> {
+        if let Some(digest) = S::DIGEST {
+            let view = state.view()?;
+            return Ok(Scan::new(move |is_cancelled| Ok(header ^ digest(&view, is_cancelled)?)));
+        }
+        let write = state.snapshot()?;
+        Ok(Scan::new(move |is_cancelled| {
+            let mut to = HashingWriter { hasher: FnvHasher::default(), is_cancelled };
+            write(&mut to)?;
+            Ok(header ^ to.hasher.finish())
+        }))
     }
 
     fn records(state: &S) -> StoreResult<Records> {
@@ -246,5 +262,25 @@ impl<S: Durable> Kind<S> for OnDisk {
 
     fn adopt(state: &mut S, file: &Path) -> StoreResult<u32> {
         state.adopt(file)
+    }
+}
+
+struct HashingWriter<'a> {
+    /// A CRC would not do, because it is blind to data that is followed by its own CRC.
+    hasher: FnvHasher,
+    is_cancelled: &'a dyn Fn() -> bool,
+}
+
+impl Write for HashingWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if (self.is_cancelled)() {
+            return Err(io::Error::other("the node is stopping"));
+        }
+        self.hasher.write(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }

@@ -459,6 +459,8 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
     let queries: Vec<_> = methods.iter().filter(|method| !method.changes_state).collect();
     let names = commands.iter().map(|method| method.name.to_string());
     let query_names = queries.iter().map(|method| method.name.to_string());
+    let timer_names =
+        methods.iter().filter(|it| it.called_at.is_some()).map(|it| it.name.to_string());
     let apply = commands.iter().map(|method| arm(method));
     let query = queries.iter().map(|method| arm(method));
     let kind = if options.is_durable { quote!(OnDisk) } else { quote!(InMemory) };
@@ -494,6 +496,7 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
         impl ::little_raft_methods::Service for #state {
             const COMMANDS: &'static [&'static str] = &[#(#names),*];
             const QUERIES: &'static [&'static str] = &[#(#query_names),*];
+            const TIMERS: &'static [&'static str] = &[#(#timer_names),*];
             const VERSION: u32 = #version;
             #migrate
             #(const UNCHECKED_FIELDS: &'static [&'static str] = &#unchecked_fields;)*

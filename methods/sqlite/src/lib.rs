@@ -10,6 +10,7 @@
 // `migration` ends with the `acceptance` of its schema. All unsafe code is in `native`.
 mod acceptance;
 mod database;
+mod digest;
 mod error;
 mod extensions;
 mod functions;
@@ -39,7 +40,7 @@ pub mod macros {
         adopt, checkpoint, checksums, digest, engine, migrate, open, open_with, records, restore,
         roll_back, snapshot, unpack, view,
     };
-    pub use little_raft_methods::{Durable, Records, StoreResult, WriteSnapshot};
+    pub use little_raft_methods::{Digest, Durable, Records, StoreResult, WriteSnapshot};
 }
 
 /// Implements `Durable` for a struct whose only field is `db`. Any other field would be neither
@@ -55,6 +56,9 @@ macro_rules! durable {
             assert!(!$migrations.is_empty(), "list at least one migration");
 
             impl Durable for $state {
+                const DIGEST: Option<store::Digest<Self>> =
+                    Some(|state, is_cancelled| store::digest(&state.db, is_cancelled));
+
                 fn open(dir: &Path) -> StoreResult<Self> {
                     Ok(Self { db: store::open_with(dir, &$migrations, $extend)? })
                 }
@@ -81,10 +85,6 @@ macro_rules! durable {
 
                 fn view(&self) -> StoreResult<Self> {
                     Ok(Self { db: store::view(&self.db)? })
-                }
-
-                fn digest(&self) -> Option<u64> {
-                    store::digest(&self.db)
                 }
 
                 fn engine() -> Option<&'static str> {

@@ -6,6 +6,7 @@
 //! author meant them, and hand only the others to SQLite.
 
 use crate::acceptance;
+use crate::digest;
 use crate::error::{Error, Result};
 use crate::lexer::{self, Kind, Token};
 use crate::rules::Author;
@@ -16,7 +17,6 @@ use little_raft_methods::testing::at;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Params, Row, Statement};
 use std::collections::BTreeMap;
-use std::hash::Hasher;
 use std::mem::take;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -85,14 +85,14 @@ pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResul
     // would delete rows, or give them to the wrong parent. So we try both, and the results have to
     // agree.
     if has_used_default {
-        let without_cascades = schema::digest(connection)?.finish();
+        let without_cascades = digest::of(connection, &|| false)?;
         connection
             .execute_batch("ROLLBACK TO little_raft_migration; PRAGMA defer_foreign_keys = ON")?;
         sandbox.reload_schema()?;
         sandbox.set_inputs(inputs);
         run_once(sandbox, sql, steps, true)
             .map_err(|error| format!("{AMBIGUOUS}. With them: {error}"))?;
-        if schema::digest(connection)?.finish() != without_cascades {
+        if digest::of(connection, &|| false)? != without_cascades {
             return Err(AMBIGUOUS.into());
         }
     }

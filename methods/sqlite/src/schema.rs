@@ -4,16 +4,14 @@ use crate::error::Error;
 use crate::lexer;
 use crate::rules::OWN_PREFIX;
 use little_raft_methods::StoreResult;
-use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension};
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
 
 pub(crate) const GREATEST_ROWID: &str = "the rowid 9223372036854775807 is not allowed, because \
     SQLite would then choose the rowids of later rows at random";
 
 /// A row of `sqlite_schema`.
-#[derive(Debug, Hash)]
+#[derive(Debug)]
 pub(crate) struct Object {
     pub(crate) kind: String,
     pub(crate) name: String,
@@ -25,7 +23,7 @@ pub(crate) struct Object {
 /// The user's tables, indexes, views and triggers.
 pub(crate) fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
     let query = "SELECT type, name, tbl_name, sql FROM sqlite_schema
-        WHERE sql NOT NULL AND instr(name, ?) != 1 ORDER BY name";
+        WHERE sql NOT NULL AND instr(name, ?) != 1 ORDER BY name, type";
     let object = |row: &rusqlite::Row<'_>| {
         Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
     };
@@ -33,18 +31,20 @@ pub(crate) fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> 
 }
 
 /// A table that stores rows, unlike a view or a virtual table.
-struct Table {
-    quoted_name: String,
-    has_rowid: bool,
+pub(crate) struct Table {
+    pub(crate) name: String,
+    pub(crate) quoted_name: String,
+    pub(crate) has_rowid: bool,
 }
 
-fn tables(connection: &Connection) -> rusqlite::Result<Vec<Table>> {
-    let query = r#"SELECT format('"%w"', name), NOT wr FROM pragma_table_list
+pub(crate) fn tables(connection: &Connection) -> rusqlite::Result<Vec<Table>> {
+    let query = r#"SELECT name, format('"%w"', name), NOT wr FROM pragma_table_list
         WHERE schema = 'main' AND type IN ('table', 'shadow')
             AND name != 'sqlite_schema' AND instr(name, ?) != 1
         ORDER BY name"#;
-    let table =
-        |row: &rusqlite::Row<'_>| Ok(Table { quoted_name: row.get(0)?, has_rowid: row.get(1)? });
+    let table = |row: &rusqlite::Row<'_>| {
+        Ok(Table { name: row.get(0)?, quoted_name: row.get(1)?, has_rowid: row.get(2)? })
+    };
     connection.prepare(query)?.query_map([OWN_PREFIX], table)?.collect()
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn check_virtual_tables(connection: &Connection) -> StoreResult<()> {
 
 /// Fails if a table has the greatest rowid.
 pub(crate) fn check_rowids(connection: &Connection) -> StoreResult<()> {
-    for Table { quoted_name, has_rowid } in tables(connection)? {
+    for Table { quoted_name, has_rowid, .. } in tables(connection)? {
         let query = format!("SELECT 1 FROM {quoted_name} WHERE _rowid_ = {}", i64::MAX);
         if has_rowid && connection.prepare(&query)?.exists([])? {
             return Err(format!("in the table {quoted_name}, {GREATEST_ROWID}").into());
@@ -162,32 +162,4 @@ pub(crate) fn first_missing(
         connection.prepare(query)?.query_map([OWN_PREFIX], |row| row.get(0))?.collect()
     };
     Ok(parts(expected)?.difference(&parts(actual)?).last().cloned())
-}
-
-/// A hash of the schema and of all rows with their rowids. Equal databases need not have equal
-/// files, because the layout of the pages depends on when each one committed.
-pub(crate) fn digest(connection: &Connection) -> rusqlite::Result<DefaultHasher> {
-    let mut hasher = DefaultHasher::new();
-    objects(connection)?.hash(&mut hasher);
-    for Table { quoted_name, has_rowid } in tables(connection)? {
-        quoted_name.hash(&mut hasher);
-        let rowid = if has_rowid { "_rowid_," } else { "" };
-        let query = format!("SELECT {rowid} * FROM {quoted_name} NOT INDEXED");
-        let mut statement = connection.prepare(&query)?;
-        let columns = statement.column_count();
-        let mut rows = statement.query([])?;
-        while let Some(row) = rows.next()? {
-            for column in 0..columns {
-                let value = row.get_ref(column)?;
-                std::mem::discriminant(&value).hash(&mut hasher);
-                match value {
-                    ValueRef::Null => {}
-                    ValueRef::Integer(integer) => hasher.write_i64(integer),
-                    ValueRef::Real(real) => hasher.write_u64(real.to_bits()),
-                    ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.hash(&mut hasher),
-                }
-            }
-        }
-    }
-    Ok(hasher)
 }

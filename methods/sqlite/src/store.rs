@@ -12,13 +12,12 @@ use crate::redo::{self, Step};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
 use crate::scrub::Pages;
-use crate::{acceptance, native, schema, wal};
+use crate::{acceptance, digest, native, schema, wal};
 use little_raft_methods::macros::migration_target;
 use little_raft_methods::{Records, StoreResult, WriteSnapshot};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use std::fs::{self, File};
-use std::hash::Hasher;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -491,12 +490,13 @@ pub fn view(database: &Database) -> StoreResult<Database> {
     database.snapshot()
 }
 
-/// A hash of all that methods can see, or `None` if the database cannot be read.
-pub fn digest(database: &Database) -> Option<u64> {
-    database.restore_transaction().ok()?;
-    let mut hasher = schema::digest(&database.sandbox.connection).ok()?;
-    hasher.write_u64(database.draws);
-    Some(hasher.finish())
+/// A hash of all that methods can see.
+///
+/// SQLite's log grows while this runs on a view. But a node only has one such view at a time, and
+/// takes it after a checkpoint, so the log gets the chance to start over between any two.
+pub fn digest(database: &Database, is_cancelled: &dyn Fn() -> bool) -> StoreResult<u64> {
+    database.restore_transaction()?;
+    Ok(digest::of(&database.sandbox.connection, is_cancelled)? ^ database.draws)
 }
 
 /// Names the version of SQLite, and the options with which it was built.

@@ -65,7 +65,7 @@ serialized.";
 
 const DURABLE_DETERMINISM_ADVICE: &str = "\
 That includes what the store does for them, such as a default value that reads the clock. If equal
-states may write different bytes, implement `Durable::digest`.";
+states may write different bytes, set `Durable::DIGEST`.";
 
 const DETERMINISM_ADVICE: &str = "\
 Every node runs the methods, so they must be deterministic. They may use only the state and their

@@ -27,7 +27,7 @@ use crate::shared::{Shared, Summary};
 use crate::state::Kind;
 use crate::state_dir::StateDir;
 use crate::timers::{call_due, stays_due};
-use little_raft_cluster::store::outdated;
+use little_raft_cluster::store::{Scan, outdated};
 use little_raft_cluster::{Position, SnapshotWriter, Store, StoreError, StoreResult, Term};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
@@ -66,9 +66,8 @@ struct Inner<S> {
     /// As in the [`Summary`].
     next_timer: Option<u64>,
     changes: u64,
+    enables: u64,
     max_key_bytes: usize,
-    /// The library's hash of our release.
-    release: u64,
     has_warned_of_timer: bool,
 }
 
@@ -104,10 +103,6 @@ impl<S: Service> ServiceStore<S> {
     #[must_use]
     pub fn with_clock(self, wall_clock: fn() -> SystemTime) -> ServiceStore<S> {
         ServiceStore { wall_clock, ..self }
-    }
-
-    pub(crate) fn set_release(&mut self, release: u64) {
-        self.inner.get_mut().release = release;
     }
 
     /// Lets a read see the state. It must not be used once [`Shared::failure`] is set.
@@ -166,8 +161,13 @@ impl<S: Service> Store for ServiceStore<S> {
 
     fn apply(&mut self, command: Command, term: Term) -> StoreResult<Outcome> {
         check_not_failed(&self.shared)?;
-        let action = command.action().map_err(outdated)?;
-        self.inner.get_mut().apply(action, term)
+        let inner = self.inner.get_mut();
+        if let Some(reason) = self.shared.testimony.lock().objection(&inner.own.header, S::TIMERS) {
+            return Err(outdated(reason));
+        }
+        let outcome = command.action().map_err(outdated).and_then(|it| inner.apply(it, term));
+        // No commit follows an error, but the entry's earlier calls still need their witnesses.
+        outcome.inspect_err(|_| inner.publish(&self.shared))
     }
 
     fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
@@ -210,15 +210,11 @@ impl<S: Service> Store for ServiceStore<S> {
         Ok(())
     }
 
-    /// A durable state is too large to be hashed, so there we rely on the header's running digest.
-    fn digest(&self) -> StoreResult<Option<u64>> {
-        let inner = self.inner.lock();
-        let header = &inner.own.header;
-        if S::Kind::IS_DURABLE && !header.has_digest_of(inner.release) {
-            return Ok(None);
-        }
-        let parts = (header.version, header.digest, S::Kind::digest(&inner.state));
-        Ok(Some(little_raft_codec::digest(&parts)?))
+    /// We leave out the idempotency keys, because a release may word their results differently.
+    fn scan(&self) -> StoreResult<Option<Scan>> {
+        let mut inner = self.inner.lock();
+        self.save_for_reader(&mut inner)?;
+        S::Kind::scan(&inner.state, inner.own.header.digest()).map(Some)
     }
 }
 
@@ -240,8 +236,8 @@ impl<S: Service> Inner<S> {
             unsaved_since: Some(system::now()),
             next_timer: None,
             changes: 0,
+            enables: 0,
             max_key_bytes: DEFAULT_MAX_KEY_BYTES,
-            release: 0,
             has_warned_of_timer: false,
         };
         inner.on_loaded()?;
@@ -280,6 +276,7 @@ impl<S: Service> Inner<S> {
             next_timer: self.next_timer,
             has_room_for_keys: self.own.keys.bytes() < self.max_key_bytes,
             changes: self.changes,
+            enables: self.enables,
         };
         shared.announce();
     }
@@ -295,6 +292,7 @@ impl<S: Service> Inner<S> {
     fn apply(&mut self, action: Action<'_>, term: Term) -> StoreResult<Outcome> {
         let header = &mut self.own.header;
         header.term = header.term.max(header.term_base.saturating_add(term));
+        header.commands = header.commands.saturating_add(1);
         if let Action::Stamp(stamp) = action {
             let stamp = stamp.filter(|stamp| stamp.era == header.era);
             header.stamped_in = stamp.map(|_| term);
@@ -313,10 +311,6 @@ impl<S: Service> Inner<S> {
             Action::Call { method, arguments, key } => self.call_once(method, arguments, key)?,
             Action::ResetTime(to) => self.reset_time(to),
             Action::Upgrade { after, step } => self.upgrade(after, step, term)?,
-            Action::ResetDigest => {
-                header.reset_digest(self.release);
-                Outcome::Applied
-            }
         };
         // The command may have made a timer due, and the next one must not overtake that.
         self.call_timers()?;
@@ -376,15 +370,6 @@ impl<S: Service> Inner<S> {
                 None
             }
         };
-        if S::Kind::IS_DURABLE {
-            // The arguments count too. If they were damaged in our memory, a method may well store
-            // them, and still return the same as on the other nodes.
-            let header = &mut self.own.header;
-            let result = reply.as_deref().map(Reply::digest);
-            let parts = (header.digest, crc32fast::hash(arguments), result);
-            header.digest = little_raft_codec::digest(&parts)?;
-            header.digested_by.take_if(|release| *release != self.release);
-        }
         self.changes += 1;
         Ok(reply)
     }
@@ -394,7 +379,7 @@ impl<S: Service> Inner<S> {
         self.next_timer = None;
         let header = &self.own.header;
         let Some(program) = header.running() else { return Ok(None) };
-        let is_enabled = |method: &str| program.commands.contains(method);
+        let is_enabled = |method: &str| program.timers.contains(method);
         let asked = header.context().run(|| self.state.next_timer(&is_enabled));
         // A panic happens on all nodes alike, so we can treat it as having no timer.
         let next = asked.map_err(|failure| failed_in("call_at", failure))?.unwrap_or_default();
@@ -404,7 +389,10 @@ impl<S: Service> Inner<S> {
     }
 
     fn call_timers(&mut self) -> StoreResult<()> {
-        let call = |inner: &mut Self, method| inner.call(method, no_arguments()).map(drop);
+        let call = |inner: &mut Self, method| {
+            inner.own.header.count_firing(method);
+            inner.call(method, no_arguments()).map(drop)
+        };
         let stuck = call_due(self, Self::find_due_timer, call)?;
         let has_warned = replace(&mut self.has_warned_of_timer, stuck.is_some());
         if let Some(method) = stuck
@@ -467,11 +455,9 @@ impl<S: Service> Inner<S> {
             header.term_base = header.term_base.saturating_add(header.time_in_terms());
             header.term = header.term.max(header.term_base.saturating_add(term));
         }
-        if S::Kind::IS_DURABLE {
-            header.reset_digest(self.release);
-        }
         header.checksum = program.checksum;
         header.enabled = Some(Arc::new(program));
+        self.enables += 1;
         Ok(())
     }
 

@@ -154,6 +154,10 @@ impl<S: Service> Log<S> {
         shared.verdict_for(self.header()).unwrap()
     }
 
+    fn digest(&self) -> u64 {
+        self.store.scan().unwrap().unwrap().run(&|| false).unwrap().in_any_order
+    }
+
     fn snapshot(&self) -> Vec<u8> {
         let inner = self.store.inner.lock();
         let mut bytes = Vec::new();
@@ -272,14 +276,25 @@ fn a_leader_that_has_missed_a_reset_does_not_bring_the_old_time_back() {
 }
 
 #[test]
-fn durable_states_that_got_other_arguments_differ_although_their_results_agree() {
-    let digests = ["a", "a", "b"].map(|mode| {
+fn backups_differ_even_if_they_have_the_same_data() {
+    let digests = [2000, 2000, 3000].map(|seconds| {
         let mut log = Log::<Fragile>::new();
-        log.call("set_mode", String::from(mode)).unwrap();
-        log.store.digest().unwrap().unwrap()
+        log.stamp(seconds, 0);
+        let backup = log.snapshot();
+        log.store.restore_backup(&mut &backup[..]).unwrap();
+        log.digest()
     });
     assert_eq!(digests[0], digests[1]);
     assert_ne!(digests[0], digests[2]);
+}
+
+#[test]
+fn a_firing_shows_in_the_digest_even_if_the_data_is_the_same() {
+    let [mut fired, mut other] = [(); 2].map(|()| Log::<Diary>::new());
+    fired.call("set_alarm", 0).unwrap();
+    other.call("write", String::from("ring")).unwrap();
+    assert_eq!(fired.state().lines, other.state().lines);
+    assert_ne!(fired.digest(), other.digest());
 }
 
 #[test]

@@ -36,4 +36,5 @@ macro_rules! seats {
 seats!(two, 1, 2);
 seats!(three_by_mistake, 1, 3);
 seats!(three, 2, if version() >= 2 { 3 } else { 2 });
+seats!(only_three, 2, 3);
 seats!(four, 3, [2, 3, 4][version().min(3) as usize - 1]);

@@ -2,11 +2,9 @@
 
 use crate::support::{Cluster, wait_for, wait_for_warning};
 use crate::with_redb::Notes;
-use little_raft_cluster::Store;
 use little_raft_methods::check::check;
 use little_raft_methods::{Consistency, ServiceStore, yield_to_writes};
 use little_raft_methods::{Durable, OrStop, Records, StoreResult, WriteSnapshot, cli, replicated};
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -80,32 +78,12 @@ fn only_the_owner_can_enter_the_directory_of_a_state() {
 }
 
 #[test]
-fn a_node_whose_results_differ_from_those_of_a_quorum_stops() {
+fn a_node_whose_data_differs_from_that_of_a_quorum_stops() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all::<Differs, 3>();
-    nodes[0].client().is_first().wait().unwrap();
+    nodes[0].client().add().wait().unwrap();
     let stopped = wait_for("a stop", || nodes.iter().find(|it| it.handle().status().is_none()));
     assert!(stopped.wait_until_stopped().unwrap_err().to_string().contains("differs"));
-}
-
-#[test]
-fn a_release_that_words_its_results_differently_has_not_diverged() {
-    let mut cluster = Cluster::new(3);
-    let old = cluster.start_all::<Terse, 3>();
-    old[0].client().greet().wait().unwrap();
-    cluster.config.release = Some("next".into());
-    let mut new = Vec::new();
-    for (id, node) in old.into_iter().enumerate() {
-        drop(node);
-        new.push(cluster.start::<Wordy>(id));
-        new[id].client().with_key(&id.to_string(), HOUR).greet().wait().unwrap();
-    }
-    let digests = || new.iter().map(|it| it.handle().read_stale(Store::digest).unwrap().unwrap());
-    wait_for("equal digests", || {
-        let digests = BTreeSet::from_iter(digests());
-        (digests.len() == 1 && !digests.contains(&None)).then_some(())
-    });
-    assert_eq!(new[0].client().greet().wait(), Ok("hello there".into()));
 }
 
 #[test]
@@ -187,22 +165,10 @@ variant!(Fillable {
 });
 
 variant!(Differs {
-    /// The first node to run this gets another result than the rest.
-    pub fn is_first(&mut self) -> bool {
+    /// The first node to run this stores another note than the rest.
+    pub fn add(&mut self) {
         static CALLS: AtomicU64 = AtomicU64::new(0);
-        CALLS.fetch_add(1, SeqCst) == 0
-    }
-});
-
-variant!(Terse {
-    pub fn greet(&mut self) -> String {
-        "hello".into()
-    }
-});
-
-variant!(Wordy {
-    pub fn greet(&mut self) -> String {
-        "hello there".into()
+        self.notes().add(if CALLS.fetch_add(1, SeqCst) == 0 { "first" } else { "later" });
     }
 });
 

@@ -3,6 +3,7 @@
 #![allow(dead_code)] // No test binary needs all of it.
 
 use little_raft_cluster::backup;
+use little_raft_cluster::health::Phase;
 use little_raft_cluster::transport::Transport;
 use little_raft_methods::{Config, Host, Replicated, Service, ServiceStore};
 use std::path::{Path, PathBuf};
@@ -25,8 +26,6 @@ impl Cluster {
         let mut config = Config::new((0..count).map(|_| free_address())).bootstrapping();
         config.call_timeout = PATIENCE;
         config.consistency_check_interval = Some(Duration::from_millis(500));
-        // Both releases of a test are in the same executable.
-        config.release = Some("test".into());
         Cluster { dir: TempDir::new().unwrap(), config }
     }
 
@@ -48,7 +47,20 @@ impl Cluster {
         let host = Host::open(self.path(id), "test", &self.config.seeds[id]).unwrap();
         let store = adjust(ServiceStore::open(host.dir().join("state/main")).unwrap());
         let start = |config, store| host.start("main", config, store);
-        Replicated::start_with(self.config.clone(), store, start).unwrap()
+        let mut config = self.config.clone();
+        // All releases of a test are in the same executable.
+        config.release.get_or_insert(std::any::type_name::<S>().into());
+        Replicated::start_with(config, store, start).unwrap()
+    }
+
+    /// Restarts a node that has caught up with another release, and waits until it serves.
+    pub fn upgrade<Old: Service, New: Service>(&self, old: Replicated<Old>) -> Replicated<New> {
+        let id = self.config.seeds.iter().position(|it| it == old.handle().address()).unwrap();
+        let _ = old.handle().read_barrier().wait();
+        drop(old);
+        let new = self.start(id);
+        wait_for_phase(&new, Phase::Serving);
+        new
     }
 
     /// Returns a new cluster of one node, which has the data of a backup.
@@ -97,4 +109,13 @@ pub fn make_leader<S: Service>(node: &Replicated<S>) {
 
 pub fn wait_for_warning<S: Service>(node: &Replicated<S>, text: &str) {
     wait_for(text, || node.handle().health().warnings.into_iter().find(|it| it.contains(text)));
+}
+
+pub fn wait_for_phase<S: Service>(node: &Replicated<S>, phase: Phase) {
+    wait_for(&phase.to_string(), || (node.handle().health().phase == phase).then_some(()));
+}
+
+/// This only works for a release that raises the version.
+pub fn wait_until_enabled<S: Service>(node: &Replicated<S>) {
+    wait_for("the version", || (node.version() == S::VERSION).then_some(()));
 }

@@ -1,11 +1,15 @@
 //! Rolling upgrades and migrations.
 
-use crate::seats::{three, three_by_mistake, two};
-use crate::support::{Cluster, make_leader, wait_for, wait_for_warning};
+use crate::seats::{only_three, three, three_by_mistake, two};
+use crate::support::{
+    Cluster, make_leader, wait_for, wait_for_phase, wait_for_warning, wait_until_enabled,
+};
+use little_raft_cluster::health::Phase;
 use little_raft_methods::offline::try_migration;
 use little_raft_methods::{CallError, Consistency, Error, Replicated, StoreResult, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::thread;
 
@@ -33,7 +37,8 @@ fn a_rule_changes_for_all_nodes_at_once_and_then_the_old_release_is_outdated() {
 
 #[test]
 fn a_node_whose_rule_was_changed_by_mistake_stops() {
-    let cluster = Cluster::new(3);
+    let mut cluster = Cluster::new(3);
+    cluster.config.release = Some("fixed".into());
     let wrong = cluster.start::<three_by_mistake::Seats>(0);
     let others = [1, 2].map(|id| cluster.start::<two::Seats>(id));
     for _ in 0..3 {
@@ -41,6 +46,67 @@ fn a_node_whose_rule_was_changed_by_mistake_stops() {
     }
     assert!(wrong.wait_until_stopped().is_err());
     assert_eq!(others[1].client().held("ann").wait(), Ok(2));
+}
+
+/// The third of these calls would succeed under a later rule.
+fn hold_three_times(cluster: &Cluster, node: &Replicated<two::Seats>) {
+    // The first `Enable` is followed by a snapshot, which must not spare anybody the replay.
+    wait_for_snapshot(cluster, 2);
+    assert_eq!([(); 3].map(|()| node.client().hold("ann").wait().unwrap()), [true, true, false]);
+}
+
+#[test]
+fn a_release_that_replays_old_calls_under_a_new_rule_is_rejected_at_its_first_node() {
+    let cluster = Cluster::new(3);
+    let [first, second, _third] = cluster.start_all::<two::Seats, 3>();
+    hold_three_times(&cluster, &first);
+    drop(first);
+    let bad = cluster.start::<three_by_mistake::Seats>(0);
+    let seen = bad.client().held("ann").wait();
+    assert!(matches!(seen, Err(CallError::Replica(Error::ReleaseRejected { .. }))), "{seen:?}");
+    for node in [cluster.upgrade(bad), second] {
+        assert_eq!(node.client().held("ann").wait(), Ok(2));
+    }
+}
+
+#[test]
+fn a_rejected_release_is_only_enabled_once_the_operator_accepts_it() {
+    let cluster = Cluster::new(1);
+    let old = cluster.start::<two::Seats>(0);
+    hold_three_times(&cluster, &old);
+    drop(old);
+    let new = cluster.start::<only_three::Seats>(0);
+    wait_for_phase(&new, Phase::Rejected);
+    assert_eq!(new.version(), 1);
+    new.handle().accept_release().wait().unwrap();
+    wait_until_enabled(&new);
+}
+
+#[test]
+fn the_release_after_next_can_delete_an_old_rule() {
+    let mut cluster = Cluster::new(1);
+    // This way, the library takes no snapshot of its own.
+    cluster.config.consistency_check_interval = None;
+    let old = cluster.start::<two::Seats>(0);
+    hold_three_times(&cluster, &old);
+    let index = old.handle().applied_index();
+    let both_rules: Replicated<three::Seats> = cluster.upgrade(old);
+    wait_for_snapshot(&cluster, index);
+    let new: Replicated<only_three::Seats> = cluster.upgrade(both_rules);
+    assert_eq!(new.client().held("ann").wait(), Ok(2));
+}
+
+/// Waits until node 0 has a snapshot that reaches this index.
+fn wait_for_snapshot(cluster: &Cluster, index: usize) {
+    wait_for("a snapshot", || latest_snapshot(&cluster.path(0)).filter(|last| *last >= index));
+}
+
+fn latest_snapshot(path: &Path) -> Option<usize> {
+    if let Ok(entries) = path.read_dir() {
+        return entries.filter_map(|entry| latest_snapshot(&entry.ok()?.path())).max();
+    }
+    let (index, _term) = path.file_name()?.to_str()?.strip_suffix(".state")?.split_once('-')?;
+    index.parse().ok()
 }
 
 mod old {

@@ -41,6 +41,12 @@ impl Sql {
     }
 }
 
+impl Sql {
+    pub fn digest(&self) -> u64 {
+        macros::digest(&self.db, &|| false).unwrap()
+    }
+}
+
 /// A row as `1|text|NULL`.
 pub fn show(row: &Row<'_>) -> rusqlite::Result<String> {
     let mut columns = Vec::new();
@@ -141,7 +147,7 @@ impl Replicas {
         self.restless.restart(|_| {});
         let result = at(self.time, || run(&mut self.steady.sql));
         assert_eq!(result, at(self.time, || run(&mut self.restless.sql)));
-        assert_eq!(self.steady.sql.digest().unwrap(), self.restless.sql.digest().unwrap());
+        assert_eq!(self.steady.sql.digest(), self.restless.sql.digest());
         result
     }
 
