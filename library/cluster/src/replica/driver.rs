@@ -262,7 +262,12 @@ impl Driver {
         let Some(leader) = &mut self.router.leader else {
             return self.archive_as_follower(is_durable);
         };
-        let floor = self.router.verifier.snapshot_floor().unwrap_or_default();
+        let mut floor = self.router.verifier.snapshot_floor().unwrap_or_default();
+        // A caller asks for a snapshot to be rid of the entries before it, so a new member should
+        // not get an older one. But that is no reason to restart a transfer.
+        if !leader.snapshot_sender.has_followers() {
+            floor = floor.max(self.snapshot_policy.requested_at());
+        }
         let monitor = &self.router.monitor;
         let messages =
             leader.catch_up(status, &mut self.shared.log.lock(), monitor, floor, is_durable, now);

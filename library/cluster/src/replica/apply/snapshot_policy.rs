@@ -40,6 +40,8 @@ pub(crate) struct SnapshotPolicy {
     is_durable: bool,
     /// The index of the last snapshot that we have begun, whatever has become of it.
     begun_at: Index,
+    /// The same for the last one that a caller has asked for.
+    requested_at: Index,
     /// `Streaming`, until that turns out to be unable to write this state.
     encoder: Encoder,
     is_taking: bool,
@@ -67,6 +69,7 @@ impl SnapshotPolicy {
             log_bytes: 0,
             is_durable: false,
             begun_at: 0,
+            requested_at: 0,
             encoder: Encoder::Streaming,
             is_taking: false,
             is_taking_for_follower: false,
@@ -138,12 +141,19 @@ impl SnapshotPolicy {
             return None;
         }
         self.begun_at = queued.index;
+        if is_wanted {
+            self.requested_at = queued.index;
+        }
         // Otherwise a replica that restarts often would never compact its log.
         if !take(&mut self.is_at_base) {
             self.log_bytes = 0;
         }
         self.is_taking = true;
         Some(self.encoder)
+    }
+
+    pub(crate) fn requested_at(&self) -> Index {
+        self.requested_at
     }
 
     /// Whether the log has grown far beyond the point at which we would usually compact it.
