@@ -7,7 +7,7 @@ use crate::header::Header;
 use crate::maintenance::TICK;
 use crate::service::Service;
 use crate::service_store::{ServiceStore, failed_in};
-use crate::shared::Shared;
+use crate::shared::{Shared, Summary};
 use crate::views;
 use little_raft_cluster::{Error, Handle, Index, Pending, STACK_BYTES};
 use little_raft_system as system;
@@ -105,6 +105,7 @@ impl<S: Service> Node<S> {
     ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
         let node = self.clone();
         let began = system::now();
+        let before = node.shared.header();
         let mut attempt = node.handle.submit(command());
         async move {
             loop {
@@ -113,7 +114,9 @@ impl<S: Service> Node<S> {
                     // The stamp before it has made some keys expire.
                     Outcome::NoRoomForKey if node.shared.summary.lock().has_room_for_keys => {}
                     outcome => {
-                        node.wait_for_witnesses().await.map_err(|_| Error::OutcomeUnknown)?;
+                        node.wait_for_witnesses(&before)
+                            .await
+                            .map_err(|_| Error::OutcomeUnknown)?;
                         return Ok(outcome);
                     }
                 }
@@ -124,7 +127,10 @@ impl<S: Service> Node<S> {
     }
 
     /// Waits until we know that our state has skipped no timer so far. See `witnesses.rs`.
-    async fn wait_for_witnesses(&self) -> Result<(), Error> {
+    ///
+    /// `before` is the header from before the call ran. We need it because a snapshot may have
+    /// replaced the state that the call saw, and the traces of a skipped timer with it.
+    async fn wait_for_witnesses(&self, before: &Header) -> Result<(), Error> {
         let shown = self.shared.header();
         if shown.timers_other_than(S::TIMERS).next().is_none() {
             return Ok(());
@@ -133,7 +139,8 @@ impl<S: Service> Node<S> {
         let look = || {
             let latest = self.shared.header();
             let testimony = self.shared.testimony.lock();
-            if let Some(reason) = testimony.objection(&shown, S::TIMERS) {
+            let objection = |header| testimony.objection(header, S::TIMERS);
+            if let Some(reason) = objection(before).or_else(|| objection(&shown)) {
                 return Some(Err(Error::Outdated(reason.into())));
             }
             if latest.timers_other_than(S::TIMERS).all(|timer| testimony.covers(&shown, timer)) {
@@ -184,7 +191,7 @@ impl<S: Service> Node<S> {
         let mut min_time = self.min_time(consistency);
         let mut is_blocking = false;
         loop {
-            let changes = self.shared.summary.lock().changes;
+            let Summary { header: before, changes, .. } = self.shared.summary.lock().clone();
             let run = match self.run_once(&query, index, min_time).await {
                 // A blocking query outlasts the loading of a snapshot, or a long migration.
                 Err(Error::Timeout | Error::NotCurrent) if is_blocking => Run::Pending,
@@ -192,7 +199,7 @@ impl<S: Service> Node<S> {
             };
             match run {
                 Run::Over(result) => {
-                    self.wait_for_witnesses().await?;
+                    self.wait_for_witnesses(&before).await?;
                     return result;
                 }
                 Run::StateIsNew => self.wait_until_running(began).await?,

@@ -53,6 +53,13 @@ impl Cluster {
         Replicated::start_with(config, store, start).unwrap()
     }
 
+    /// Starts one more node, which asks to become a voter.
+    pub fn join<S: Service>(&mut self) -> Replicated<S> {
+        self.config = self.config.clone().joining();
+        self.config.seeds.push(free_address());
+        self.start(self.config.seeds.len() - 1)
+    }
+
     /// Restarts a node that has caught up with another release, and waits until it serves.
     pub fn upgrade<Old: Service, New: Service>(&self, old: Replicated<Old>) -> Replicated<New> {
         let id = self.config.seeds.iter().position(|it| it == old.handle().address()).unwrap();

@@ -6,7 +6,9 @@ use crate::support::{
 };
 use little_raft_cluster::health::Phase;
 use little_raft_methods::offline::try_migration;
-use little_raft_methods::{CallError, Consistency, Error, Replicated, StoreResult, replicated};
+use little_raft_methods::{
+    CallError, Consistency, Error, Replicated, StoreResult, cli, replicated,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -84,16 +86,33 @@ fn a_rejected_release_is_only_enabled_once_the_operator_accepts_it() {
 
 #[test]
 fn the_release_after_next_can_delete_an_old_rule() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = Cluster::new(2);
     // This way, the library takes no snapshot of its own.
     cluster.config.consistency_check_interval = None;
-    let old = cluster.start::<two::Seats>(0);
+    let [first, old] = cluster.start_all::<two::Seats, 2>();
+    wait_for_snapshot(&cluster, 2);
+    let leader: Replicated<three::Seats> = cluster.upgrade(first);
+    make_leader(&leader);
+    // This leaves the leader with a snapshot on offer that is followed by calls under the old rule.
+    let early = cluster.join::<three::Seats>();
+    wait_for_phase(&early, Phase::Serving);
     hold_three_times(&cluster, &old);
     let index = old.handle().applied_index();
-    let both_rules: Replicated<three::Seats> = cluster.upgrade(old);
+    let _last: Replicated<three::Seats> = cluster.upgrade(old);
     wait_for_snapshot(&cluster, index);
-    let new: Replicated<only_three::Seats> = cluster.upgrade(both_rules);
-    assert_eq!(new.client().held("ann").wait(), Ok(2));
+
+    let late = cluster.join::<only_three::Seats>();
+    assert_eq!(late.client().held("ann").wait(), Ok(2));
+    let restarted: Replicated<only_three::Seats> = cluster.upgrade(leader);
+    assert_eq!(restarted.client().held("ann").wait(), Ok(2));
+}
+
+#[test]
+fn the_command_line_can_check_and_accept_a_release() {
+    for command in ["check", "accept-release"] {
+        let code = cli::main::<two::Seats>(["seats", command, "--help"], |_| Ok(()));
+        assert_eq!(code, std::process::ExitCode::SUCCESS);
+    }
 }
 
 /// Waits until node 0 has a snapshot that reaches this index.

@@ -206,9 +206,7 @@ fn a_row_that_was_changed_from_outside_is_found_when_the_operator_asks() {
 #[test]
 fn a_row_that_was_changed_from_outside_is_found_at_a_join_and_does_not_spread() {
     let (mut cluster, nodes) = tampered_cluster();
-    cluster.config.seeds.push(test_support::free_address());
-    cluster.config = cluster.config.joining();
-    let joined = cluster.start::<Plain>(3);
+    let joined = cluster.join::<Plain>();
     assert_diverges(&nodes[0]);
     assert_eq!(wait_for("the join", || joined.client().balance().wait().ok()), Ok(10));
 }
@@ -219,7 +217,7 @@ fn the_digest_never_changes_and_can_be_cancelled() {
         INSERT INTO t (a) VALUES (NULL), (-1), (0.5), ('text'), (x'00ff')";
     const UNDONE: &str = "INSERT INTO t (a) VALUES (7); DELETE FROM t WHERE a = 7";
     let digest = |sql| macros::digest(&Database::in_memory(sql).unwrap(), &|| false).unwrap();
-    assert_eq!(digest(&[ROWS]), 1234);
+    assert_eq!(digest(&[ROWS]), 12_734_311_442_843_293_412);
     assert_eq!(digest(&[ROWS, "SELECT 1"]), digest(&[ROWS]), "our own tables don't count");
     assert_ne!(digest(&[ROWS, UNDONE]), digest(&[ROWS]), "`sqlite_sequence` counts");
     assert_ne!(digest(&[ROWS, "CREATE INDEX i ON t (a)"]), digest(&[ROWS]));
