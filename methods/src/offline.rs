@@ -8,15 +8,13 @@ use crate::records::Own;
 use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::state::Kind;
-use little_raft_cluster::backup;
 use little_raft_cluster::store::sync_dir;
-use little_raft_cluster::{STACK_BYTES, SnapshotWriter, Store, StoreResult, Term};
-use std::fs;
+use little_raft_cluster::{Batch, STACK_BYTES, SnapshotWriter, Store, StoreResult, backup};
 use std::io::Read;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf, absolute};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 use tempfile::TempDir;
 
 /// What [`try_migration`] has found out.
@@ -119,8 +117,8 @@ impl Store for Unpacker {
         (self.unpack)(from, &self.file)
     }
 
-    fn apply(&mut self, _: Command, _: Term) -> StoreResult<Outcome> {
-        Err("this store can only load a snapshot".into())
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        batch.for_each(|_, _| Err("this store can only load a snapshot".into())).map(drop)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

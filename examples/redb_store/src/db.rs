@@ -1,13 +1,12 @@
 use crate::texts::{Command, TEXTS, execute};
-use little_raft_cluster::{Position, SnapshotWriter, Store, StoreResult, Term};
-use redb::{Database, Durability, ReadableDatabase, ReadableTable};
-use redb::{TableDefinition, WriteTransaction};
+use little_raft_cluster::store::Scan;
+use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreResult};
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use std::{io::Read, path::Path};
 
 const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
 
 pub(crate) struct Db {
-    changes: Option<WriteTransaction>,
     pub(crate) database: Database,
 }
 
@@ -17,11 +16,7 @@ impl Db {
         let changes = database.begin_write()?;
         drop((changes.open_table(TEXTS)?, changes.open_table(POSITION)?));
         changes.commit()?;
-        Ok(Db { changes: None, database })
-    }
-
-    fn take_changes(&mut self) -> StoreResult<WriteTransaction> {
-        Ok(self.changes.take().map_or_else(|| self.database.begin_write(), Ok)?)
+        Ok(Db { database })
     }
 }
 
@@ -29,9 +24,16 @@ impl Store for Db {
     type Command = Command;
     type Outcome = bool;
 
-    fn apply(&mut self, command: Command, term: Term) -> StoreResult<bool> {
-        let changes = self.take_changes()?;
-        execute(self.changes.insert(changes), command, term)
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        let mut changes = self.database.begin_write()?;
+        let commit = batch.for_each(|command, term| execute(&changes, command, term))?;
+        changes.open_table(POSITION)?.insert((), commit.position.to_bytes().as_slice())?;
+        changes.set_durability(if commit.sync {
+            Durability::Immediate
+        } else {
+            Durability::None
+        })?;
+        Ok(changes.commit()?)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -46,7 +48,7 @@ impl Store for Db {
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        let mut changes = self.take_changes()?;
+        let mut changes = self.database.begin_write()?;
         changes.delete_table(TEXTS)?;
         for count in 1_u64.. {
             let row: Option<(String, String)> = rmp_serde::from_read(&mut *from)?;
@@ -61,15 +63,12 @@ impl Store for Db {
         Ok(changes.commit()?)
     }
 
-    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
-        let mut changes = self.take_changes()?;
-        changes.open_table(POSITION)?.insert((), position.to_bytes().as_slice())?;
-        changes.set_durability(if sync { Durability::Immediate } else { Durability::None })?;
-        Ok(changes.commit()?)
-    }
-
     fn committed(&self) -> StoreResult<Option<Position>> {
         let table = self.database.begin_read()?.open_table(POSITION)?;
         Ok(table.get(())?.map(|bytes| Position::from_bytes(bytes.value())).transpose()?)
+    }
+
+    fn scan(&self) -> StoreResult<Option<Scan>> {
+        Ok(Some(Scan::of_snapshot(self.snapshot()?)))
     }
 }

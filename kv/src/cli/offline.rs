@@ -57,7 +57,7 @@ fn describe_node(node: &NodeData) -> String {
     ];
     lines.extend(node.contents.map(|contents| format!("it has {}", describe(contents))));
     lines.extend(replica.fenced.map(|reason| format!("it has stopped for good: {reason:?}")));
-    lines.extend(replica.fatal_command.map(|command| format!("it has died in {command}")));
+    lines.extend(replica.fatal_command.as_ref().map(|command| format!("it has died in {command}")));
     lines.join("\n")
 }
 

@@ -217,6 +217,42 @@ impl DurableStore {
             readers.send_replace(Some(Arc::new(self.store.clone())));
         }
     }
+
+    /// Applies one call. Readers only see it after the next [`commit`](Self::commit).
+    pub fn execute(&mut self, call: Call, term: Term) -> StoreResult<Vec<CommandResult>> {
+        self.store.check()?;
+        if self.store.version > self.release {
+            return Err(NEWER_RELEASE.into());
+        }
+        self.has_changed = true;
+        match call.content {
+            Some(Content::Batch(Batch { commands, history_milliseconds, quota_bytes })) => {
+                let retention = Retention { milliseconds: history_milliseconds, quota_bytes };
+                return self.apply_batch(commands, retention);
+            }
+            Some(Content::Stamp(stamp)) => self.store.apply_stamp(stamp, term as u64)?,
+            None => {}
+        }
+        Ok(Vec::new())
+    }
+
+    /// Publishes the changes, and makes them durable if `sync` is set or a checkpoint is due.
+    pub fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+        self.store.check()?;
+        self.position = Some(position);
+        if take(&mut self.has_changed) {
+            self.is_dirty = true;
+            self.publish();
+        }
+        let is_urgent = self.store.history.is_collection_urgent;
+        let pause = if is_urgent { URGENT_CHECKPOINT_PAUSE } else { CHECKPOINT_PAUSE };
+        if sync || (self.is_dirty && self.checkpointed_at.elapsed() >= pause) {
+            self.checkpoint(position)?;
+            // The old clone would keep the file from reusing the pages that this has freed.
+            self.publish();
+        }
+        Ok(())
+    }
 }
 
 fn empty_summary() -> kv::Summary {
@@ -246,38 +282,9 @@ impl little_raft_cluster::Store for DurableStore {
     type Command = Call;
     type Outcome = Vec<CommandResult>;
 
-    fn apply(&mut self, call: Call, term: Term) -> StoreResult<Vec<CommandResult>> {
-        self.store.check()?;
-        if self.store.version > self.release {
-            return Err(NEWER_RELEASE.into());
-        }
-        self.has_changed = true;
-        match call.content {
-            Some(Content::Batch(Batch { commands, history_milliseconds, quota_bytes })) => {
-                let retention = Retention { milliseconds: history_milliseconds, quota_bytes };
-                return self.apply_batch(commands, retention);
-            }
-            Some(Content::Stamp(stamp)) => self.store.apply_stamp(stamp, term as u64)?,
-            None => {}
-        }
-        Ok(Vec::new())
-    }
-
-    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
-        self.store.check()?;
-        self.position = Some(position);
-        if take(&mut self.has_changed) {
-            self.is_dirty = true;
-            self.publish();
-        }
-        let is_urgent = self.store.history.is_collection_urgent;
-        let pause = if is_urgent { URGENT_CHECKPOINT_PAUSE } else { CHECKPOINT_PAUSE };
-        if sync || (self.is_dirty && self.checkpointed_at.elapsed() >= pause) {
-            self.checkpoint(position)?;
-            // The old clone would keep the file from reusing the pages that this has freed.
-            self.publish();
-        }
-        Ok(())
+    fn apply(&mut self, batch: little_raft_cluster::Batch<'_, Self>) -> StoreResult<()> {
+        let commit = batch.for_each(|command, term| self.execute(command, term))?;
+        self.commit(commit.position, commit.sync)
     }
 
     fn committed(&self) -> StoreResult<Option<Position>> {
@@ -372,7 +379,7 @@ mod tests {
     }
 
     fn checkpoint(store: &mut DurableStore) -> StoreResult<()> {
-        store.commit(Position::from_bytes(&[1; 32]).unwrap(), true)
+        store.commit(Position::from_bytes(&[1; 40]).unwrap(), true)
     }
 
     /// A transaction that puts `keys` and returns their previous values.

@@ -91,12 +91,12 @@ fn calls(second: u64, action: Action) -> Vec<Vec<u8>> {
 
 fn apply(store: &mut DurableStore, calls: &[Vec<u8>]) -> Outcome {
     let results =
-        calls.iter().map(|call| store.apply(Call::decode(&call[..]).unwrap(), 1).unwrap());
+        calls.iter().map(|call| store.execute(Call::decode(&call[..]).unwrap(), 1).unwrap());
     Outcome { result: results.flatten().last() }
 }
 
 fn position() -> Position {
-    Position::from_bytes(&[7; 32]).unwrap()
+    Position::from_bytes(&[7; 40]).unwrap()
 }
 
 fn write(dir: &Path) {

@@ -54,14 +54,14 @@ impl Replica {
     }
 
     fn checkpoint(&mut self) {
-        self.durable.commit(Position::from_bytes(&[1; 32]).unwrap(), true).unwrap();
+        self.durable.commit(Position::from_bytes(&[1; 40]).unwrap(), true).unwrap();
     }
 
     /// Applies a stamp and a batch, as if they were one entry of the log.
     fn call(&mut self, commands: Vec<Bytes>, retention: Retention) -> Vec<CommandResult> {
         let seconds = (TIME.get() / 1000) as i64;
-        self.durable.apply(Call::stamp(TIME.get(), seconds), TERM.get()).unwrap();
-        self.durable.apply(Call::batch(commands, retention), TERM.get()).unwrap()
+        self.durable.execute(Call::stamp(TIME.get(), seconds), TERM.get()).unwrap();
+        self.durable.execute(Call::batch(commands, retention), TERM.get()).unwrap()
     }
 
     /// Compacts by age if that is due, as the leader would. Returns whether it was.

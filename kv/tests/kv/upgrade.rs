@@ -7,9 +7,7 @@ use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as CommandResult;
 use kv::proto::kv::{Call, Command};
 use kv::store::{DurableStore, RELEASE, Retention};
-use little_raft_cluster::{
-    Config, Handle, Host, Position, SnapshotWriter, Store, StoreResult, Term,
-};
+use little_raft_cluster::{Config, Handle, Host, Position, SnapshotWriter, Store, StoreResult};
 use prost::Message;
 use std::io::Read;
 use tempfile::TempDir;
@@ -60,13 +58,16 @@ impl Store for Careless {
     type Command = Call;
     type Outcome = Vec<CommandResult>;
 
-    fn apply(&mut self, mut call: Call, term: Term) -> StoreResult<Self::Outcome> {
-        if let Some(Content::Batch(batch)) = &mut call.content {
-            for command in batch.commands.iter_mut().filter(|it| **it == NEW_ACTION[..]) {
-                *command = raise_alarm().encode_to_vec().into();
+    fn apply(&mut self, calls: little_raft_cluster::Batch<'_, Self>) -> StoreResult<()> {
+        let commit = calls.for_each(|mut call, term| {
+            if let Some(Content::Batch(batch)) = &mut call.content {
+                for command in batch.commands.iter_mut().filter(|it| **it == NEW_ACTION[..]) {
+                    *command = raise_alarm().encode_to_vec().into();
+                }
             }
-        }
-        self.inner.apply(call, term)
+            self.inner.execute(call, term)
+        })?;
+        self.inner.commit(commit.position, commit.sync)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -75,10 +76,6 @@ impl Store for Careless {
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         self.inner.restore(from)
-    }
-
-    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
-        self.inner.commit(position, sync)
     }
 
     fn committed(&self) -> StoreResult<Option<Position>> {

@@ -139,7 +139,8 @@ pub(crate) fn describe_inspection(group: &str, found: &Inspection) -> String {
         format!("  snapshot: {}", DecimalBytes(found.snapshot_bytes)),
     ];
     lines.extend(found.fenced.map(|reason| format!("  {reason}")));
-    lines
-        .extend(found.fatal_command.map(|command| format!("  it died while it applied {command}")));
+    lines.extend(
+        found.fatal_command.as_ref().map(|command| format!("  it died while it applied {command}")),
+    );
     lines.join("\n")
 }

@@ -171,7 +171,7 @@ impl Client<'_> {
             let health =
                 self.compare(&group, before.commit).map_err(|error| format!("{group}: {error}"))?;
             let agrees = |it: &&MemberHealth| {
-                it.last_check.is_some_and(|it| it.index > before.commit && it.agrees)
+                it.last_check.is_some_and(|it| it.requested > before.commit && it.agrees)
             };
             if let Some(MemberHealth { address, .. }) = health.members.iter().find(|it| !agrees(it))
             {
@@ -185,12 +185,17 @@ impl Client<'_> {
     /// Waits until the members that are serving have been compared after this index, however long
     /// their scans take. One that is busy skips a round, and then asks for another.
     fn compare(&self, group: &str, index: Index) -> StoreResult<Health> {
-        self.act(group, &Action::Check, None)?;
         let _bar = Bar::new(format!("{group}: comparing"));
+        let mut ask_at = Instant::now();
         loop {
+            // A request is lost if the leader changes, or a member restarts.
+            if Instant::now() >= ask_at {
+                self.act(group, &Action::Check, None)?;
+                ask_at += Duration::from_secs(30);
+            }
             let health = self.healths()?.remove(group).ok_or("it has stopped")?;
             let is_pending = |it: &MemberHealth| {
-                it.is_ready() && it.last_check.is_none_or(|it| it.index <= index)
+                it.is_ready() && it.last_check.is_none_or(|it| it.requested <= index)
             };
             if !health.members.iter().any(is_pending) {
                 return Ok(health);

@@ -337,7 +337,9 @@ impl State for Fragile {
 
 #[test]
 fn the_log_is_not_cut_at_a_command_that_once_succeeded() {
-    let machines = Machines::new(1, 0);
+    let mut machines = Machines::new(1, 0);
+    // Both types stand for one program, whose panic therefore does not count against a new release.
+    machines.config.release = Some("the only one".into());
     let program = machines.start(0);
     for amount in 1..=3 {
         program.replica.submit(amount).wait().unwrap();

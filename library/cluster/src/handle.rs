@@ -277,7 +277,8 @@ impl<S: Store> Handle<S> {
         self.shared.change(Ok(Change::Probe))
     }
 
-    /// Has the replicas compare their states now. It resolves once the leader has the request, and
+    /// Has the replicas compare their states now, with a [scan](Store::scan) if they have one.
+    /// It resolves once the leader has the request, and
     /// the results then show in each member's [`last_check`](crate::health::MemberHealth::last_check).
     ///
     /// # Errors

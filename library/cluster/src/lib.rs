@@ -38,7 +38,7 @@ pub use api::error::{Error, StoreError, StoreResult};
 pub use api::pending::Pending;
 pub use api::snapshot_writer::SnapshotWriter;
 pub use api::state::State;
-pub use api::store::{Position, Store};
+pub use api::store::{Batch, Position, Store};
 pub use handle::{Handle, PendingRead};
 pub use host::Host;
 pub use little_raft::{Index, ReplicaID, Term};
@@ -66,7 +66,8 @@ pub mod health {
 pub mod store {
     pub use crate::api::command::Encode;
     pub use crate::api::scan::Scan;
-    pub use crate::api::store::outdated;
+    pub use crate::api::store::{Commit, outdated};
+    pub use crate::api::view_thread::Freeze;
     pub use crate::storage::files::{create_dir, sync_dir};
     pub use bytes::Bytes;
     pub use little_raft_codec::CodecError;

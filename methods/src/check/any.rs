@@ -11,7 +11,7 @@ use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
 use crate::state::{Kind, Records, WriteSnapshot};
 use crate::timers::try_timers;
-use little_raft_cluster::{Store, StoreResult};
+use little_raft_cluster::StoreResult;
 use std::any::type_name;
 use std::cell::RefCell;
 use std::fs;
@@ -94,7 +94,7 @@ impl<S: Service> AnyService for Check<S> {
 
     fn open_store(&self, dir: &Path) -> io::Result<Apply> {
         let mut store = ServiceStore::<S>::open(dir)?;
-        Ok(Box::new(move |action| store.apply(Command::new(action), 1)))
+        Ok(Box::new(move |action| store.execute(Command::new(action), 1)))
     }
 }
 

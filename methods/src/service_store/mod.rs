@@ -28,7 +28,7 @@ use crate::state::Kind;
 use crate::state_dir::StateDir;
 use crate::timers::{call_due, stays_due};
 use little_raft_cluster::store::{Scan, outdated};
-use little_raft_cluster::{Position, SnapshotWriter, Store, StoreError, StoreResult, Term};
+use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreError, StoreResult, Term};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::fmt;
@@ -149,25 +149,14 @@ impl<S: Service> ServiceStore<S> {
         check_not_failed(&self.shared)?;
         inner.checkpoint().inspect_err(|error| drop(self.shared.failure.set(error.to_string())))
     }
-}
 
-fn check_not_failed(shared: &Shared) -> StoreResult<()> {
-    shared.failure.get().map_or(Ok(()), |failure| Err(failure.clone().into()))
-}
-
-impl<S: Service> Store for ServiceStore<S> {
-    type Command = Command;
-    type Outcome = Outcome;
-
-    fn apply(&mut self, command: Command, term: Term) -> StoreResult<Outcome> {
+    pub(crate) fn execute(&mut self, command: Command, term: Term) -> StoreResult<Outcome> {
         check_not_failed(&self.shared)?;
         let inner = self.inner.get_mut();
         if let Some(reason) = self.shared.testimony.lock().objection(&inner.own.header, S::TIMERS) {
             return Err(outdated(reason));
         }
-        let outcome = command.action().map_err(outdated).and_then(|it| inner.apply(it, term));
-        // No commit follows an error, but the entry's earlier calls still need their witnesses.
-        outcome.inspect_err(|_| inner.publish(&self.shared))
+        inner.apply(command.action().map_err(outdated)?, term)
     }
 
     fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
@@ -179,8 +168,30 @@ impl<S: Service> Store for ServiceStore<S> {
             inner.checkpoint()?;
         }
         inner.publish(&self.shared);
-        // A trial needs a checkpoint to return to, so it cannot run in the middle of an entry.
+        // A trial needs a checkpoint to return to, so it cannot run in the middle of a batch.
         inner.run_trial_if_due(&self.shared)
+    }
+}
+
+fn check_not_failed(shared: &Shared) -> StoreResult<()> {
+    shared.failure.get().map_or(Ok(()), |failure| Err(failure.clone().into()))
+}
+
+impl<S: Service> Store for ServiceStore<S> {
+    type Command = Command;
+    type Outcome = Outcome;
+
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        let commit = batch.for_each(|command, term| self.execute(command, term))?;
+        self.commit(commit.position, commit.sync)
+    }
+
+    fn name_of(command: &Command) -> Option<&'static str> {
+        match command.action().ok()? {
+            Action::Call { method, .. } => S::COMMANDS.iter().copied().find(|name| *name == method),
+            Action::Upgrade { .. } => Some("migrate"),
+            _ => None,
+        }
     }
 
     fn committed(&self) -> StoreResult<Option<Position>> {

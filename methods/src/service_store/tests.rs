@@ -125,7 +125,7 @@ impl<S: Service> Log<S> {
     }
 
     fn apply(&mut self, action: &Action<'_>) -> StoreResult<Outcome> {
-        self.store.apply(Command::new(action), self.term)
+        self.store.execute(Command::new(action), self.term)
     }
 
     fn stamp(&mut self, seconds: u64, era: u64) {
@@ -303,7 +303,7 @@ fn the_time_until_the_next_checkpoint_only_begins_with_the_first_write_after_one
     log.store.inner.get_mut().unsaved_since = Some(Instant::now() - 2 * CHECKPOINT_DELAY);
     for mode in ["overdue", "recent"] {
         log.call("set_mode", String::from(mode)).unwrap();
-        log.store.commit(Position::from_bytes(&[0; 32]).unwrap(), false).unwrap();
+        log.store.commit(Position::from_bytes(&[0; 40]).unwrap(), false).unwrap();
         assert_eq!(log.state().saved_mode, "overdue");
     }
 }

@@ -8,12 +8,10 @@ use crate::os::scheduler::{self, check, count, is_alive, machine};
 use crate::replica_loop::APPLY_PANICS_ON;
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
 use crate::{audit, logs, program};
-use little_raft::Term;
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_cluster::storage::write_atomically;
-use little_raft_cluster::store::create_dir;
-use little_raft_cluster::store::outdated;
-use little_raft_cluster::{Position, SnapshotWriter, State, Store, StoreResult};
+use little_raft_cluster::store::{create_dir, outdated};
+use little_raft_cluster::{Batch, Position, SnapshotWriter, State, Store, StoreResult};
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, encode};
 use little_raft_system::files;
@@ -97,18 +95,34 @@ impl Database {
         preempt_soon();
         Err(io::Error::other("the store has failed"))
     }
+
+    fn execute(&mut self, command: NewCommand) -> StoreResult<Summary> {
+        if !self.is_new && !matches!(command, NewCommand::Add { bonus: 0, .. }) {
+            return Err(outdated("it has a bonus"));
+        }
+        self.fail_if_doomed()?;
+        Ok(State::apply(&mut self.state, command))
+    }
+
+    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+        // Only for this moment does a group exist whose store still has the position of a backup.
+        let is_joining =
+            self.position.is_some_and(|it| !it.is_in_group()) && position.is_in_group();
+        if is_joining && is_alive() && scenario().machines().contains(&machine()) {
+            audit::begin_for(machine(), self.group);
+        }
+        self.position = Some(position);
+        if sync || chance(0.1) { Ok(self.save()?) } else { Ok(()) }
+    }
 }
 
 impl Store for Database {
     type Command = NewCommand;
     type Outcome = Summary;
 
-    fn apply(&mut self, command: NewCommand, _: Term) -> StoreResult<Summary> {
-        if !self.is_new && !matches!(command, NewCommand::Add { bonus: 0, .. }) {
-            return Err(outdated("it has a bonus"));
-        }
-        self.fail_if_doomed()?;
-        Ok(State::apply(&mut self.state, command))
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        let commit = batch.for_each(|command, _| self.execute(command))?;
+        self.commit(commit.position, commit.sync)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -142,17 +156,6 @@ impl Store for Database {
         }
         self.state = state;
         Ok(())
-    }
-
-    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
-        // Only for this moment does a group exist whose store still has the position of a backup.
-        let is_joining =
-            self.position.is_some_and(|it| !it.is_in_group()) && position.is_in_group();
-        if is_joining && is_alive() && scenario().machines().contains(&machine()) {
-            audit::begin_for(machine(), self.group);
-        }
-        self.position = Some(position);
-        if sync || chance(0.1) { Ok(self.save()?) } else { Ok(()) }
     }
 
     fn committed(&self) -> StoreResult<Option<Position>> {

@@ -3,28 +3,23 @@
 //! Generic code is compiled again for every store, in every program and test. So the rest of the
 //! library only sees a [`DynStore`], whose commands are bytes, and whose outcomes are boxed.
 
-use super::command::Encode;
 use super::error::to_io;
 use super::scan::Scan;
 use super::snapshot_writer::SnapshotWriter;
-use super::store::{Owner, Position, Store, outdated};
+use super::store::{AnyOutcome, Batch, CommandSource, Commit, Owner, Position, Store};
 use bytes::Bytes;
 use little_raft::{LogId, Term};
 use little_raft_codec::StateDigest;
 use std::any::{Any, type_name};
 use std::io::{self, ErrorKind, Read};
-
-/// The outcome of a command. Its caller's [`Pending`](crate::Pending) knows the type.
-pub(crate) type AnyOutcome = Box<dyn Any + Send>;
+use std::slice;
 
 /// The methods of [`Store`] that can be called through a trait object.
 pub(crate) trait DynStore: Any + Send + Sync {
-    /// Decodes a command and applies it. If it cannot be decoded, the error is [`outdated`].
-    fn apply(&mut self, command: &Bytes, term: Term) -> io::Result<AnyOutcome>;
+    fn apply(&mut self, source: &mut dyn CommandSource) -> io::Result<()>;
     fn snapshot(&self) -> io::Result<SnapshotWriter>;
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
     fn restore_backup(&mut self, from: &mut dyn Read) -> io::Result<()>;
-    fn commit(&mut self, position: Position, sync: bool) -> io::Result<()>;
     fn committed(&self) -> io::Result<Option<Position>>;
     fn digest(&self) -> io::Result<Option<u64>>;
     fn scan(&self) -> io::Result<Option<Scan>>;
@@ -34,9 +29,8 @@ pub(crate) trait DynStore: Any + Send + Sync {
 }
 
 impl<S: Store> DynStore for S {
-    fn apply(&mut self, command: &Bytes, term: Term) -> io::Result<AnyOutcome> {
-        let command = Encode::decode(command, S::UNCHECKED_FIELDS).map_err(undecodable)?;
-        Ok(Box::new(Store::apply(self, command, term).map_err(to_io)?))
+    fn apply(&mut self, source: &mut dyn CommandSource) -> io::Result<()> {
+        Batch::apply(self, source).map_err(to_io)
     }
 
     fn snapshot(&self) -> io::Result<SnapshotWriter> {
@@ -49,10 +43,6 @@ impl<S: Store> DynStore for S {
 
     fn restore_backup(&mut self, from: &mut dyn Read) -> io::Result<()> {
         Store::restore_backup(self, from).map_err(to_io)
-    }
-
-    fn commit(&mut self, position: Position, sync: bool) -> io::Result<()> {
-        Store::commit(self, position, sync).map_err(to_io)
     }
 
     fn committed(&self) -> io::Result<Option<Position>> {
@@ -76,11 +66,44 @@ impl<S: Store> DynStore for S {
     }
 }
 
-fn undecodable(reason: little_raft_codec::CodecError) -> io::Error {
-    to_io(outdated(reason))
+/// A batch that is known in advance.
+struct FixedBatch<'a> {
+    commands: slice::Iter<'a, (Bytes, Term)>,
+    commit: Commit,
+    last_outcome: Option<AnyOutcome>,
+}
+
+impl CommandSource for FixedBatch<'_> {
+    fn next(&mut self) -> Option<(Bytes, Term)> {
+        self.commands.next().cloned()
+    }
+
+    fn on_name(&mut self, _: &'static str) {}
+
+    fn on_outcome(&mut self, outcome: AnyOutcome) {
+        self.last_outcome = Some(outcome);
+    }
+
+    fn finish(&mut self) -> Commit {
+        self.commit
+    }
 }
 
 impl dyn DynStore {
+    /// Applies these commands as one batch, and returns the outcome of the last.
+    pub(crate) fn apply_all(
+        &mut self, commands: &[(Bytes, Term)], position: Position, sync: bool,
+    ) -> io::Result<Option<AnyOutcome>> {
+        let commit = Commit { position, sync };
+        let mut batch = FixedBatch { commands: commands.iter(), commit, last_outcome: None };
+        self.apply(&mut batch).map(|()| batch.last_outcome)
+    }
+
+    /// Applies an empty batch.
+    pub(crate) fn commit(&mut self, position: Position, sync: bool) -> io::Result<()> {
+        self.apply_all(&[], position, sync).map(drop)
+    }
+
     /// Gives the store its type back.
     pub(crate) fn downcast<S: Store>(&self) -> &S {
         (self as &dyn Any).downcast_ref().expect("a store never changes its type")
@@ -102,7 +125,7 @@ impl dyn DynStore {
     /// Restores a snapshot for this replica. We reset the store's position first, so that an
     /// interrupted restore cannot pass for a complete one.
     pub(crate) fn restore_for(&mut self, owner: Owner, from: &mut dyn Read) -> io::Result<()> {
-        self.commit(Position { owner, last: LogId::default() }, true)?;
+        self.commit(Position::after(owner, LogId::default()), true)?;
         self.restore(from)
     }
 

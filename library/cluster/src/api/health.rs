@@ -68,6 +68,8 @@ pub struct LastCheck {
     /// It is false if the member differed, if the replicas were in dispute, or if it had no digest of
     /// the accepted release to compare its own with.
     pub agrees: bool,
+    /// The latest check up to `index` that was [requested](crate::Handle::check_consistency), or 0.
+    pub requested: Index,
 }
 
 /// One voter or learner in a [`Health`].
@@ -175,7 +177,7 @@ pub struct Update {
     /// The leader, if this replica is hearing from one.
     pub leader: Option<ReplicaID>,
     /// The replica's current term. It reveals that a leader was deposed and then elected again, and
-    /// it can fence a leader's commands; see [`Store::apply`](crate::Store::apply).
+    /// it can fence a leader's commands; see [`Batch::for_each`](crate::Batch::for_each).
     pub term: Term,
     /// The index up to which the log has been applied here. It grows whenever the state changes,
     /// and is 0 while [`Handle::read_stale`](crate::Handle::read_stale) has nothing to show.

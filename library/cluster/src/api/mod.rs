@@ -2,6 +2,7 @@
 //!
 //! * `state`, `store`: the two traits, of which a user implements one.
 //! * `command`, `snapshot_writer`: how a store's commands and data become bytes.
+//! * `scan`, `view_thread`: a digest in the background, and a view that borrows its database.
 //! * `dyn_store`: a store with its type erased, as the rest of the library sees it.
 //! * `config`: the settings of a replica.
 //! * `address`: the addresses of hosts, and the names of groups.
@@ -20,3 +21,4 @@ pub(crate) mod scan;
 pub(crate) mod snapshot_writer;
 pub(crate) mod state;
 pub(crate) mod store;
+pub(crate) mod view_thread;

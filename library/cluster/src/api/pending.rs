@@ -3,8 +3,8 @@
 //! There is only one way to wait, which is as a `Future`. `wait` runs that future on the calling
 //! thread, with a waker that unparks it, so neither way needs an async runtime.
 
-use super::dyn_store::AnyOutcome;
 use super::error::Error;
+use super::store::AnyOutcome;
 use little_raft_system::simulator::{Observation, observe};
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::block_on;

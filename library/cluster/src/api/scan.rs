@@ -1,9 +1,12 @@
 //! A digest that is computed in the background.
 
 use super::error::{StoreResult, to_io};
+use super::snapshot_writer::SnapshotWriter;
+use super::view_thread::{Freeze, ViewThread};
 use little_raft_codec::{StateDigest, digest_of_loaded_copy};
 use serde::{Serialize, de::DeserializeOwned};
-use std::{fmt, io};
+use std::fmt;
+use std::io::{self, Write};
 
 /// What [`Store::scan`](crate::Store::scan) returns: a view of the data that no longer changes, and
 /// the code that hashes it.
@@ -26,6 +29,32 @@ impl Scan {
     /// replica is stopping. If a scan takes long, ask that now and then, and give up with an error.
     pub fn new(hash: impl FnOnce(&dyn Fn() -> bool) -> StoreResult<u64> + Send + 'static) -> Scan {
         Scan { run: Box::new(|is_cancelled| hash(is_cancelled).map(StateDigest::from)) }
+    }
+
+    /// Like [`new`](Self::new), for a view that [borrows](SnapshotWriter::borrowing) from your database.
+    ///
+    /// # Errors
+    /// If no thread can be started.
+    pub fn borrowing(
+        hash: impl FnOnce(Freeze<'_, &dyn Fn() -> bool>) -> StoreResult<u64> + Send + 'static,
+    ) -> StoreResult<Scan> {
+        let thread = ViewThread::start(|mut pipe| {
+            let hash = hash(pipe.freeze(&|| pipe.is_cancelled()))?;
+            Ok(pipe.write_all(&hash.to_le_bytes())?)
+        })?;
+        Ok(Scan::new(|is_cancelled| {
+            let mut bytes = [0; 8];
+            thread.copy_to(&mut &mut bytes[..], is_cancelled)?;
+            Ok(u64::from_le_bytes(bytes))
+        }))
+    }
+
+    /// Hashes a snapshot. That works if equal data always gives the same bytes, as sorted rows do.
+    pub fn of_snapshot(snapshot: SnapshotWriter) -> Scan {
+        Scan::new(|is_cancelled| {
+            let (size, checksum) = snapshot.checksum(is_cancelled)?;
+            Ok((size << u32::BITS) | u64::from(checksum))
+        })
     }
 
     /// Hashes a copy of your data in the way that we hash a [`State`](crate::State).

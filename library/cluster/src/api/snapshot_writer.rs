@@ -2,6 +2,7 @@
 
 use super::error::{StoreResult, to_io};
 use super::state::State;
+use super::view_thread::{Freeze, ViewThread};
 use little_raft_codec::encode_and_drop;
 use little_raft_codec::structure::hash_in_any_order;
 use little_raft_codec::{decode_exactly, digest_exactly, digest_in_any_order, encode};
@@ -57,6 +58,44 @@ impl SnapshotWriter {
         write: impl FnOnce(&mut dyn Write) -> StoreResult<()> + Send + 'static,
     ) -> SnapshotWriter {
         SnapshotWriter { data: Data::Stream(Box::new(write)) }
+    }
+
+    /// For a view that borrows from your database, or cannot move between threads. `write` begins at once on
+    /// a thread of its own, and this waits until it calls [`Freeze::done`].
+    ///
+    /// ```
+    /// # #[derive(Clone)] struct Db;
+    /// # impl Db { fn read_transaction(&self) -> &[String] { &[] } }
+    /// # let database = Db;
+    /// let database = database.clone();
+    /// let writer = little_raft_cluster::SnapshotWriter::borrowing(move |freeze| {
+    ///     let view = database.read_transaction();
+    ///     let to = freeze.done();
+    ///     Ok(view.iter().try_for_each(|row| writeln!(to, "{row}"))?)
+    /// });
+    /// ```
+    ///
+    /// # Errors
+    /// If no thread can be started.
+    pub fn borrowing(
+        write: impl FnOnce(Freeze<'_, &mut dyn Write>) -> StoreResult<()> + Send + 'static,
+    ) -> StoreResult<SnapshotWriter> {
+        let thread = ViewThread::start(|pipe| {
+            let mut to = BufWriter::with_capacity(BUFFER_BYTES, pipe);
+            write(pipe.freeze(&mut to))?;
+            Ok(to.flush()?)
+        })?;
+        Ok(SnapshotWriter::new(|to| thread.copy_to(to, &|| false)))
+    }
+
+    /// The size and the CRC-32 of the data that a `Store` writes.
+    pub(crate) fn checksum(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<(u64, u32)> {
+        let Data::Stream(write) = self.data else {
+            return Err(io::Error::other("use `Scan::of_value` for a `State`"));
+        };
+        let mut checksum = Checksum { size: 0, hasher: crc32fast::Hasher::new(), is_cancelled };
+        write_buffered(write, &mut checksum)?;
+        Ok((checksum.size, checksum.hasher.finalize()))
     }
 
     pub(crate) fn of_value(state: impl State) -> SnapshotWriter {
@@ -138,6 +177,27 @@ struct Fingerprint {
 impl Write for Fingerprint {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.sum = self.sum.wrapping_add(hash_in_any_order(bytes));
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Checksum<'a> {
+    size: u64,
+    hasher: crc32fast::Hasher,
+    is_cancelled: &'a dyn Fn() -> bool,
+}
+
+impl Write for Checksum<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if (self.is_cancelled)() {
+            return Err(io::Error::other("the replica is stopping"));
+        }
+        self.size += bytes.len() as u64;
+        self.hasher.update(bytes);
         Ok(bytes.len())
     }
 

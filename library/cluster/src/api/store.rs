@@ -5,11 +5,14 @@ use super::error::{Error, StoreError, StoreResult};
 use super::scan::Scan;
 use super::snapshot_writer::SnapshotWriter;
 use super::state::State;
+use bytes::Bytes;
 use little_raft::{LogId, ReplicaID, Term};
 use little_raft_codec::decode;
 use serde::{Deserialize, Serialize};
-use std::fmt::Display;
+use std::any::Any;
+use std::fmt::{self, Display};
 use std::io::{self, ErrorKind, Read};
+use std::marker::PhantomData;
 
 /// An object that is changed by commands, and that we never clone or replace. It may have files,
 /// caches and channels, be larger than memory, and take its time: it gets a thread of its own, so
@@ -18,7 +21,7 @@ use std::io::{self, ErrorKind, Read};
 ///
 /// ```
 /// use little_raft_cluster::testing::TestCluster;
-/// use little_raft_cluster::{SnapshotWriter, Store, StoreResult, Term};
+/// use little_raft_cluster::{Batch, SnapshotWriter, Store, StoreResult};
 /// use std::io::Read;
 /// use std::sync::mpsc::{Sender, channel};
 ///
@@ -28,10 +31,13 @@ use std::io::{self, ErrorKind, Read};
 ///     type Command = u64;
 ///     type Outcome = u64;
 ///
-///     fn apply(&mut self, amount: u64, _: Term) -> StoreResult<u64> {
-///         self.value += amount;
-///         let _ = self.watcher.send(self.value);
-///         Ok(self.value)
+///     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+///         batch.for_each(|amount, _term| {
+///             self.value += amount;
+///             let _ = self.watcher.send(self.value);
+///             Ok(self.value)
+///         })?;
+///         Ok(())
 ///     }
 ///
 ///     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -58,12 +64,14 @@ use std::io::{self, ErrorKind, Read};
 ///
 /// With just these three methods, a replica takes a snapshot whenever it compacts its log. At each
 /// start, it restores the latest snapshot and applies the rest of the log again, so your store
-/// needs neither transactions nor fsyncs. If it has them, also implement [`commit`](Self::commit)
-/// and [`committed`](Self::committed). Then a start continues where the store left off, and a
+/// needs neither transactions nor fsyncs. If it has them, store each batch's [`Commit`], and
+/// implement [`committed`](Self::committed). Then a start continues where the store left off, and a
 /// snapshot is only taken for a backup, or for a replica that is too far behind.
 ///
 /// Either way, an effect outside of the store, like the message above, is repeated when a command
 /// is applied again, and skipped when a snapshot takes the place of a command.
+///
+/// Methods that change the store never run on a thread of yours, so they may call `block_on`.
 ///
 /// # Errors
 ///
@@ -91,18 +99,18 @@ pub trait Store: Send + Sync + 'static {
     #[doc(hidden)]
     const IS_VALUE: bool = false;
 
-    /// Applies a committed command. This must be deterministic. To refuse a command, say so in its
-    /// outcome, and only fail for a local problem, such as a disk error.
+    /// Applies the commands that are waiting. Begin a transaction, call [`Batch::for_each`], and commit.
+    /// Nobody reads the store meanwhile, and callers only get their outcomes once this has succeeded.
     ///
-    /// `term` is that of the leader that appended the command, and is the same at every replica. A
-    /// task that runs at the leader can put [its own term](crate::health::Update::term) into its
-    /// commands, so that you can ignore them if it has been deposed in the meantime.
-    fn apply(&mut self, command: Self::Command, term: Term) -> StoreResult<Self::Outcome>;
+    /// The result must be deterministic, and **each replica forms its own batches.** So a command has to
+    /// see what the earlier ones in its batch have written. A batch may be empty, if it only moves
+    /// the position.
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()>;
 
     /// Freezes a view of all data, for example by beginning a read transaction. Another thread then
     /// writes that view, while further commands or even a restore go on, so **the closure must not
     /// look at the live data.** Commands wait while this method runs. The view must have all that
-    /// was [committed](Self::commit), even without `sync`.
+    /// was applied. If it borrows from your database, use [`SnapshotWriter::borrowing`].
     ///
     /// Every release that runs in your group has to be able to restore the result.
     fn snapshot(&self) -> StoreResult<SnapshotWriter>;
@@ -120,19 +128,7 @@ pub trait Store: Send + Sync + 'static {
         self.restore(from)
     }
 
-    /// Stores `position` atomically with all changes since the previous call. We call this after
-    /// each log entry, which can have many commands, and before and after a restore. Nobody reads
-    /// the store while it has changes that are not committed.
-    ///
-    /// If `sync` is set, everything must be durable when you return, for example because we are about
-    /// to compact the log. Otherwise you may keep it in memory, as long as reads see it. A crash must
-    /// always leave the data exactly as it was at one of these calls, unless it interrupts a
-    /// restore.
-    fn commit(&mut self, _position: Position, _sync: bool) -> StoreResult<()> {
-        Ok(())
-    }
-
-    /// The position that was [committed](Self::commit) with the current data. `None` if the store
+    /// The position that was [committed](Commit) with the current data. `None` if the store
     /// is new, or keeps no position.
     fn committed(&self) -> StoreResult<Option<Position>> {
         Ok(None)
@@ -153,9 +149,88 @@ pub trait Store: Send + Sync + 'static {
 
     /// Like [`digest`](Self::digest), for a store that has to read all its data for that. It freezes
     /// a view as [`snapshot`](Self::snapshot) does, and another thread hashes that while the commands
-    /// go on. We only call it if `digest` is `None`. If it fails, we warn, and try again later.
+    /// go on. If it fails, we warn, and try again later.
+    ///
+    /// A running digest still matches after rows were lost. So if you have both, **they must give the same
+    /// hash,** and we check that after a start, now and then, and
+    /// [on request](crate::Handle::check_consistency). If they differ, we warn and go by the scan.
     fn scan(&self) -> StoreResult<Option<Scan>> {
         Ok(None)
+    }
+
+    /// What to call a command when we tell the operator that it is stuck, or kills its replica.
+    fn name_of(_command: &Self::Command) -> Option<&'static str> {
+        None
+    }
+}
+
+/// The commands for one transaction of a [`Store`].
+pub struct Batch<'a, S: ?Sized> {
+    source: &'a mut dyn CommandSource,
+    is_complete: &'a mut bool,
+    store: PhantomData<S>,
+}
+
+/// What a store has to commit along with a batch, if it keeps its position. **A crash must leave the data
+/// and the position exactly as they were after some batch,** unless it interrupts a restore.
+#[derive(Clone, Copy, Debug)]
+pub struct Commit {
+    /// [`Store::committed`] has to return this from now on.
+    pub position: Position,
+    /// If this is set, the batch **and all earlier changes** must be durable when `apply` returns,
+    /// because we may then compact the log. Otherwise you need no fsync.
+    pub sync: bool,
+}
+
+/// The outcome of a command. Its caller's [`Pending`](crate::Pending) knows the type.
+pub(crate) type AnyOutcome = Box<dyn Any + Send>;
+
+/// Our side of a [`Batch`].
+pub(crate) trait CommandSource {
+    fn next(&mut self) -> Option<(Bytes, Term)>;
+    /// These two are about the command that `next` has returned last.
+    fn on_name(&mut self, name: &'static str);
+    fn on_outcome(&mut self, outcome: AnyOutcome);
+    fn finish(&mut self) -> Commit;
+}
+
+impl<S: Store> Batch<'_, S> {
+    /// Calls `execute` with each command and its term, and keeps the outcomes for the callers. To
+    /// refuse a command, say so in its outcome. Only fail for a local problem, such as a disk error.
+    ///
+    /// The term is that of the leader that appended the command, and is the same at every replica. A
+    /// task that runs at the leader can put [its own term](crate::health::Update::term) into its
+    /// commands, so that you can ignore them if it has been deposed in the meantime.
+    ///
+    /// # Errors
+    /// That of `execute`, or [`outdated`] if a command cannot be decoded. Return it, and don't commit.
+    pub fn for_each(
+        self, mut execute: impl FnMut(S::Command, Term) -> StoreResult<S::Outcome>,
+    ) -> StoreResult<Commit> {
+        while let Some((bytes, term)) = self.source.next() {
+            let command = Encode::decode(&bytes, S::UNCHECKED_FIELDS).map_err(outdated)?;
+            if let Some(name) = S::name_of(&command) {
+                self.source.on_name(name);
+            }
+            self.source.on_outcome(Box::new(execute(command, term)?));
+        }
+        *self.is_complete = true;
+        Ok(self.source.finish())
+    }
+
+    pub(crate) fn apply(store: &mut S, source: &mut dyn CommandSource) -> StoreResult<()> {
+        let mut is_complete = false;
+        store.apply(Batch { source, is_complete: &mut is_complete, store: PhantomData })?;
+        if !is_complete {
+            return Err("`apply` has to call `Batch::for_each`, and to return its error".into());
+        }
+        Ok(())
+    }
+}
+
+impl<S> fmt::Debug for Batch<'_, S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batch").finish_non_exhaustive()
     }
 }
 
@@ -167,8 +242,8 @@ impl<S: State> Store for S {
     const UNCHECKED_FIELDS: &[&str] = <S as State>::UNCHECKED_FIELDS;
     const IS_VALUE: bool = true;
 
-    fn apply(&mut self, command: Self::Command, _: Term) -> StoreResult<Self::Outcome> {
-        Ok(State::apply(self, command))
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        batch.for_each(|command, _| Ok(State::apply(self, command))).map(drop)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -200,6 +275,8 @@ pub fn outdated(reason: impl Display) -> StoreError {
 pub struct Position {
     pub(crate) owner: Owner,
     pub(crate) last: LogId,
+    /// How many commands of the next entry it has too. We only split an entry to find a fatal command.
+    pub(crate) commands: usize,
 }
 
 /// The replica that a store belongs to.
@@ -214,11 +291,15 @@ pub(crate) struct Owner {
 impl Position {
     /// What we commit if a store has no place in any log. No group has the ID 0.
     pub(crate) const NOWHERE: Position =
-        Position { owner: Owner { group: 0, replica: 0 }, last: LogId { term: 0, index: 0 } };
+        Position::after(Owner { group: 0, replica: 0 }, LogId { term: 0, index: 0 });
 
     /// What a store has while a backup is being restored into it.
     pub(crate) const RESTORING: Position =
         Position { owner: Owner { group: 0, replica: 1 }, ..Position::NOWHERE };
+
+    pub(crate) const fn after(owner: Owner, last: LogId) -> Position {
+        Position { owner, last, commands: 0 }
+    }
 
     /// Whether the store has belonged to a member. Restoring a backup commits positions too, but
     /// those are in no group.
@@ -226,24 +307,31 @@ impl Position {
         self.owner.group != Position::NOWHERE.owner.group
     }
 
-    /// Returns the position as 32 bytes.
+    /// Returns the position as 40 bytes.
     pub fn to_bytes(self) -> Vec<u8> {
-        let Position { owner, last } = self;
-        let numbers = [owner.group, owner.replica as u64, last.term as u64, last.index as u64];
+        let Position { owner, last, commands } = self;
+        let numbers = [
+            owner.group,
+            owner.replica as u64,
+            last.term as u64,
+            last.index as u64,
+            commands as u64,
+        ];
         numbers.into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
     /// Reads what [`to_bytes`](Self::to_bytes) has returned.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidData`] unless there are 32 bytes.
+    /// [`ErrorKind::InvalidData`] unless there are 40 bytes.
     pub fn from_bytes(bytes: &[u8]) -> io::Result<Position> {
-        let (&[group, replica, term, index], []) = bytes.as_chunks() else {
-            let text = format!("a position has 32 bytes, but the store has kept {}", bytes.len());
+        let (&[group, replica, term, index, commands], []) = bytes.as_chunks() else {
+            let text = format!("a position has 40 bytes, but the store has kept {}", bytes.len());
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         };
         let number = |bytes| u64::from_le_bytes(bytes) as usize;
         let owner = Owner { group: u64::from_le_bytes(group), replica: number(replica) };
-        Ok(Position { owner, last: LogId { term: number(term), index: number(index) } })
+        let last = LogId { term: number(term), index: number(index) };
+        Ok(Position { owner, last, commands: number(commands) })
     }
 }

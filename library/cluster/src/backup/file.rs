@@ -101,7 +101,8 @@ pub fn verify(file: impl AsRef<Path>) -> io::Result<()> {
 /// has a position in some group's log. Both leave it untouched. After an error of the store itself,
 /// don't use it until another restore has succeeded.
 pub fn restore<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()> {
-    restore_into(file.as_ref(), store)
+    let path = file.as_ref();
+    with_large_stack(|| restore_into(path, store))?
 }
 
 fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
@@ -109,7 +110,7 @@ fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
         let text = "this store belongs to a replica: restore the backup into a new one";
         return Err(io::Error::new(ErrorKind::AlreadyExists, text));
     }
-    read_verified(path, |from| {
+    open(path)?.restore(&Meters::default(), IF_CORRUPT, |from| {
         store.commit(Position::RESTORING, true).and_then(|()| store.restore_backup(from))
     })?;
     store.commit(Position::NOWHERE, true)

@@ -22,7 +22,11 @@ use crate::storage::wal::log::Wal;
 use crate::util::stack::with_large_stack;
 use little_raft::{LogId, LogUpdate, Membership, Snapshot};
 use std::io::{self, ErrorKind, Read};
+use std::mem::take;
 use std::path::{Path, PathBuf};
+
+/// We commit about this much of the log at a time. The value is arbitrary.
+const BATCH_BYTES: usize = 1 << 20;
 
 /// What [`recover`] has found.
 #[derive(Debug)]
@@ -157,22 +161,23 @@ fn elect<'a>(
 /// Returns the command to stop at, if `recovery` wants one.
 fn find_fatal_command(
     survivors: &[Survivor], recovery: Recovery,
-) -> io::Result<Option<CommandPlace>> {
+) -> io::Result<Option<&CommandPlace>> {
     if !recovery.stops_at_fatal_command {
         return Ok(None);
     }
     // Once the others die at each start, the last replica may never learn that it is committed.
-    let is_not_past = |survivor: &Survivor, fatal: CommandPlace| {
+    let is_not_past = |survivor: &Survivor, fatal: &CommandPlace| {
         survivor.applied_record.survived < fatal.index
-            && survivor.fatal_command.is_none_or(|it| it == fatal)
+            && survivor.fatal_command.as_ref().is_none_or(|it| it == fatal)
     };
-    if let Some(fatal) = survivors.iter().find_map(|survivor| survivor.fatal_command)
+    if let Some(fatal) = survivors.iter().find_map(|survivor| survivor.fatal_command.as_ref())
         && survivors.iter().all(|survivor| is_not_past(survivor, fatal))
     {
         return Ok(Some(fatal));
     }
     let findings = Vec::from_iter(survivors.iter().map(|survivor| {
-        let named = survivor.fatal_command.map_or("none".into(), |command| command.to_string());
+        let named =
+            survivor.fatal_command.as_ref().map_or("none".into(), |command| command.to_string());
         let survived = survivor.applied_record.survived;
         format!("{} names {named}, and has survived entry {survived}", survivor.host_dir.display())
     }));
@@ -266,7 +271,7 @@ impl Survivor {
     }
 
     fn rebuild(
-        &self, snapshot: &Snapshot<SnapshotData>, fatal: Option<CommandPlace>,
+        &self, snapshot: &Snapshot<SnapshotData>, fatal: Option<&CommandPlace>,
         store: &mut dyn DynStore,
     ) -> io::Result<()> {
         // Right after a bootstrap from a backup, the store has no position in the group yet.
@@ -277,7 +282,7 @@ impl Survivor {
         }
         let owners = [self.member_meta.owner(), self.recovery_owner()];
         let position = position.filter(|it| owners.contains(&it.owner));
-        if position.is_some_and(|it| it.last > self.last) {
+        if position.is_some_and(|it| it.is_beyond(self.last)) {
             let dir = self.host_dir.display();
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
@@ -286,13 +291,17 @@ impl Survivor {
         let position = if self.member_meta.check.trust == Trust::Refuted { None } else { position };
         let result = with_large_stack(|| match position {
             Some(position) if position.continues(self.log()?, snapshot.last()) => {
-                self.apply_after(position.last, fatal, store)
+                self.apply_after(position, fatal, store)
             }
             _ => {
                 self.restore(&snapshot.data, |from| {
                     store.restore_for(self.recovery_owner(), from)
                 })?;
-                self.apply_after(snapshot.last(), fatal, store)
+                self.apply_after(
+                    Position::after(self.recovery_owner(), snapshot.last()),
+                    fatal,
+                    store,
+                )
             }
         })?;
         result.map_err(|error| match Error::inside(&error) {
@@ -309,26 +318,33 @@ impl Survivor {
     }
 
     fn apply_after(
-        &self, applied: LogId, fatal: Option<CommandPlace>, store: &mut dyn DynStore,
+        &self, applied: Position, fatal: Option<&CommandPlace>, store: &mut dyn DynStore,
     ) -> io::Result<()> {
         let log = self.log()?;
-        let mut position = Position { owner: self.recovery_owner(), last: applied };
-        'log: for entry in log.entries.iter().skip(applied.index - log.base.index) {
-            let mut place = CommandPlace { index: position.last.index + 1, number: 0 };
+        let owner = self.recovery_owner();
+        let entries = log.entries.iter().skip(applied.last.index - log.base.index);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        'log: for (index, entry) in (applied.last.index + 1..).zip(entries) {
+            let mut number = 0;
             for transition in entry.transitions.iter() {
-                place.number += usize::from(matches!(transition, Transition::Command { .. }));
-                if Some(place) == fatal {
-                    position.last = self.last;
+                let Transition::Command { command, .. } = transition else { continue };
+                number += 1;
+                if fatal.is_some_and(|it| (it.index, it.number) == (index, number)) {
                     break 'log;
                 }
-                if let Transition::Command { command, .. } = transition {
-                    store.apply(command, entry.term)?;
+                if (index, number) > (applied.last.index + 1, applied.commands) {
+                    batch.push((command.clone(), entry.term));
+                    bytes += transition.size();
                 }
             }
-            position.last = LogId { term: entry.term, index: place.index };
-            store.commit(position, false)?;
+            if bytes >= BATCH_BYTES {
+                let position = Position::after(owner, LogId { term: entry.term, index });
+                store.apply_all(&take(&mut batch), position, false)?;
+                bytes = 0;
+            }
         }
-        store.commit(position, true)
+        store.apply_all(&batch, Position::after(owner, self.last), true).map(drop)
     }
 }
 

@@ -16,9 +16,9 @@
 //! A new stream only begins once the previous one is settled, which keeps the commands in order.
 
 use crate::api::config::Config;
-use crate::api::dyn_store::AnyOutcome;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
+use crate::api::store::AnyOutcome;
 use crate::protocol::entry::{StreamID, queued_size};
 use crate::protocol::message::{Forward, Gap, Leadership, Output, PeerMessage};
 use crate::protocol::packet::BATCH_BYTES;

@@ -7,8 +7,8 @@
 //! in a dispute, or too few members are there to hold one, the snapshot goes out all the same,
 //! because a member must be able to catch up. Its state then counts towards no quorum.
 
-use super::ROLLOUT_SPEEDUP;
 use super::result::Reports;
+use super::{REST_FACTOR, ROLLOUT_SPEEDUP};
 use crate::api::config::Config;
 use crate::api::health::{MemberHealth, Phase, ReleaseID};
 use crate::protocol::check::{Accepted, CheckResult, DigestReport, Urgency};
@@ -19,10 +19,6 @@ use crate::protocol::stats::GroupHealth;
 use little_raft::{Index, ReplicaID, Role, Status};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-
-/// After a round, we wait this many times as long as our own digest took, unless somebody is
-/// waiting for the next one. So comparing a large state costs at most 2 % of a core.
-const REST_FACTOR: u32 = 50;
 
 pub(crate) struct ConsistencyCheck {
     own_id: ReplicaID,
@@ -138,9 +134,10 @@ impl ConsistencyCheck {
         match &self.stage {
             Stage::Idle if self.is_due(group, holds_snapshot, now) => {
                 self.stage = Stage::Proposed;
-                self.request = None;
                 self.began_at = Some(now);
-                Some(Transition::ComputeHash)
+                Some(Transition::ComputeHash {
+                    is_requested: self.request.take() == Some(Urgency::Requested),
+                })
             }
             Stage::Collecting(round) => {
                 let Some(result) = self.conclude(round, group, now) else {
@@ -155,7 +152,7 @@ impl ConsistencyCheck {
     }
 
     fn is_due(&self, group: &Group<'_>, holds_snapshot: bool, now: Instant) -> bool {
-        if holds_snapshot || self.request == Some(Urgency::Now) || group.has_verifying_member() {
+        if holds_snapshot || self.request >= Some(Urgency::Now) || group.has_verifying_member() {
             // The members need a moment to tell us that the previous round was enough for them.
             return self.ended_at.is_none_or(|at| now - at >= 3 * self.heartbeat_interval);
         }

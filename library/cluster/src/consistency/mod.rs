@@ -33,3 +33,7 @@ mod result;
 /// During a rollout, rounds come this many times as often, because a bad release gives wrong
 /// answers until the next one. The value is arbitrary.
 pub(crate) const ROLLOUT_SPEEDUP: u32 = 5;
+
+/// After a digest, we wait this many times as long as it took, unless somebody is waiting for the next
+/// one. So reading a large state costs at most 2 % of a core.
+pub(crate) const REST_FACTOR: u32 = 50;

@@ -10,7 +10,7 @@ use crate::protocol::check::{Accepted, CheckMeta, CheckResult, DigestOutcome, Di
 use crate::protocol::check::{Reference, Trust};
 use little_raft::{Index, LogId, ReplicaID};
 use little_raft_codec::StateDigest;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Whether the check lets users see our state.
@@ -22,7 +22,7 @@ pub(crate) enum Verdict {
     Pending,
     /// Our release has another state after this entry than the accepted one.
     Rejected { index: Index },
-    /// A trial has changed our data, so we need a snapshot from this entry or a later one.
+    /// A trial has changed our data, or it was deleted. We need a snapshot from this entry or a later one.
     NeedsRepair { index: Index },
     /// A quorum has another state, and we have to be fenced.
     Outvoted,
@@ -33,6 +33,8 @@ pub(crate) enum Verdict {
 pub(crate) enum Purpose {
     /// If the store is still busy with the previous round, it skips this one.
     Round,
+    /// A round for which the store has to read its data.
+    Requested,
     /// We are on trial, and know what the accepted release had here. We may get no second chance.
     Replay,
 }
@@ -53,6 +55,12 @@ pub(crate) struct DigestVerifier {
     /// The digests that we have asked the store for, by index, until we have compared them.
     comparisons: BTreeMap<Index, Comparison>,
     last_check: Option<LastCheck>,
+    /// The requested rounds that no comparison has covered yet.
+    requested: BTreeSet<Index>,
+    /// Whether the latest scan has contradicted the stored digest.
+    pub(crate) is_damaged: bool,
+    /// Set while our store has no data: the least index at which a snapshot will do.
+    missing: Option<Index>,
     /// In how many rounds in a row the store had no digest. Each of them doubles the interval.
     abstentions: u32,
     /// When we ask the leader for a round. `None` if we need none, so that an idle group stays
@@ -73,6 +81,8 @@ pub(crate) enum Start {
     Resumed(Index),
     /// It loads our snapshot, which no trial has touched. The index is 0 if there is none yet.
     Restored(Index),
+    /// The store was deleted, and our log only begins after this index.
+    Missing(Index),
 }
 
 impl DigestVerifier {
@@ -80,7 +90,7 @@ impl DigestVerifier {
         id: ReplicaID, release: ReleaseID, interval: Option<Duration>, meta: CheckMeta,
         start: Start, last_at_start: LogId,
     ) -> DigestVerifier {
-        let (Start::Resumed(index) | Start::Restored(index)) = start;
+        let (Start::Resumed(index) | Start::Restored(index) | Start::Missing(index)) = start;
         let mut verifier = DigestVerifier {
             id,
             release,
@@ -92,6 +102,9 @@ impl DigestVerifier {
             changed_at: index,
             comparisons: BTreeMap::new(),
             last_check: None,
+            requested: BTreeSet::new(),
+            is_damaged: false,
+            missing: matches!(start, Start::Missing(_)).then_some(index),
             abstentions: 0,
             ask_at: None,
         };
@@ -107,7 +120,7 @@ impl DigestVerifier {
     }
 
     pub(crate) fn verdict(&self) -> Verdict {
-        self.verdict
+        self.missing.map_or(self.verdict, |index| Verdict::NeedsRepair { index })
     }
 
     pub(crate) fn last_check(&self) -> Option<LastCheck> {
@@ -127,7 +140,7 @@ impl DigestVerifier {
     pub(crate) fn snapshot_floor(&self) -> Option<Index> {
         let is_trusted = self.meta.trust >= Trust::Unconfirmed || self.interval.is_none();
         let may_take_snapshots =
-            self.is_accepted() && is_trusted && self.verdict == Verdict::Passed;
+            self.is_accepted() && is_trusted && self.verdict() == Verdict::Passed;
         may_take_snapshots.then_some(self.meta.accepted?.index)
     }
 
@@ -183,6 +196,7 @@ impl DigestVerifier {
     /// The store is going to restore a snapshot, so what we have asked it so far is of no interest.
     pub(crate) fn on_restoring(&mut self, index: Index) {
         self.comparisons.clear();
+        self.missing = None;
         self.changed_at = index;
         if matches!(self.verdict, Verdict::NeedsRepair { .. }) {
             self.verdict = Verdict::Pending;
@@ -202,12 +216,15 @@ impl DigestVerifier {
     /// The store has been given the log up to `id`. Returns whether we need its digest there.
     /// `latest_reference` looks for the last one in our log, which may be far ahead.
     pub(crate) fn on_entry(
-        &mut self, id: LogId, is_round: bool, latest_reference: impl FnOnce() -> Option<Reference>,
+        &mut self, id: LogId, round: Option<Purpose>,
+        latest_reference: impl FnOnce() -> Option<Reference>,
     ) -> Option<Purpose> {
         self.queued = id.index;
+        let is_round = round.is_some();
         if self.interval.is_none() {
             if is_round {
-                self.last_check = Some(LastCheck { index: id.index, agrees: false });
+                self.last_check =
+                    Some(LastCheck { index: id.index, agrees: false, requested: id.index });
             }
             return None;
         }
@@ -234,7 +251,10 @@ impl DigestVerifier {
             return None;
         }
         self.comparisons.insert(id.index, Comparison::default());
-        Some(Purpose::Round)
+        if round == Some(Purpose::Requested) {
+            self.requested.insert(id.index);
+        }
+        round
     }
 
     /// Whether a reference is from the release that is accepted now.
@@ -319,9 +339,12 @@ impl DigestVerifier {
         if has_taken_part && self.verdict == Verdict::Pending {
             self.verdict = Verdict::Passed;
         }
-        let agrees =
-            self.verdict == Verdict::Passed && both.is_some_and(|(own, it)| own.matches(it.digest));
-        self.last_check = Some(LastCheck { index, agrees });
+        let covered = self.requested.extract_if(..=index, |_| true).last();
+        let requested = covered.or(self.last_check.map(|it| it.requested)).unwrap_or(0);
+        let agrees = self.verdict == Verdict::Passed
+            && !self.is_damaged
+            && both.is_some_and(|(own, it)| own.matches(it.digest));
+        self.last_check = Some(LastCheck { index, agrees, requested });
     }
 
     fn judge_release(

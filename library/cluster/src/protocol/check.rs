@@ -66,6 +66,8 @@ pub struct Reference {
 pub(crate) enum Urgency {
     Routine,
     Now,
+    /// The operator wants one now, in which no replica relies on a stored digest.
+    Requested,
 }
 
 /// What a store has said when it was asked for its digest.

@@ -26,7 +26,10 @@ pub enum Transition {
         command: Bytes,
     },
     /// Asks every replica for a digest of its state.
-    ComputeHash,
+    ComputeHash {
+        /// If so, the replicas read their data, rather than rely on a stored digest.
+        is_requested: bool,
+    },
     /// The result of a consistency check, against which each replica verifies its digest.
     VerifyHash(Box<CheckResult>),
     /// The operator accepts a release.
@@ -90,7 +93,7 @@ pub(crate) fn contains<D>(log: &LogUpdate<Transition, D>, id: LogId) -> bool {
 /// The last entry of a stored log that is not just part of a consistency check, or else its base.
 pub(crate) fn last_entry_before_checks<D>(log: &LogUpdate<Transition, D>) -> LogId {
     let is_check =
-        |it: &Transition| matches!(it, Transition::ComputeHash | Transition::VerifyHash(_));
+        |it: &Transition| matches!(it, Transition::ComputeHash { .. } | Transition::VerifyHash(_));
     let offset = log.entries.iter().rposition(|entry| !entry.transitions.iter().all(is_check));
     offset.map_or(log.base, |offset| LogId {
         term: log.entries[offset].term,
@@ -109,5 +112,10 @@ impl Position {
     /// `snapshot`. If not, it needs that snapshot.
     pub(crate) fn continues<D>(self, log: &LogUpdate<Transition, D>, snapshot: LogId) -> bool {
         self.last >= snapshot && contains(log, self.last)
+    }
+
+    /// Whether the store has a command that a log with this last entry lacks.
+    pub(crate) fn is_beyond(self, last: LogId) -> bool {
+        (self.last, self.commands) > (last, 0)
     }
 }

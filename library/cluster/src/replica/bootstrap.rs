@@ -25,6 +25,7 @@ use crate::storage::replica_storage::{ReplicaStorage, cannot_store};
 use crate::util::stack::with_large_stack;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::Ordering::SeqCst;
 
 /// Runs on the caller's thread, so that the replica keeps answering while we verify the backup.
 pub(crate) fn call(shared: &Shared, backup: Option<&Path>) -> Result<(), Error> {
@@ -76,6 +77,7 @@ pub(super) fn rules_out_bootstrap(reason: &NotMemberReason) -> bool {
 pub(super) fn offer_of_store(shared: &Shared, is_restore: bool) -> io::Result<BootstrapOffer> {
     if is_restore {
         shared.state.inspect(|store| store.check_complete())?;
+        shared.has_restored_backup.store(true, SeqCst);
     }
     // This runs on a short-lived thread, so that the allocator can release its temporary copies.
     let digest = with_large_stack(|| {
@@ -99,6 +101,7 @@ pub(super) fn offer_of_backup(shared: &Shared, backup: &SnapshotData) -> Bootstr
 
 /// The store keeps the position `RESTORING` until it gets the new group's first snapshot.
 pub(super) fn load_backup(shared: &Shared, backup: &SnapshotData) -> Result<(), Error> {
+    shared.has_restored_backup.store(true, SeqCst);
     let result = modify(shared, |store| {
         store.commit(Position::RESTORING, true)?;
         backup.restore(&shared.mailbox.meters, IF_CORRUPT, |from| store.restore_backup(from))?;

@@ -5,15 +5,16 @@
 //! [`Driver::end_iteration`]. That is the main loop of this library, so begin there.
 
 use super::apply::applier::{Applier, Event};
+use super::apply::batch::QueuedEntry;
 use super::apply::snapshot_policy::SnapshotPolicy;
 use super::apply::worker::{ApplyWorker, Work};
 use super::leader::Leader;
-use super::lifecycle::Lifecycle;
+use super::lifecycle::{Lifecycle, Stage};
 use super::router::Router;
 use super::shared::Shared;
 use crate::api::error::Error;
-use crate::api::store::Owner;
-use crate::consistency::replica::Verdict;
+use crate::api::store::{Owner, Position};
+use crate::consistency::replica::{Purpose, Verdict};
 use crate::protocol::check::{Accepted, CheckResult, DigestOutcome, Urgency};
 use crate::protocol::entry::{Transition, contains, entry_size};
 use crate::protocol::message::{Leadership, Output, PeerMessage, RaftMessage};
@@ -49,8 +50,8 @@ pub(super) struct Driver {
     snapshot_policy: SnapshotPolicy,
     /// A snapshot that the core has yet to take from us.
     finished: Option<Snapshot<SnapshotData>>,
-    /// Whether the current entry has a `ComputeHash`.
-    is_in_round: bool,
+    /// Set if the current entry has a `ComputeHash`.
+    round: Option<Purpose>,
     /// The index of the snapshot from the leader that the store is restoring.
     installing: Option<Index>,
     applied_file: Option<AppliedFile>,
@@ -81,7 +82,7 @@ impl Driver {
             has_changed: false,
             snapshot_policy: SnapshotPolicy::new(shared.clone()),
             finished: None,
-            is_in_round: false,
+            round: None,
             installing: None,
             applied_file,
             archive: Archive::new(files),
@@ -99,22 +100,28 @@ impl Driver {
     /// stay older than what we showed before the restart. So we make the same calls as the core's
     /// own loop, and it goes on from `get_applied_index`.
     pub(super) fn replay(
-        &mut self, stored: &LogUpdate<Transition, SnapshotData>, resumed: Option<LogId>,
+        &mut self, stored: &LogUpdate<Transition, SnapshotData>, resumed: Option<Position>,
         committed: LogId,
     ) {
         let Some(snapshot) = &stored.snapshot else { return };
-        if let Some(last) = resumed {
+        if let Some(position) = resumed {
             self.snapshot_policy.on_restored(snapshot);
-            self.queued = last;
-            self.worker.push(Work::Resume(last));
+            self.queued = position.last;
+            self.worker.push(Work::Resume(position));
+        } else if self.shared.status.stage() == Stage::Missing {
+            self.snapshot_policy.on_restored(snapshot);
+            self.queued = snapshot.last();
         } else {
             self.queued = snapshot.last();
             self.queue_restore(snapshot.clone());
-            self.queue_digest(false);
+            self.queue_digest(None);
         }
         // `committed` comes from the `applied` file, which may be lost, or older than the start of
         // the log.
-        let committed = if contains(stored, committed) { committed } else { self.queued };
+        let committed = if contains(stored, committed) { committed.index } else { 0 };
+        // An entry that the store has begun is committed too, and nothing else may happen until it is finished.
+        let is_in_entry = resumed.is_some_and(|position| position.commands > 0);
+        let committed = committed.max(self.queued.index + usize::from(is_in_entry));
         for (index, entry) in (stored.first..).zip(&stored.entries) {
             if index <= snapshot.last_included_index {
                 continue;
@@ -122,7 +129,7 @@ impl Driver {
             if index <= self.queued.index {
                 self.snapshot_policy.count_bytes(entry_size(entry));
                 self.snapshot_policy.count_entry();
-            } else if index <= committed.index {
+            } else if index <= committed {
                 for transition in entry.transitions.iter() {
                     self.apply_borrowed(transition);
                 }
@@ -327,6 +334,16 @@ impl Driver {
                     }
                 }
                 Event::Digest { index, outcome, cost } => self.on_digest(index, outcome, cost, now),
+                Event::Scanned { index, outcome, cost, matches } => {
+                    if let Some(matches) = matches {
+                        self.on_digest_checked(matches, now);
+                    }
+                    if let Some(outcome) = outcome {
+                        // If the stored digest is right, the next round needs no scan.
+                        let cost = if matches == Some(true) { Duration::ZERO } else { cost };
+                        self.on_digest(index, outcome, cost, now);
+                    }
+                }
                 Event::Restored(index) if self.installing == Some(index) => {
                     self.router.verifier.on_installed(index);
                     // Until that has been compared, the group is less able to outvote anybody.
@@ -366,6 +383,17 @@ impl Driver {
         }
     }
 
+    fn on_digest_checked(&mut self, matches: bool, now: Instant) {
+        self.router.verifier.is_damaged = !matches;
+        if !matches {
+            self.router.verifier.want_round(now);
+            self.shared.mailbox.logger.warn(
+            "has data that does not match its digest: replace this replica. If all members say so, \
+                 check that `scan` and `digest` compute the same hash",
+        );
+        }
+    }
+
     fn on_check_result(&mut self, result: &CheckResult, now: Instant) {
         self.router.verifier.on_result(result, now);
         self.follow_verifier();
@@ -401,11 +429,9 @@ impl Driver {
     }
 
     /// Queues a digest after the latest entry, if the consistency check needs one there.
-    fn queue_digest(&mut self, is_round: bool) {
+    fn queue_digest(&mut self, round: Option<Purpose>) {
         let latest_reference = || self.shared.log.lock().latest_reference();
-        if let Some(purpose) =
-            self.router.verifier.on_entry(self.queued, is_round, latest_reference)
-        {
+        if let Some(purpose) = self.router.verifier.on_entry(self.queued, round, latest_reference) {
             self.worker.push(Work::Digest(purpose));
         }
     }
@@ -424,8 +450,10 @@ impl Driver {
         self.installing = Some(snapshot.last_included_index);
         self.queue_restore(snapshot.clone());
         for (index, entry) in entries {
-            self.worker
-                .push(Work::Entry(LogId { term: entry.term, index }, entry.transitions.to_vec()));
+            self.worker.push(Work::Entry(QueuedEntry::new(
+                LogId { term: entry.term, index },
+                &entry.transitions,
+            )));
         }
         self.on_snapshot(snapshot);
     }
@@ -606,7 +634,8 @@ impl StateMachine<Transition, SnapshotData> for Driver {
             }
             // A new leader knows nothing of the round that its predecessor may have begun.
             Transition::Noop => self.has_changed = true,
-            Transition::ComputeHash => self.is_in_round = true,
+            Transition::ComputeHash { is_requested: false } => self.round = Some(Purpose::Round),
+            Transition::ComputeHash { is_requested: true } => self.round = Some(Purpose::Requested),
             Transition::VerifyHash(result) => self.on_check_result(result, system::now()),
             &Transition::Accept(release, waiver) => {
                 let index = self.queued.index + 1;
@@ -623,15 +652,15 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.snapshot_policy.count_entry();
         self.worker.finish_entry(self.queued);
         let now = system::now();
-        let is_round = take(&mut self.is_in_round);
-        if is_round {
+        let round = self.round.take();
+        if round.is_some() {
             self.has_changed = false;
             if let Some(leader) = self.router.leader.as_mut().filter(|leader| leader.term() == term)
             {
                 leader.consistency_check.on_compute_hash(index, now);
             }
         }
-        self.queue_digest(is_round);
+        self.queue_digest(round);
         self.handle_events(now);
         self.begin_work(now);
     }
@@ -649,7 +678,7 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.queued = snapshot.last();
         self.is_in_entry = false;
         // If the snapshot overtakes half an entry, we never reach the state that its round is about.
-        self.is_in_round = false;
+        self.round = None;
         self.finished = None;
         self.router.repair = None;
         // All initial members have had the same initial state anyway.
@@ -659,7 +688,7 @@ impl StateMachine<Transition, SnapshotData> for Driver {
             log::info!("{name} installed a snapshot up to index {}", self.queued.index);
         }
         self.queue_restore(snapshot);
-        self.queue_digest(false);
+        self.queue_digest(None);
     }
 
     // The core answers reads in order, so they need no IDs.

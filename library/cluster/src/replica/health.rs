@@ -1,7 +1,7 @@
 //! Works out a replica's [`Health`] on the caller's thread, so that it also works while the replica
 //! is stuck.
 
-use super::lifecycle::{Lifecycle, NEEDS_REPAIR, Stage};
+use super::lifecycle::{IS_MISSING, Lifecycle, NEEDS_REPAIR, Stage};
 use super::shared::Shared;
 use super::status::ReplicaStatus;
 use crate::api::error::{Error, FenceReason, NotMemberReason};
@@ -43,7 +43,7 @@ impl Shared {
             _ if status.commit == 0 => Phase::Joining,
             _ if progress.iter().any(is_loading) => Phase::Loading,
             _ if status.leader.is_none() => Phase::Leaderless,
-            Stage::CatchingUp => Phase::Loading,
+            Stage::CatchingUp | Stage::Missing => Phase::Loading,
             Stage::Current => match lifecycle.verdict {
                 Verdict::Passed => Phase::Serving,
                 Verdict::Pending => Phase::Verifying,
@@ -123,6 +123,7 @@ impl Shared {
             (Phase::Stuck, _) => return self.why_stuck(published.applied, now),
             (_, Stage::NotMember(reason)) => return reason.to_string(),
             (_, Stage::Outdated(reason)) => return Error::Outdated(reason).to_string(),
+            (_, Stage::Missing) => IS_MISSING,
             (Phase::Joining, _) => "it has been admitted, and waits for the leader's snapshot",
             (Phase::Leaderless, _) => {
                 "it hears from no leader: check that a quorum is running and connected"
@@ -144,9 +145,14 @@ impl Shared {
             format!("a write to its log has not returned for {time:.1?}: check the disk")
         } else if self.is_store_stuck(now) {
             let time = self.timers.store_busy_for(now);
+            if let Some(name) = self.timers.command() {
+                return format!(
+                    "`{name}` has not returned for {time:.1?}, after index {applied}: check the disk, and that command's code"
+                );
+            }
             format!(
                 "its store has not got past index {applied} for {time:.1?}: check the disk, and \
-                 look for an `apply`, a `commit` or a read that does not return"
+                 look for an `apply` or a read that does not return"
             )
         } else {
             let code = self.apply_mode.blocking_code();
@@ -164,7 +170,7 @@ impl Shared {
         let is_explained = matches!(phase, Phase::Stuck | Phase::Joining | Phase::Waiting);
         let mut warnings = if is_explained { Vec::new() } else { self.mailbox.logger.recent() };
         warnings.extend(published.snapshot_error.clone());
-        if let Some(command) = published.fatal_command
+        if let Some(command) = &published.fatal_command
             && published.applied < command.index
         {
             warnings.push(format!("died in its previous run while it applied {command}"));

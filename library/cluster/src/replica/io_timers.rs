@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 #[derive(Default)]
 pub(crate) struct IoTimers {
     log: Mutex<LogWrites>,
-    /// Since when a store's thread has been working on its current entry or checkpoint.
+    /// Since when a store's thread has been working on its current batch or checkpoint.
     store_busy_since: Mutex<Option<Instant>>,
+    /// The command that it is in, if that has a name.
+    command: Mutex<Option<&'static str>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -48,6 +50,15 @@ impl IoTimers {
         *self.store_busy_since.lock() = Some(system::now());
         work();
         *self.store_busy_since.lock() = None;
+        self.set_command(None);
+    }
+
+    pub(super) fn set_command(&self, name: Option<&'static str>) {
+        *self.command.lock() = name;
+    }
+
+    pub(super) fn command(&self) -> Option<&'static str> {
+        *self.command.lock()
     }
 
     pub(super) fn store_busy_for(&self, now: Instant) -> Duration {

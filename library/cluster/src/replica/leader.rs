@@ -66,7 +66,7 @@ impl Leader {
             self.proposals.push(transition);
         }
         if self.reconfigurer.take_wants_check() {
-            self.consistency_check.on_request(Urgency::Now);
+            self.consistency_check.on_request(Urgency::Requested);
         }
         let Some(accepted) = accepted else { return };
         let holds_snapshot =

@@ -4,7 +4,7 @@
 //!     NotMember ──► CatchingUp ◄──► Current
 //!                      ▲   │           │
 //!                      │   ▼           │          From any stage: Broken, and Fenced
-//!                     Outdated ◄───────┘
+//!            Missing, Outdated ◄───────┘
 //! ```
 //!
 //! Only `Shared::update_lifecycle` changes it.
@@ -18,6 +18,9 @@ use std::io;
 pub(super) const NEEDS_REPAIR: &str = "a release that was not accepted has changed its data, so it \
                                        fetches that again from a voter with the accepted release. If \
                                        only a learner is left with that, make it a voter";
+
+pub(super) const IS_MISSING: &str = "its store is empty, so it waits for a snapshot from a voter that has \
+                                     the data. If none has, start it with its old store, or restore a backup";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {
@@ -41,6 +44,8 @@ pub(crate) enum Stage {
     /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
     /// that it can read. The core does not notice, and goes on storing, voting and leading.
     Outdated(little_raft_codec::CodecError),
+    /// The store was deleted. As in `Outdated`, we skip the log until a snapshot arrives.
+    Missing,
     /// A change of the store has failed, panicked or been cut short, and the replica is stopping.
     Broken,
     /// This one is final.
@@ -142,7 +147,7 @@ impl Lifecycle {
     pub(super) fn check_readable(&self) -> Result<(), Error> {
         match &self.stage {
             Stage::NotMember(reason) => Err(Error::NotMember(reason.clone())),
-            Stage::CatchingUp => Err(Error::NotCurrent),
+            Stage::CatchingUp | Stage::Missing => Err(Error::NotCurrent),
             Stage::Current => self.check_verdict(),
             Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
             Stage::Broken => Err(Error::Stopped),

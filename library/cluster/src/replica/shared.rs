@@ -2,7 +2,7 @@
 
 use super::apply::mode::ApplyMode;
 use super::io_timers::IoTimers;
-use super::lifecycle::{Lifecycle, NEEDS_REPAIR, Stage};
+use super::lifecycle::{IS_MISSING, Lifecycle, NEEDS_REPAIR, Stage};
 use super::state_lock::StateLock;
 use super::status::StatusWatch;
 use crate::api::address::Address;
@@ -29,6 +29,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 type Stamp = Box<dyn FnMut() -> Option<Bytes> + Send>;
@@ -48,6 +49,8 @@ pub(crate) struct Shared {
     pub(crate) status: StatusWatch,
     pub(super) apply_mode: ApplyMode,
     pub(crate) release: ReleaseID,
+    /// Set from loading a backup until the group's first snapshot reaches the store.
+    pub(super) has_restored_backup: AtomicBool,
     pub(crate) notes: Mutex<Notes>,
     /// These two are the program's, and are called on the replica's thread.
     pub(crate) stamp: Mutex<Option<Stamp>>,
@@ -74,6 +77,7 @@ impl Shared {
         Ok(Shared {
             apply_mode: ApplyMode::of(&*store),
             release: release_of(&config, store.type_name()),
+            has_restored_backup: AtomicBool::new(false),
             seeds: config.check()?,
             notes: Mutex::new(Notes::new(mailbox.id)),
             mailbox,
@@ -112,6 +116,9 @@ impl Shared {
         match verdict {
             Verdict::Rejected { index } => {
                 log::error!("{name} refuses calls: {}", Error::ReleaseRejected { index })
+            }
+            Verdict::NeedsRepair { .. } if self.status.stage() == Stage::Missing => {
+                log::warn!("{name} refuses calls: {IS_MISSING}")
             }
             Verdict::NeedsRepair { .. } => log::warn!("{name} refuses calls: {NEEDS_REPAIR}"),
             Verdict::Passed if !is_release_accepted => log::info!(

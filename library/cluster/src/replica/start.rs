@@ -1,8 +1,9 @@
 //! Starts a replica's thread.
 
+use super::apply::mode::ApplyMode;
 use super::driver::Driver;
 use super::join::{Joined, join_group};
-use super::lifecycle::Lifecycle;
+use super::lifecycle::{Lifecycle, Stage};
 use super::message_bus::MessageBus;
 use super::router::Router;
 use super::shared::Shared;
@@ -11,7 +12,7 @@ use super::status::ReplicaStatus;
 use crate::api::config::{Bootstrap, Config};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::Error;
-use crate::api::store::Owner;
+use crate::api::store::{Owner, Position};
 use crate::consistency::replica::{DigestVerifier, Start};
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
@@ -142,7 +143,7 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
 }
 
 fn new_verifier(
-    shared: &Shared, mut meta: CheckMeta, stored: Option<&Stored>, resumed: Option<LogId>,
+    shared: &Shared, mut meta: CheckMeta, stored: Option<&Stored>, resumed: Option<Position>,
 ) -> DigestVerifier {
     let Shared { release, config, mailbox, .. } = shared;
     if stored.is_some() {
@@ -153,9 +154,11 @@ fn new_verifier(
             waiver: None,
         });
     }
+    let snapshot = stored.and_then(snapshot_end).unwrap_or_default().index;
     let start = match resumed {
-        Some(last) => Start::Resumed(last.index),
-        None => Start::Restored(stored.and_then(snapshot_end).unwrap_or_default().index),
+        Some(position) => Start::Resumed(position.last.index),
+        None if shared.status.stage() == Stage::Missing => Start::Missing(snapshot),
+        None => Start::Restored(snapshot),
     };
     let last = stored.map(last_entry).unwrap_or_default();
     DigestVerifier::new(mailbox.id, *release, config.consistency_check_interval, meta, start, last)
@@ -176,10 +179,11 @@ fn open_crash_marker(
     CrashMarker::open(dir, watched)
 }
 
-/// Returns the entry after which the store can go on without restoring a snapshot.
+/// Returns the position from which the store can go on without restoring a snapshot. If it needs one from a
+/// peer, we enter [`Stage::Missing`].
 fn resume_point(
     shared: &Shared, owner: Owner, stored: Option<&Stored>,
-) -> io::Result<Option<LogId>> {
+) -> io::Result<Option<Position>> {
     let refuse =
         |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.mailbox.logger.name())));
     let position = shared.state.inspect(|store| store.position())?;
@@ -188,10 +192,12 @@ fn resume_point(
         let text = "was given the store of another group: start it with its own, or with a new one";
         return refuse(ErrorKind::InvalidInput, text);
     }
+    // A store has our position without an entry while it restores a snapshot.
+    let is_empty = position.is_none_or(|it| it == Position::after(owner, LogId::default()));
     // We don't trust the store of a replica that we replace, because damage to it may be why it was
     // replaced.
     let position = position.filter(|it| it.owner == owner);
-    if position.is_some_and(|it| it.last > stored.map(last_entry).unwrap_or_default()) {
+    if position.is_some_and(|it| it.is_beyond(stored.map(last_entry).unwrap_or_default())) {
         let text = "has a log that is older than its store: put the current directory back, or \
                     replace this replica";
         return refuse(ErrorKind::InvalidData, text);
@@ -200,8 +206,12 @@ fn resume_point(
         return Ok(None);
     };
     match position {
-        Some(position) if position.continues(log, snapshot.last()) => Ok(Some(position.last)),
+        Some(position) if position.continues(log, snapshot.last()) => Ok(Some(position)),
         _ if snapshot.data.has_bytes() => Ok(None),
+        _ if is_empty && shared.apply_mode == ApplyMode::Background => {
+            shared.enter(Stage::Missing);
+            Ok(None)
+        }
         _ => refuse(ErrorKind::InvalidData, shared.apply_mode.missing_state_error()),
     }
 }

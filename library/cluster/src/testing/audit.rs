@@ -274,8 +274,7 @@ impl Mistake {
 }
 
 fn apply(store: &mut dyn DynStore, Recorded { term, command }: &Recorded) -> StoreResult<()> {
-    store.apply(command, *term)?;
-    Ok(store.commit(Position::NOWHERE, false)?)
+    Ok(store.apply_all(&[(command.clone(), *term)], Position::NOWHERE, false).map(drop)?)
 }
 
 fn restore(store: &mut dyn DynStore, saved: &SnapshotData) -> StoreResult<()> {

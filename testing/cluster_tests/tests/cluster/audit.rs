@@ -2,7 +2,7 @@
 
 use crate::consistency::{JobCommand, Jobs};
 use little_raft_cluster::testing::TestCluster;
-use little_raft_cluster::{Position, SnapshotWriter, State, Store, StoreResult, Term};
+use little_raft_cluster::{Batch, Position, SnapshotWriter, State, Store, StoreResult};
 use parking_lot::Mutex;
 use petgraph::stable_graph::StableGraph;
 use serde::{Deserialize, Serialize};
@@ -166,12 +166,16 @@ impl Store for Set {
     type Command = Edit;
     type Outcome = ();
 
-    fn apply(&mut self, edit: Edit, _: Term) -> StoreResult<()> {
-        match edit {
-            Edit::Add(key) => self.keys.lock().insert(key),
-            Edit::Remove(key) => self.keys.lock().remove(&key),
-        };
-        self.cached_size = self.keys.lock().len();
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        let commit = batch.for_each(|edit, _| {
+            match edit {
+                Edit::Add(key) => self.keys.lock().insert(key),
+                Edit::Remove(key) => self.keys.lock().remove(&key),
+            };
+            self.cached_size = self.keys.lock().len();
+            Ok(())
+        })?;
+        *self.position.lock() = Some(commit.position);
         Ok(())
     }
 
@@ -193,11 +197,6 @@ impl Store for Set {
         if self.quirk != Quirk::ForgetsItsCache {
             self.cached_size = self.keys.lock().len();
         }
-        Ok(())
-    }
-
-    fn commit(&mut self, position: Position, _: bool) -> StoreResult<()> {
-        *self.position.lock() = Some(position);
         Ok(())
     }
 

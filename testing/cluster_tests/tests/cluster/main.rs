@@ -6,6 +6,7 @@ mod backups;
 mod bootstrap;
 mod bootstrap_call;
 mod calls;
+mod commits;
 mod consistency;
 mod endpoints;
 mod failures;

@@ -1,10 +1,9 @@
 //! Upgrades to a release that has the same types, but may have another rule.
 
 use crate::support::*;
+use little_raft_cluster::StoreResult;
 use little_raft_cluster::health::Phase;
-use little_raft_cluster::{
-    Error, Handle, Position, SnapshotWriter, State, Store, StoreResult, Term,
-};
+use little_raft_cluster::{Batch, Error, Handle, Position, SnapshotWriter, State, Store};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::io::Read;
@@ -32,13 +31,19 @@ impl Store for Account {
     type Command = u64;
     type Outcome = u64;
 
-    fn apply(&mut self, amount: u64, _: Term) -> StoreResult<u64> {
-        self.balance += match self.release {
-            Release::Original | Release::Rebuilt => amount - 1,
-            Release::HigherFee => amount - 2,
-            Release::Panics => panic!("this release has no deposits"),
-        };
-        Ok(self.balance)
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        let commit = batch.for_each(|amount, _| {
+            self.balance += match self.release {
+                Release::Original | Release::Rebuilt => amount - 1,
+                Release::HigherFee => amount - 2,
+                Release::Panics => panic!("this release has no deposits"),
+            };
+            Ok(self.balance)
+        })?;
+        if let Some(disk) = &self.disk {
+            *disk.lock() = (self.balance, Some(commit.position));
+        }
+        Ok(())
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -50,13 +55,6 @@ impl Store for Account {
         let mut bytes = [0; 8];
         from.read_exact(&mut bytes)?;
         self.balance = u64::from_le_bytes(bytes);
-        Ok(())
-    }
-
-    fn commit(&mut self, position: Position, _: bool) -> StoreResult<()> {
-        if let Some(disk) = &self.disk {
-            *disk.lock() = (self.balance, Some(position));
-        }
         Ok(())
     }
 

@@ -1,13 +1,14 @@
 //! A store for the tests, which they can watch, hold up and break.
 
 use crate::support::*;
-use little_raft_cluster::{Handle, Position, SnapshotWriter, Store, StoreResult, Term};
+use little_raft_cluster::{Batch, Handle, Position, SnapshotWriter, Store, StoreResult};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Read;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 type Table = BTreeMap<usize, String>;
 
@@ -48,7 +49,7 @@ impl Method {
         self.calls.load(SeqCst)
     }
 
-    fn pass(&self) -> StoreResult<()> {
+    pub(crate) fn pass(&self) -> StoreResult<()> {
         self.calls.fetch_add(1, SeqCst);
         drop(self.gate.lock());
         assert!(!self.panics.swap(false, SeqCst), "the store has a bug");
@@ -84,10 +85,18 @@ impl Store for Rows {
     type Command = String;
     type Outcome = usize;
 
-    fn apply(&mut self, text: String, _: Term) -> StoreResult<usize> {
-        self.table.insert(self.len(), text);
-        self.machine.apply.pass()?;
-        Ok(self.len())
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        let commit = batch.for_each(|text, _| {
+            self.table.insert(self.len(), text);
+            self.machine.apply.pass()?;
+            Ok(self.len())
+        })?;
+        self.position = self.machine.keeps_position.then_some(commit.position);
+        if commit.sync && self.machine.keeps_position {
+            self.machine.sync.pass()?;
+            *self.machine.disk.lock() = (self.table.clone(), self.position);
+        }
+        Ok(())
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -108,15 +117,6 @@ impl Store for Rows {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
         self.table = postcard::from_bytes(&bytes)?;
-        Ok(())
-    }
-
-    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
-        self.position = self.machine.keeps_position.then_some(position);
-        if sync && self.machine.keeps_position {
-            self.machine.sync.pass()?;
-            *self.machine.disk.lock() = (self.table.clone(), self.position);
-        }
         Ok(())
     }
 

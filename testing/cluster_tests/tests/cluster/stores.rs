@@ -50,8 +50,11 @@ fn a_store_with_a_position_needs_no_snapshot_and_only_repeats_what_it_has_lost()
     let machine = group.machine(1);
     let at_bootstrap = (machine.snapshot.calls(), machine.restore.calls());
     write_and_compact(&replica);
+    let synced = machine.disk.lock().clone();
     replica.submit("row".into()).wait().unwrap();
     drop(replica);
+    // A clean stop makes the store durable, which a crash would not have.
+    *machine.disk.lock() = synced;
     assert_eq!(machine.open_stores.load(SeqCst), 0);
     assert_eq!(rows_at(&group.start(1)), 3);
     assert_eq!((machine.snapshot.calls(), machine.restore.calls()), at_bootstrap);
@@ -205,16 +208,67 @@ fn a_store_that_does_not_go_with_the_log_is_refused_and_left_alone() {
     *old_copy.disk.lock() = group.machine(1).disk.lock().clone();
     write_and_compact(&replica);
     drop(replica);
-    for (machine, kind) in [
-        (other.machine(1), ErrorKind::InvalidInput),
-        (&old_copy, ErrorKind::InvalidData),
-        (&Machine::new(true), ErrorKind::InvalidData),
-    ] {
+    for (machine, kind) in
+        [(other.machine(1), ErrorKind::InvalidInput), (&old_copy, ErrorKind::InvalidData)]
+    {
         let before = machine.disk.lock().clone();
         assert_eq!(group.disks.try_start(1, machine.open()).unwrap_err().kind(), kind);
         assert_eq!(*machine.disk.lock(), before);
     }
     assert_eq!(rows_at(&group.start(1)), 4);
+}
+
+#[test]
+fn a_deleted_store_is_fetched_again_while_its_replica_keeps_its_vote() {
+    let group = Group::new(2, 0, true);
+    let [first, second] = group.bootstrap();
+    write_and_compact(&second);
+    second.submit("row".into()).wait().unwrap();
+    let id = second.id();
+    drop(second);
+    let empty = Machine::new(true);
+    let gate = group.machine(1).snapshot.gate.lock();
+    let second = group.disks.try_start(2, empty.open()).unwrap();
+    assert_eq!(first.submit("row".into()).wait(), Ok(4));
+    assert_eq!(second.read_stale(Rows::len), Err(Error::NotCurrent));
+    assert_eq!(empty.apply.calls(), 0);
+    drop(gate);
+    assert_eq!((rows_at(&second), second.id()), (4, id));
+}
+
+#[test]
+fn a_replica_waits_if_no_member_has_the_data_of_its_deleted_store() {
+    let group = Group::new(1, 0, true);
+    let [replica] = group.bootstrap();
+    write_and_compact(&replica);
+    replica.submit("row".into()).wait().unwrap();
+    drop(replica);
+    let empty = Machine::new(true);
+    let replica = group.disks.try_start(1, empty.open()).unwrap();
+    wait_for_status(&replica, |status| status.leader.is_some() && status.applied == status.commit);
+    assert!(replica.health().reason.contains("its store is empty"));
+    assert_eq!(replica.submit("row".into()).wait(), Err(Error::NotCurrent));
+    drop(replica);
+    assert_eq!(*empty.disk.lock(), Default::default());
+    assert_eq!(rows_at(&group.start(1)), 3);
+}
+
+#[test]
+fn each_initial_member_loads_a_backup_once() {
+    let old = Group::new(1, 0, true);
+    let [replica] = old.bootstrap();
+    replica.submit("row".into()).wait().unwrap();
+    let file = old.disks.dir(1).with_file_name("backup");
+    replica.write_backup(&file).unwrap();
+    let mut group = Group::new(3, 0, true);
+    group.disks.config = group.disks.config.clone().restoring();
+    group.disks.config.snapshot_bytes = usize::MAX;
+    for id in 1..=3 {
+        backup::restore(&file, &mut group.machine(id).open()).unwrap();
+    }
+    for (id, replica) in (1..).zip(&group.bootstrap::<3>()) {
+        assert_eq!((rows_at(replica), group.machine(id).restore.calls()), (1, 1));
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::os::dice::chance;
 use crate::os::scheduler::{Report, count, is_alive};
 use little_raft_cluster::storage::write_atomically;
 use little_raft_cluster::store::Scan;
-use little_raft_cluster::{Handle, Position, SnapshotWriter, State, Store, StoreResult, Term};
+use little_raft_cluster::{Batch, Handle, Position, SnapshotWriter, State, Store, StoreResult};
 use little_raft_codec::structure::mix;
 use little_raft_system::{files, thread};
 use little_raft_testkit::{Simulation, outside, random, simulate, simulate_store};
@@ -101,8 +101,14 @@ impl Store for Database {
     type Command = ();
     type Outcome = Account;
 
-    fn apply(&mut self, (): (), _: Term) -> StoreResult<Account> {
-        Ok(self.account.deposit(self.has_new_fee))
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        let commit = batch.for_each(|(), _| Ok(self.account.deposit(self.has_new_fee)))?;
+        self.position = self.is_durable.then_some(commit.position);
+        if self.is_durable && (commit.sync || chance(0.1)) {
+            let bytes = [self.account.to_bytes(), commit.position.to_bytes()].concat();
+            write_atomically(Path::new(FILE), |file, _| file.write_all(&bytes))?;
+        }
+        Ok(())
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -116,15 +122,6 @@ impl Store for Database {
             count("repaired stores");
         }
         self.account = Account::read(from)?;
-        Ok(())
-    }
-
-    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
-        self.position = self.is_durable.then_some(position);
-        if self.is_durable && (sync || chance(0.1)) {
-            let bytes = [self.account.to_bytes(), position.to_bytes()].concat();
-            write_atomically(Path::new(FILE), |file, _| file.write_all(&bytes))?;
-        }
         Ok(())
     }
 

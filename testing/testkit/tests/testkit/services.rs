@@ -1,12 +1,13 @@
 //! One release.
 
-use little_raft_cluster::{Error, Handle, SnapshotWriter, State, Store, StoreResult, Term};
+use little_raft_cluster::{Batch, Error, Handle, SnapshotWriter, State, Store, StoreResult};
 use little_raft_testkit::{Simulation, block_on, outside, simulate, simulate_store, unique_id};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 use std::io::Read;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::UNIX_EPOCH;
 
 /// A `HashMap` must not keep a seed from repeating.
@@ -174,14 +175,17 @@ impl Store for Counter {
     type Command = u64;
     type Outcome = u64;
 
-    fn apply(&mut self, amount: u64, _: Term) -> StoreResult<u64> {
-        self.calls_since_start += 1;
-        let before = self.value.fetch_add(amount, Relaxed);
-        Ok(if self.mistake == Some(Mistake::OutcomeIsNotStored) {
-            self.calls_since_start
-        } else {
-            before
-        })
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        batch.for_each(|amount, _| {
+            self.calls_since_start += 1;
+            let before = self.value.fetch_add(amount, Relaxed);
+            Ok(if self.mistake == Some(Mistake::OutcomeIsNotStored) {
+                self.calls_since_start
+            } else {
+                before
+            })
+        })?;
+        Ok(())
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

@@ -6,36 +6,41 @@
 //! have to wait for. Allocators keep memory by thread, so this lets each copy reuse the memory of
 //! the one before.
 
+use super::batch::{LogBatch, NextEntry, QueuedEntry};
 use super::mode::ApplyMode;
 use super::snapshot_policy::Taken;
-use crate::api::dyn_store::{AnyOutcome, DynStore};
+use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, to_io};
 use crate::api::progress::SnapshotTask;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
-use crate::api::store::{Owner, Position, outdated};
+use crate::api::store::{AnyOutcome, Owner, Position, outdated};
+use crate::consistency::REST_FACTOR;
 use crate::consistency::replica::Purpose;
 use crate::protocol::check::DigestOutcome;
 use crate::protocol::entry::{StreamID, Transition, snapshot_at};
+use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use crate::replica::lifecycle::Stage;
 use crate::replica::shared::{Shared, message_of};
-use crate::storage::crash_marker::{CommandPlace, CrashMarker};
+use crate::storage::crash_marker::CrashMarker;
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::util::stack::STACK_BYTES;
 use crossbeam_channel::Sender;
-use little_raft::{Index, LogId, Membership, Snapshot, Term};
+use little_raft::{Index, LogId, Membership, Snapshot};
 use little_raft_codec::StateDigest;
 use little_raft_system as system;
 use little_raft_system::simulator::{Observation, observe, simulator};
-use little_raft_system::sync::Latch;
+use little_raft_system::sync::{Latch, Mutex};
 use little_raft_system::thread::{self, JoinHandle};
 use std::io;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// The least time between two routine checks of a stored digest. The value is arbitrary.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(600);
 
 /// What the applier tells the replica's thread, in the order in which it happened.
 pub(crate) enum Event {
@@ -47,6 +52,9 @@ pub(crate) enum Event {
     SnapshotForFollower(Taken, Arc<Membership>),
     /// The result of [`Applier::compute_digest`], and how long it took.
     Digest { index: Index, outcome: DigestOutcome, cost: Duration },
+    /// The same, from a scan. It has no `outcome` if the stored digest was reported already. If the store
+    /// has both, we learn whether that `matches` its data.
+    Scanned { index: Index, outcome: Option<DigestOutcome>, cost: Duration, matches: Option<bool> },
     /// The store has restored the snapshot that ends at this index.
     Restored(Index),
 }
@@ -65,13 +73,24 @@ pub(crate) struct Applier {
     /// How many commands of the next entry we have begun.
     commands_begun: usize,
     crash_marker: Option<CrashMarker>,
+    /// How long the store took to commit the latest batch.
+    commit_time: Duration,
     /// The outcomes of the commands that we have applied since we last settled our calls.
     outcomes: Vec<(StreamID, AnyOutcome)>,
     snapshot_thread: Option<JoinHandle>,
     follower_thread: Option<JoinHandle>,
     digest_thread: Option<JoinHandle>,
-    is_digesting: Arc<AtomicBool>,
+    scans: Arc<Mutex<Scans>>,
     has_begun_snapshot: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Scans {
+    is_running: bool,
+    /// If so, the consistency check gets a scan's result in the place of the stored digest.
+    doubts_digest: bool,
+    /// When we check the stored digest again without being asked.
+    next_at: Option<Instant>,
 }
 
 impl Applier {
@@ -88,11 +107,12 @@ impl Applier {
             last_at_start,
             commands_begun: 0,
             crash_marker,
+            commit_time: Duration::ZERO,
             outcomes: Vec::new(),
             snapshot_thread: None,
             follower_thread: None,
             digest_thread: None,
-            is_digesting: Arc::default(),
+            scans: Arc::default(),
             has_begun_snapshot: false,
         }
     }
@@ -105,45 +125,67 @@ impl Applier {
         let _ = self.events.send(event);
     }
 
-    /// Continues with a store that has everything up to `last`.
-    pub(crate) fn resume(&mut self, last: LogId) {
+    /// Continues with a store that has everything up to this position.
+    pub(crate) fn resume(&mut self, position: Position) {
         self.send(Event::Durable);
-        self.finish_entry(last);
+        self.advance_to(position.last, position.commands);
     }
 
-    /// Applies a whole entry, and commits it before any reader gets in.
-    pub(crate) fn apply_entry(&mut self, id: LogId, transitions: &[Transition]) {
-        self.apply(transitions, id.term, Some(Position { owner: self.owner, last: id }));
-        self.finish_entry(id);
+    /// Applies `first` and the entries behind it, and commits them before any reader gets in. Returns the
+    /// entry with which the next batch has to begin, if we have taken one that we did not finish.
+    pub(super) fn apply_batch(
+        &mut self, first: QueuedEntry, next_entry: NextEntry<'_>,
+    ) -> Option<QueuedEntry> {
+        if !self.is_applying() {
+            self.finish_entry(first.id);
+            return None;
+        }
+        let shared = self.shared.clone();
+        let mut marker = self.crash_marker.take();
+        let start =
+            Position { owner: self.owner, last: self.applied, commands: self.commands_begun };
+        let mut batch =
+            LogBatch::new(&shared, start, first, next_entry, self.commit_time, marker.as_mut());
+        let result = self.modify(|_, store| store.apply(&mut batch));
+        if result.is_ok() {
+            self.commit_time = batch.on_committed();
+            self.outcomes.append(&mut batch.outcomes);
+        }
+        let end = batch.position;
+        let unfinished = batch.entry.take();
+        drop(batch);
+        self.crash_marker = marker;
+        self.check_applied(result);
+        self.advance_to(end.last, end.commands);
+        unfinished
     }
 
     /// Applies a part of an entry. That will do for a `State`, which needs no term and no commit.
     pub(crate) fn apply_to_value(&mut self, transition: &Transition) {
-        self.apply(std::slice::from_ref(transition), Term::default(), None);
-    }
-
-    fn apply(&mut self, transitions: &[Transition], term: Term, position: Option<Position>) {
-        let has_commands = transitions.iter().any(|it| matches!(it, Transition::Command { .. }));
-        if !(has_commands || position.is_some()) || !self.is_applying() {
+        let Transition::Command { stream, command } = transition else { return };
+        if !self.is_applying() {
             return;
         }
         let index = self.applied.index + 1;
         self.shared.state.begin(index);
         let result = self.modify(|applier, store| {
-            for transition in transitions {
-                if let Transition::Command { stream, command } = transition {
-                    applier.commands_begun += 1;
-                    if let Some(crash_marker) = &mut applier.crash_marker {
-                        crash_marker.begin(CommandPlace { index, number: applier.commands_begun });
-                    }
-                    let outcome = store.apply(command, term)?;
-                    let number = applier.commands_begun;
-                    observe(Observation::Outcome { index, number, command, outcome: &*outcome });
-                    applier.outcomes.push((*stream, outcome));
-                }
+            applier.commands_begun += 1;
+            let number = applier.commands_begun;
+            if let Some(crash_marker) = &mut applier.crash_marker {
+                crash_marker.begin_command(index, number, "");
             }
-            position.map_or(Ok(()), |position| store.commit(position, false))
+            if let Some(outcome) =
+                store.apply_all(&[(command.clone(), 0)], Position::NOWHERE, false)?
+            {
+                observe(Observation::Outcome { index, number, command, outcome: &*outcome });
+                applier.outcomes.push((*stream, outcome));
+            }
+            Ok(())
         });
+        self.check_applied(result);
+    }
+
+    fn check_applied(&mut self, result: io::Result<()>) {
         self.check(result, "apply the log");
         if let Some(crash_marker) = &mut self.crash_marker
             && self.shared.status.stage() != Stage::Broken
@@ -179,7 +221,7 @@ impl Applier {
         })
     }
 
-    /// The commands that were applied before the trouble still get their outcomes.
+    /// The commands that a `State` has applied before the trouble still get their outcomes.
     fn stop_applying(&mut self, stage: Stage) {
         let outcomes = take(&mut self.outcomes);
         self.shared.update_calls(|calls, wakers| calls.writes.on_outcomes(outcomes, wakers));
@@ -187,14 +229,19 @@ impl Applier {
     }
 
     pub(crate) fn finish_entry(&mut self, id: LogId) {
+        self.advance_to(id, 0);
+    }
+
+    /// The store has the entries up to `id`, and this many commands of the next one.
+    fn advance_to(&mut self, id: LogId, commands: usize) {
         self.applied = id;
-        self.commands_begun = 0;
+        self.commands_begun = commands;
         // A broken store skips the rest of the log, and has not got past anything.
         if self.crash_marker.is_some() && self.is_applying() {
             self.crash_marker =
                 self.crash_marker.take().and_then(|crash_marker| crash_marker.advance(id.index));
         }
-        if simulator().is_some() && self.is_applying() {
+        if simulator().is_some() && commands == 0 && self.is_applying() {
             self.shared
                 .state
                 .inspect(|store| observe(Observation::Applied { index: id.index, store }));
@@ -240,10 +287,13 @@ impl Applier {
             shared.enter(Stage::CatchingUp);
         }
         shared.state.begin(last.index);
-        let result =
+        let result = if self.has_restored(snapshot) {
+            Ok(())
+        } else {
             snapshot.data.restore(&shared.mailbox.meters, "replace this replica", |from| {
                 self.modify(|applier, store| store.restore_for(applier.owner, from))
-            });
+            })
+        };
         // Only now do we know that the store has not overlooked an error of its reader.
         let result = result.and_then(|()| self.checkpoint(last));
         if self.check(result, "restore a snapshot").is_some() {
@@ -255,18 +305,34 @@ impl Applier {
         self.finish_entry(last);
     }
 
+    /// Whether this is the group's initial state, and the store has just that from a backup.
+    fn has_restored(&self, snapshot: &Snapshot<SnapshotData>) -> bool {
+        let Shared { has_restored_backup, apply_mode, state, mailbox, .. } = &*self.shared;
+        if !has_restored_backup.swap(false, SeqCst)
+            || snapshot.last() != ORIGIN
+            || *apply_mode == ApplyMode::Inline
+        {
+            return false;
+        }
+        let writer = state.inspect(|store| store.snapshot());
+        let own = writer.and_then(|writer| writer.checksum(&|| mailbox.should_halt()));
+        own.is_ok_and(|own| own == (snapshot.data.size, snapshot.data.checksum))
+    }
+
     /// Asks the store to become durable, and returns whether it is able to.
     fn checkpoint(&mut self, last: LogId) -> io::Result<bool> {
         if self.shared.apply_mode == ApplyMode::Inline {
             return Ok(false);
         }
-        let position = Position { owner: self.owner, last };
+        let position = Position::after(self.owner, last);
         let committed = self.modify(|_, store| {
             store.commit(position, true)?;
             store.committed()
         })?;
         if committed.is_some_and(|committed| committed != position) {
-            return Err(io::Error::other("`committed` must return what `commit` was given last"));
+            return Err(io::Error::other(
+                "`committed` must return the position of the latest batch, even if that was empty",
+            ));
         }
         if committed.is_some() {
             self.send(Event::Durable);
@@ -333,33 +399,58 @@ impl Applier {
 
     /// Computes the digest for the consistency check. We must be between two entries.
     pub(crate) fn compute_digest(&mut self, purpose: Purpose) {
+        // If this digest rejects a release, our store may be the only one that is still right. So it
+        // must never replay these entries under that release.
+        let is_ready = self.is_applying() && self.make_durable().is_some();
         let index = self.applied.index;
-        let is_busy = purpose == Purpose::Round && self.is_digesting.load(SeqCst);
-        // If this digest rejects a release, our store may be the only one that is still right. So it must
-        // never replay these entries under that release.
-        let is_ready = !is_busy && self.is_applying() && self.make_durable().is_some();
         let began = system::now();
-        let event = move |outcome| Event::Digest { index, outcome, cost: system::now() - began };
-        if !is_ready {
+        let event = |outcome| Event::Digest { index, outcome, cost: system::now() - began };
+        let result = is_ready.then(|| self.shared.state.inspect(|store| store.digest()));
+        let Some(stored) = result.and_then(|result| self.check(result, "compute its digest"))
+        else {
             return self.send(event(DigestOutcome::Skipped));
+        };
+        self.scans.lock().doubts_digest |= purpose == Purpose::Requested;
+        let Scans { is_running, doubts_digest, next_at } = *self.scans.lock();
+        match stored {
+            Some(digest) if !doubts_digest => {
+                self.send(event(DigestOutcome::Computed(digest.into())));
+                if !is_running && next_at.is_none_or(|at| began >= at) {
+                    self.scan(stored, None);
+                }
+            }
+            _ if is_running && purpose != Purpose::Replay => {
+                self.send(event(DigestOutcome::Skipped))
+            }
+            _ => self.scan(stored, Some(purpose)),
         }
-        let result = self.shared.state.inspect(|store| store.digest());
-        match self.check(result, "compute its digest") {
-            None => return self.send(event(DigestOutcome::Skipped)),
-            Some(Some(digest)) => return self.send(event(DigestOutcome::Computed(digest.into()))),
-            Some(None) => {}
-        }
+    }
+
+    /// Hashes all data in the background. Without a `purpose`, that only checks the `stored` digest.
+    fn scan(&mut self, stored: Option<u64>, purpose: Option<Purpose>) {
         join(self.digest_thread.take());
-        self.is_digesting.store(true, SeqCst);
-        let is_digesting = self.is_digesting.clone();
+        self.scans.lock().is_running = true;
+        let index = self.applied.index;
+        let began = system::now();
+        let stored = stored.map(StateDigest::from);
+        let scans = self.scans.clone();
         let shared = self.shared.clone();
         self.digest_thread = self.in_background(
             "raft digest",
             |store| store.scan(),
             |shared, scan| scan.map(|scan| scan.run(&|| shared.mailbox.should_halt())).transpose(),
             move |result| {
-                is_digesting.store(false, SeqCst);
-                event(outcome_of_scan(&shared, purpose, result))
+                let cost = system::now() - began;
+                let outcome = outcome_of_scan(&shared, purpose, result.map(|it| it.or(stored)));
+                let matches = stored.zip(outcome.digest()).map(|(stored, it)| stored.matches(it));
+                let mut scans = scans.lock();
+                scans.is_running = false;
+                scans.next_at = Some(system::now() + MIN_SCAN_INTERVAL.max(cost * REST_FACTOR));
+                // A scan that began before a request does not answer it.
+                if let Some(matches) = matches.filter(|matches| !matches || purpose.is_some()) {
+                    scans.doubts_digest = !matches;
+                }
+                Event::Scanned { index, outcome: purpose.map(|_| outcome), cost, matches }
             },
         );
     }
@@ -478,12 +569,12 @@ fn failure(shared: &Shared, error: io::Error) -> Taken {
 }
 
 fn outcome_of_scan(
-    shared: &Shared, purpose: Purpose, result: io::Result<Option<StateDigest>>,
+    shared: &Shared, purpose: Option<Purpose>, result: io::Result<Option<StateDigest>>,
 ) -> DigestOutcome {
     match result {
         Ok(digest) => return digest.map_or(DigestOutcome::NoDigest, DigestOutcome::Computed),
         Err(_) if shared.mailbox.should_halt() => {}
-        Err(error) if purpose == Purpose::Replay => {
+        Err(error) if purpose == Some(Purpose::Replay) => {
             shared.fail(io::Error::other(format!("cannot verify its new release: {error}")))
         }
         Err(error) => shared.mailbox.logger.warn(&format!("cannot compute its digest: {error}")),

@@ -43,8 +43,8 @@ impl ApplyMode {
         match self {
             ApplyMode::Inline => "has lost its snapshot: replace this replica",
             ApplyMode::Background => {
-                "has no snapshot, and its store is new, an old copy or another replica's: start it \
-                 with the right store, or replace this replica"
+                "has no snapshot, and its store is an old copy or another replica's: start it \
+                 with the right store, or with an empty one"
             }
         }
     }

@@ -8,10 +8,12 @@
 //! still locked a while after a clone has begun, its applier moves to a thread too, for good.
 
 use super::applier::Applier;
+use super::batch::QueuedEntry;
 use super::mode::ApplyMode;
 use crate::api::snapshot_writer::Encoder;
+use crate::api::store::Position;
 use crate::consistency::replica::Purpose;
-use crate::protocol::entry::{ENTRY_BYTES, Transition};
+use crate::protocol::entry::Transition;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::util::stack::STACK_BYTES;
@@ -60,8 +62,8 @@ struct Backlog {
 }
 
 pub(crate) enum Work {
-    Resume(LogId),
-    Entry(LogId, Vec<Transition>),
+    Resume(Position),
+    Entry(QueuedEntry),
     Restore(Snapshot<SnapshotData>),
     Digest(Purpose),
     Snapshot(Encoder),
@@ -100,7 +102,9 @@ impl ApplyWorker {
     pub(crate) fn finish_entry(&mut self, id: LogId) {
         match &mut self.background {
             None => self.run_inline(|applier| applier.finish_entry(id)),
-            Some(background) => background.queue.push(Work::Entry(id, take(&mut background.entry))),
+            Some(background) => background
+                .queue
+                .push(Work::Entry(QueuedEntry::new(id, &take(&mut background.entry)))),
         }
     }
 
@@ -154,6 +158,12 @@ fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
             // A restore may take as long as it likes, so we show its progress rather than time it.
             match work {
                 Work::Restore(_) => work.run(applier),
+                Work::Entry(first) => shared.timers.time_store(|| {
+                    if let Some(unfinished) = applier.apply_batch(first, &mut || queue.pop_entry())
+                    {
+                        queue.put_back(unfinished);
+                    }
+                }),
                 _ => shared.timers.time_store(|| work.run(applier)),
             }
             // The replica has a new status to publish, and may have room for more.
@@ -166,8 +176,12 @@ fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
 impl Work {
     fn run(self, applier: &mut Applier) {
         match self {
-            Work::Resume(last) => applier.resume(last),
-            Work::Entry(id, transitions) => applier.apply_entry(id, &transitions),
+            Work::Resume(position) => applier.resume(position),
+            Work::Entry(mut entry) => {
+                while let Some(unfinished) = applier.apply_batch(entry, &mut || None) {
+                    entry = unfinished;
+                }
+            }
             Work::Restore(snapshot) => applier.restore(&snapshot),
             Work::Digest(purpose) => applier.compute_digest(purpose),
             Work::Snapshot(encoder) => applier.snapshot(encoder),
@@ -181,7 +195,7 @@ impl Work {
             | Work::Digest(_)
             | Work::Snapshot(_)
             | Work::SnapshotForFollower(_) => 0,
-            Work::Entry(_, all) => ENTRY_BYTES + all.iter().map(Transition::size).sum::<usize>(),
+            Work::Entry(entry) => entry.size,
             // Otherwise a slow store could pile up snapshots, each of which keeps its file.
             Work::Restore(_) => MAX_QUEUED_BYTES.get(),
         }
@@ -206,6 +220,27 @@ impl Queue {
         let work = backlog.work.pop_front()?;
         backlog.bytes -= work.size();
         Some(work)
+    }
+
+    /// Takes the next piece of work if it is an entry.
+    fn pop_entry(&self) -> Option<QueuedEntry> {
+        let mut backlog = self.backlog.lock();
+        match backlog.work.pop_front()? {
+            Work::Entry(entry) => {
+                backlog.bytes -= entry.size;
+                Some(entry)
+            }
+            other => {
+                backlog.work.push_front(other);
+                None
+            }
+        }
+    }
+
+    fn put_back(&self, entry: QueuedEntry) {
+        let mut backlog = self.backlog.lock();
+        backlog.bytes += entry.size;
+        backlog.work.push_front(Work::Entry(entry));
     }
 }
 

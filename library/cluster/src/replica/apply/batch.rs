@@ -1,0 +1,156 @@
+//! Group commit: the entries that are waiting for a store share one of its transactions.
+
+use crate::api::store::{AnyOutcome, CommandSource, Commit, Position};
+use crate::protocol::entry::{ENTRY_BYTES, StreamID, Transition};
+use crate::replica::shared::Shared;
+use crate::storage::crash_marker::CrashMarker;
+use bytes::Bytes;
+use little_raft::{LogId, Term};
+use little_raft_system as system;
+use little_raft_system::Limit;
+use little_raft_system::simulator::{Observation, observe};
+use std::time::{Duration, Instant};
+
+/// A batch takes no further entry once it has this many bytes. The value is arbitrary.
+const MAX_BYTES: Limit = Limit::new("bytes in a commit", 4 << 20, 512);
+
+/// Readers and the first callers wait for the whole batch. So it goes on for as long as the previous commit
+/// took, within these bounds.
+const MIN_TIME: Duration = Duration::from_millis(2);
+const MAX_TIME: Duration = Duration::from_millis(200);
+
+/// What a store needs of an entry.
+pub(crate) struct QueuedEntry {
+    pub(super) id: LogId,
+    pub(super) size: usize,
+    commands: Vec<(StreamID, Bytes)>,
+}
+
+impl QueuedEntry {
+    pub(crate) fn new(id: LogId, transitions: &[Transition]) -> QueuedEntry {
+        let mut commands = Vec::new();
+        for transition in transitions {
+            if let Transition::Command { stream, command } = transition {
+                commands.push((*stream, command.clone()));
+            }
+        }
+        let size = ENTRY_BYTES + transitions.iter().map(Transition::size).sum::<usize>();
+        QueuedEntry { id, size, commands }
+    }
+}
+
+/// Returns the next entry, if one is waiting and nothing else has to happen before it.
+pub(super) type NextEntry<'a> = &'a mut dyn FnMut() -> Option<QueuedEntry>;
+
+pub(super) struct LogBatch<'a> {
+    shared: &'a Shared,
+    next_entry: NextEntry<'a>,
+    time_limit: Duration,
+    began_at: Option<Instant>,
+    bytes: usize,
+    crash_marker: Option<&'a mut CrashMarker>,
+    /// It counts the commands that have returned.
+    pub(super) position: Position,
+    /// The entry after `position`, until we are through with it.
+    pub(super) entry: Option<QueuedEntry>,
+    pub(super) outcomes: Vec<(StreamID, AnyOutcome)>,
+    /// Set from the last command until the store has committed.
+    committing_since: Option<Instant>,
+}
+
+impl<'a> LogBatch<'a> {
+    pub(super) fn new(
+        shared: &'a Shared, position: Position, first: QueuedEntry, next_entry: NextEntry<'a>,
+        commit_time: Duration, crash_marker: Option<&'a mut CrashMarker>,
+    ) -> LogBatch<'a> {
+        LogBatch {
+            shared,
+            next_entry,
+            time_limit: commit_time.clamp(MIN_TIME, MAX_TIME),
+            began_at: None,
+            bytes: 0,
+            crash_marker,
+            position,
+            entry: Some(first),
+            outcomes: Vec::new(),
+            committing_since: None,
+        }
+    }
+
+    /// Returns how long the commit took.
+    pub(super) fn on_committed(&mut self) -> Duration {
+        self.committing_since.take().map_or(Duration::ZERO, |since| system::now() - since)
+    }
+
+    fn mark_command(&mut self, name: &str) {
+        if let Some(marker) = &mut self.crash_marker {
+            marker.begin_command(self.position.last.index + 1, self.position.commands + 1, name);
+        }
+    }
+}
+
+impl CommandSource for LogBatch<'_> {
+    fn next(&mut self) -> Option<(Bytes, Term)> {
+        let began_at = *self.began_at.get_or_insert_with(system::now);
+        loop {
+            let QueuedEntry { id, size, ref commands } = *self.entry.as_ref()?;
+            let is_suspect = self.crash_marker.as_ref().is_some_and(|it| it.is_suspect(id.index));
+            if let Some((_, command)) = commands.get(self.position.commands).cloned() {
+                if is_suspect && !self.outcomes.is_empty() {
+                    return None;
+                }
+                self.shared.state.begin(id.index);
+                self.mark_command("");
+                return Some((command, id.term));
+            }
+            self.position = Position::after(self.position.owner, id);
+            self.bytes += size;
+            let is_full =
+                self.bytes >= MAX_BYTES.get() || system::now() - began_at >= self.time_limit;
+            self.entry = if is_full || is_suspect { None } else { (self.next_entry)() };
+        }
+    }
+
+    fn on_name(&mut self, name: &'static str) {
+        self.shared.timers.set_command(Some(name));
+        self.mark_command(name);
+    }
+
+    fn on_outcome(&mut self, outcome: AnyOutcome) {
+        self.shared.timers.set_command(None);
+        let entry = self.entry.as_ref().expect("`next` has returned one of its commands");
+        let (stream, command) = &entry.commands[self.position.commands];
+        self.position.commands += 1;
+        let number = self.position.commands;
+        observe(Observation::Outcome {
+            index: entry.id.index,
+            number,
+            command,
+            outcome: &*outcome,
+        });
+        self.outcomes.push((*stream, outcome));
+    }
+
+    fn finish(&mut self) -> Commit {
+        if let Some(marker) = self.crash_marker.as_mut().filter(|_| self.outcomes.len() > 1) {
+            marker.begin_commit(self.position.last.index);
+        }
+        self.committing_since = Some(system::now());
+        Commit { position: self.position, sync: false }
+    }
+}
+
+// A commit can fail or panic while nothing is watched. Recording that now saves the operator a restart.
+impl Drop for LogBatch<'_> {
+    fn drop(&mut self) {
+        let index = self.position.last.index;
+        if self.committing_since.is_some()
+            && !self.outcomes.is_empty()
+            && !self.crash_marker.as_ref().is_some_and(|marker| marker.is_set())
+            && let Some(dir) = &self.shared.dir
+            && let Some(mut marker) = CrashMarker::open(dir, index..=index)
+        {
+            marker.begin_commit(index);
+        }
+    }
+}
