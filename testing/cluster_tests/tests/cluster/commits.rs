@@ -155,7 +155,7 @@ fn fail_a_commit(disks: &Disks) -> Keys {
 fn a_failed_commit_is_not_acknowledged_and_the_restart_blames_the_right_command() {
     let disks = quiet_disks(1);
     let store = fail_a_commit(&disks);
-    let fatal = inspect(disks.dir(1)).unwrap()["main"].fatal_command.clone().unwrap();
+    let fatal = inspect(disks.dir(1), "main").unwrap().unwrap().fatal_command.unwrap();
     assert_eq!((fatal.number, fatal.name.as_deref()), (2, Some("insert")));
     let recovery = Recovery::from_quorum().before_fatal_command();
     let recovered = recover([disks.dir(1)], "main", recovery, |_| Ok(store)).unwrap();
