@@ -16,6 +16,7 @@ use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, encode};
 use little_raft_system::files;
 use little_raft_testkit::engine::preempt_soon;
+use std::cell::Cell;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,6 +37,11 @@ macro_rules! for_release {
 }
 
 pub(crate) use for_release;
+
+thread_local! {
+    /// How long each commit takes, apart from its fsyncs.
+    pub(crate) static COMMIT_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
 
 pub(crate) struct Database {
     group: GroupID,
@@ -110,6 +116,9 @@ impl Database {
             self.position.is_some_and(|it| !it.is_in_group()) && position.is_in_group();
         if is_joining && is_alive() && scenario().machines().contains(&machine()) {
             audit::begin_for(machine(), self.group);
+        }
+        if !COMMIT_TIME.get().is_zero() {
+            scheduler::sleep(COMMIT_TIME.get());
         }
         self.position = Some(position);
         if sync || chance(0.1) { Ok(self.save()?) } else { Ok(()) }

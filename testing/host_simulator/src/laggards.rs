@@ -1,12 +1,13 @@
 //! The situations in which a replica comes back after the others have compacted their logs. Random
 //! faults seldom get all their steps right. `rules` and the audits do most of the checking.
 
+use crate::database::store_dir;
 use crate::history::MISTAKES;
 use crate::os::dice::{self, chance};
 use crate::os::disk::{self, Call};
 use crate::os::network;
 use crate::os::scheduler::{self, MachineID, Time, check, count, now};
-use crate::scenario::scenario;
+use crate::scenario::{DATA, scenario};
 use crate::service::{expect, expect_repair, expect_service};
 use crate::situations::{
     SPARE, add_spare, any_follower, keep_writing, leader_of, make_leader_of_all,
@@ -17,6 +18,7 @@ use crate::{audit, logs, program, replicas, rules};
 use little_raft_cluster::error::FenceReason;
 use little_raft_testkit::engine::faults::trap;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 /// A log reaches back to the snapshot before the latest, so this takes two.
@@ -191,5 +193,29 @@ pub(crate) fn torn_writes() {
             trap(laggard, Some(Call::Write), 0, move || audit::begin(laggard));
             time_of_write(laggard);
         }
+    }
+}
+
+/// One or two replicas lose their stores, but not their logs. The third has to serve them.
+pub(crate) fn deleted_stores() {
+    for _ in 0..3 {
+        compact(&[1, 2, 3]);
+        let victims = BTreeSet::from([dice::within(1..=3), dice::within(1..=3)]);
+        for &machine in &victims {
+            count("deleted stores");
+            switch_off(machine);
+            let file = store_dir(Path::new(DATA), 0).join("data");
+            disk::with(machine, |disk| disk.volume.remove(&file)).expect("it has been durable");
+            logs::with(0, |logs| logs.without_store.insert(machine));
+            switch_on(machine);
+        }
+        for _ in 0..dice::within(0..6) {
+            scheduler::sleep(dice::up_to(dice::up_to(seconds(3))));
+            let machine = dice::within(1..=3);
+            switch_off(machine);
+            switch_on(machine);
+        }
+        expect_service(&BTreeSet::new());
+        logs::with(0, |logs| logs.without_store.clear());
     }
 }

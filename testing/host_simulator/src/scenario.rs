@@ -42,6 +42,10 @@ pub enum Situation {
     HungFollowerDisk,
     /// The leader's store hangs. Within 30 s, another replica leads.
     HungLeaderStore,
+    /// A store's commit takes 100 ms. Of 400 writes a second, 99 % take less than five commits.
+    SlowCommits,
+    /// Stores are deleted, and fetched again while their processes keep getting killed.
+    DeletedStores,
     /// The leader's snapshot has a flipped bit, and a new replica joins all the same.
     CorruptSnapshot,
     /// A replica is started with the store of another group, and refuses it.
@@ -203,7 +207,8 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
     use Situation::*;
     let mut scenario = Scenario::usual();
     // The first is always the same,  and the others take as long as dozens of runs.
-    let left_out = [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart, LargeWrites];
+    let left_out =
+        [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart, LargeWrites, SlowCommits];
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
     // These are cheap, and reach rules that little else does.
@@ -348,6 +353,7 @@ impl Scenario {
                 self.kind = one_of([Kind::PlainStore, Kind::DurableStore])
             }
             Situation::CorruptSnapshot | Situation::DivergedLeader => self.spares = 1,
+            Situation::SlowCommits | Situation::DeletedStores => self.kind = Kind::DurableStore,
             Situation::ForeignStore => {
                 self.kind = Kind::DurableStore;
                 self.groups = 2;

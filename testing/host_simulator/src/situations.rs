@@ -2,6 +2,7 @@
 //! with three healthy hosts that have the default timeouts, and checks the promised figure.
 
 use crate::clients::AnyClient;
+use crate::database::COMMIT_TIME;
 use crate::history::{self, DURABLE};
 use crate::ledger::{FATAL_FROM, HANGS_ON};
 use crate::logs;
@@ -16,7 +17,9 @@ use crate::service::{expect, expect_service};
 use crate::{audit, laggards, stories};
 use little_raft::Term;
 use little_raft_cluster::health::Phase;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 const IN_TIME: &str = "trouble costs what we promise";
@@ -41,6 +44,8 @@ pub(crate) fn play(situation: Situation) {
         Situation::HungLeaderDisk => hung_leader_disk(),
         Situation::HungFollowerDisk => hung_follower_disk(),
         Situation::HungLeaderStore => hung_leader_store(),
+        Situation::SlowCommits => slow_commits(),
+        Situation::DeletedStores => laggards::deleted_stores(),
         Situation::CorruptSnapshot => corrupt_snapshot(),
         Situation::ForeignStore => mistakes::swap_stores(),
         Situation::LateRequests => late_requests(),
@@ -431,4 +436,28 @@ fn rolling_restart() {
         let led = (0..groups).filter(|group| leader_of(*group) == machine).count();
         check!(100 * led <= 40 * groups, IN_TIME, "m{machine} leads {led} of {groups} groups");
     }
+}
+
+/// The writes don't wait for each other, and go on for long enough to meet a consistency check.
+fn slow_commits() {
+    const WRITES: usize = 2400;
+    COMMIT_TIME.set(millis(100));
+    let times = Rc::new(RefCell::new(Vec::new()));
+    for _ in 0..WRITES {
+        let times = times.clone();
+        program::call(dice::within(1..=3), 0, "client", move |client| {
+            let began = now();
+            if client.write_one() {
+                times.borrow_mut().push(now() - began);
+            }
+        });
+        scheduler::sleep(seconds(1) / 400);
+    }
+    scheduler::sleep(seconds(1));
+    let mut times = times.take();
+    check!(times.len() == WRITES, IN_TIME, "only {} of {WRITES} writes succeed", times.len());
+    times.sort();
+    let p99 = times[WRITES * 99 / 100];
+    trace!("99 % of the writes take at most {p99:?}");
+    check!(p99 < 5 * COMMIT_TIME.take(), IN_TIME, "1 % of the writes take {p99:?} or more");
 }

@@ -191,6 +191,16 @@ fn a_replica_refuses_the_store_of_another_group() {
 }
 
 #[test]
+fn a_store_whose_commit_takes_100_ms_serves_400_writes_a_second() {
+    survive(Situation::SlowCommits, 1);
+}
+
+#[test]
+fn deleted_stores_are_fetched_again_in_spite_of_crashes() {
+    survive(Situation::DeletedStores, 4);
+}
+
+#[test]
 fn a_request_that_arrives_in_a_later_term_is_ignored() {
     survive(Situation::LateRequests, 2);
 }
