@@ -1,7 +1,8 @@
 //! Writes, reads, and work at the leader.
 
 use crate::support::{Cluster, make_leader, wait_for};
-use little_raft_methods::{CallError, Consistency, Error, Host, OrStop, Replicated};
+use little_raft_cluster::backup;
+use little_raft_methods::{CallError, Consistency, Error, Host, OrStop, Replicated, ServiceStore};
 use little_raft_methods::{replicated, should_yield, term, yield_to_writes};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -75,6 +76,10 @@ impl Log {
             thread::yield_now();
         }
         IS_ENDLESS.store(false, SeqCst);
+    }
+
+    pub fn fail_in_write(&mut self) {
+        self.fail();
     }
 
     pub fn fail(&self) {
@@ -217,6 +222,19 @@ fn nothing_sees_the_state_after_the_machine_has_failed_in_a_read() {
     assert_eq!(node.client().with_consistency(Consistency::Stale).count().wait(), Err(stopped));
     let error = node.wait_until_stopped().unwrap_err().to_string();
     assert!(error.contains("the disk is gone"), "{error}");
+}
+
+#[test]
+fn a_method_that_stops_its_node_at_each_start_is_named() {
+    let cluster = Cluster::new(1);
+    cluster.start::<Log>(0).client().fail_in_write().wait().unwrap_err();
+    let host = Host::open(cluster.path(0), "test", &cluster.config.seeds[0]).unwrap();
+    let mut config = cluster.config.clone();
+    config.release = Some(std::any::type_name::<Log>().into());
+    let store = ServiceStore::<Log>::open(host.dir().join("state/main")).unwrap();
+    host.start("main", config, store).and_then(|it| it.wait_until_stopped()).unwrap_err();
+    let found = backup::inspect(cluster.path(0), "main").unwrap().unwrap();
+    assert!(found.fatal_command.unwrap().to_string().contains("`fail_in_write`"));
 }
 
 #[test]
