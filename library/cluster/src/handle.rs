@@ -315,9 +315,13 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// As for [`backup::write`](crate::backup::write). If the replica cannot be [read](Self::read),
-    /// the error [contains](io::Error::downcast) that [`Error`].
+    /// or its release is [not accepted](Error::ReleaseNotAccepted), the error
+    /// [contains](io::Error::downcast) that [`Error`].
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
         let writer = self.read(S::snapshot).wait().map_err(io::Error::other)?.map_err(to_io)?;
+        if !self.health().is_release_accepted {
+            return Err(io::Error::other(Error::ReleaseNotAccepted));
+        }
         write_from(file.as_ref(), writer, &self.shared.mailbox.meters)
     }
 

@@ -111,9 +111,15 @@ impl dyn DynStore {
 
     /// Its digest or the result of its scan, which runs on this thread.
     pub(crate) fn digest_or_scan(&self) -> io::Result<Option<StateDigest>> {
+        self.digest_unless(&|| false)
+    }
+
+    pub(crate) fn digest_unless(
+        &self, is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<Option<StateDigest>> {
         match self.digest()? {
             Some(digest) => Ok(Some(digest.into())),
-            None => self.scan()?.map(|scan| scan.run(&|| false)).transpose(),
+            None => self.scan()?.map(|scan| scan.run(is_cancelled)).transpose(),
         }
     }
 

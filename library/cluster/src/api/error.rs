@@ -42,7 +42,7 @@ pub enum Error {
     /// [accepted](crate::Config::release) one, here or at another replica.
     #[allow(missing_docs)]
     ReleaseRejected { index: little_raft::Index },
-    /// This replica takes no snapshot until its release is [accepted](crate::Config::release).
+    /// This replica writes no snapshot or backup until its release is [accepted](crate::Config::release).
     ReleaseNotAccepted,
     /// The replica has stopped. [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped)
     /// says why.
@@ -207,7 +207,8 @@ impl fmt::Display for Error {
                 );
             }
             Error::ReleaseNotAccepted => {
-                "a new release takes no snapshot until all members run it: finish the rollout"
+                "a new release writes no snapshot or backup until all members run it: finish the \
+                 rollout, or use a member that still has the previous release"
             }
             Error::Stopped => "the replica has stopped: ask another one",
             Error::Unserializable(reason) => {

@@ -24,6 +24,7 @@ use little_raft::{LogId, LogUpdate, Membership, Snapshot};
 use std::io::{self, ErrorKind, Read};
 use std::mem::take;
 use std::path::{Path, PathBuf};
+use std::ptr;
 
 /// We commit about this much of the log at a time. The value is arbitrary.
 const BATCH_BYTES: usize = 1 << 20;
@@ -117,8 +118,9 @@ pub fn recover<S: Store>(
     let winner = elect(&survivors, group, recovery)?;
     let fatal = find_fatal_command(&survivors, recovery)?;
     let snapshot = winner.snapshot()?;
-    let mut state = open(&winner.host_dir).map_err(to_io)?;
-    winner.rebuild(&snapshot, fatal, &mut state)?;
+    let source = choose_store(winner, &snapshot, &survivors);
+    let mut state = open(&source.host_dir).map_err(to_io)?;
+    winner.rebuild(source, &snapshot, fatal, &mut state)?;
     Ok(Recovered { state, last: winner.last })
 }
 
@@ -156,6 +158,20 @@ fn elect<'a>(
         check_quorum(newest, survivors)?;
     }
     Ok(newest)
+}
+
+/// Returns the replica to whose store we apply the winner's log. That is the winner itself, unless a
+/// release on trial may have changed its store, and its snapshot cannot replace that.
+fn choose_store<'a>(
+    winner: &'a Survivor, snapshot: &Snapshot<SnapshotData>, survivors: &'a [Survivor],
+) -> &'a Survivor {
+    if winner.trust() >= Trust::Unconfirmed || snapshot.data.has_bytes() {
+        return winner;
+    }
+    let base = winner.log.as_ref().map_or(0, |log| log.base.index);
+    let is_better =
+        |it: &&Survivor| it.trust() > winner.trust() && it.applied_record.survived >= base;
+    survivors.iter().filter(is_better).max_by_key(|it| it.trust()).unwrap_or(winner)
 }
 
 /// Returns the command to stop at, if `recovery` wants one.
@@ -270,27 +286,39 @@ impl Survivor {
         data.restore(&Meters::default(), "use another replica", restore)
     }
 
+    fn trust(&self) -> Trust {
+        self.member_meta.check.trust
+    }
+
+    /// Brings the store of `source` to the end of our log.
     fn rebuild(
-        &self, snapshot: &Snapshot<SnapshotData>, fatal: Option<&CommandPlace>,
+        &self, source: &Survivor, snapshot: &Snapshot<SnapshotData>, fatal: Option<&CommandPlace>,
         store: &mut dyn DynStore,
     ) -> io::Result<()> {
         // Right after a bootstrap from a backup, the store has no position in the group yet.
         let position = store.position()?.filter(|position| position.is_in_group());
         if position.is_some_and(|it| it.owner.group != self.member_meta.owner().group) {
-            let text = format!("the store of {} belongs to another group", self.host_dir.display());
+            let text =
+                format!("the store of {} belongs to another group", source.host_dir.display());
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
-        let owners = [self.member_meta.owner(), self.recovery_owner()];
+        let owners = [source.member_meta.owner(), self.recovery_owner()];
         let position = position.filter(|it| owners.contains(&it.owner));
         if position.is_some_and(|it| it.is_beyond(self.last)) {
             let dir = self.host_dir.display();
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        // A release that was rejected has changed this store, so only a snapshot can help.
-        let position = if self.member_meta.check.trust == Trust::Refuted { None } else { position };
+        // No release on trial has touched the snapshot.
+        let least_trust = if snapshot.data.has_bytes() {
+            Trust::Unconfirmed
+        } else {
+            Trust::Doubtful { after: 0 }
+        };
+        let position = if source.trust() >= least_trust { position } else { None };
+        let start = if ptr::eq(self, source) { snapshot.last() } else { self.log()?.base };
         let result = with_large_stack(|| match position {
-            Some(position) if position.continues(self.log()?, snapshot.last()) => {
+            Some(position) if position.continues(self.log()?, start) => {
                 self.apply_after(position, fatal, store)
             }
             _ => {

@@ -58,6 +58,8 @@ pub(crate) struct Group<'a> {
     pub(crate) status: &'a Status,
     pub(crate) health: &'a GroupHealth,
     pub(crate) accepted: Accepted,
+    /// Whether a member's store needs a snapshot, although its log does not.
+    pub(crate) needs_repair: &'a dyn Fn(ReplicaID) -> bool,
 }
 
 impl ConsistencyCheck {
@@ -166,7 +168,9 @@ impl ConsistencyCheck {
     }
 
     fn conclude(&self, round: &Round, group: &Group<'_>, now: Instant) -> Option<CheckResult> {
-        let has_answered = |id| round.reports.contains_key(&id) || group.awaits_snapshot(id);
+        let cannot_answer =
+            |id| group.awaits_snapshot(id) || group.health.phase_of(id) == Phase::Stuck;
+        let has_answered = |id| round.reports.contains_key(&id) || cannot_answer(id);
         if !has_answered(self.own_id) || !group.status.membership.reached_by_quorum(has_answered) {
             return None;
         }
@@ -224,6 +228,7 @@ impl Group<'_> {
     fn awaits_snapshot(&self, id: ReplicaID) -> bool {
         let Role::Leader { peers, .. } = &self.status.role else { return false };
         peers.get(&id).is_some_and(|peer| peer.snapshot_sent_at.is_some())
+            || (self.needs_repair)(id)
     }
 
     fn has_verifying_member(&self) -> bool {

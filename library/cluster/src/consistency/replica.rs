@@ -52,6 +52,8 @@ pub(crate) struct DigestVerifier {
     /// The last entry that the store has been given, and the last that has changed it.
     queued: Index,
     changed_at: Index,
+    /// The entry after which our state began in this run.
+    started_at: Index,
     /// The digests that we have asked the store for, by index, until we have compared them.
     comparisons: BTreeMap<Index, Comparison>,
     last_check: Option<LastCheck>,
@@ -85,12 +87,19 @@ pub(crate) enum Start {
     Missing(Index),
 }
 
+impl Start {
+    pub(crate) fn index(&self) -> Index {
+        let (Start::Resumed(index) | Start::Restored(index) | Start::Missing(index)) = self;
+        *index
+    }
+}
+
 impl DigestVerifier {
     pub(crate) fn new(
         id: ReplicaID, release: ReleaseID, interval: Option<Duration>, meta: CheckMeta,
         start: Start, last_at_start: LogId,
     ) -> DigestVerifier {
-        let (Start::Resumed(index) | Start::Restored(index) | Start::Missing(index)) = start;
+        let index = start.index();
         let mut verifier = DigestVerifier {
             id,
             release,
@@ -100,6 +109,7 @@ impl DigestVerifier {
             last_at_start,
             queued: index,
             changed_at: index,
+            started_at: index,
             comparisons: BTreeMap::new(),
             last_check: None,
             requested: BTreeSet::new(),
@@ -109,7 +119,12 @@ impl DigestVerifier {
             ask_at: None,
         };
         if let Start::Restored(after) = start {
-            verifier.raise_trust(Trust::Doubtful { after });
+            let has_no_earlier_entries = meta.accepted.is_some_and(|it| after >= it.index);
+            verifier.raise_trust(if has_no_earlier_entries {
+                Trust::Unconfirmed
+            } else {
+                Trust::Doubtful { after }
+            });
         }
         verifier.reconsider();
         verifier
@@ -348,13 +363,19 @@ impl DigestVerifier {
     }
 
     fn judge_release(
-        &mut self, index: Index, both: Option<(StateDigest, Reference)>, is_rejected: bool,
+        &mut self, index: Index, both: Option<(StateDigest, Reference)>, mut is_rejected: bool,
     ) {
         match both {
             Some((own, reference)) if own.matches_in_order(reference.digest) => {
                 self.raise_trust(Trust::Doubtful { after: 0 });
             }
-            Some(_) => self.meta.trust = Trust::Refuted,
+            Some((_, reference)) => {
+                is_rejected = true;
+                // Otherwise our data may be the best there is, and this release only misreads it.
+                if self.meta.trust < reference.trust && self.changed_at > self.started_at {
+                    self.meta.trust = Trust::Refuted;
+                }
+            }
             None => {}
         }
         let is_first = !matches!(self.verdict, Verdict::Rejected { .. });
@@ -395,17 +416,22 @@ impl DigestVerifier {
         };
     }
 
-    /// Whether the next release could replay commands that no reference covers, if we stop now.
-    pub(crate) fn has_unchecked_changes(&self, logged: Option<Reference>) -> bool {
+    /// Records the state that the next release has to arrive at. We only call `compute` if the state has
+    /// changed since the latest reference.
+    pub(crate) fn on_stop(
+        &mut self, logged: Option<Reference>,
+        compute: impl FnOnce() -> Option<(Index, StateDigest)>,
+    ) {
+        if self.interval.is_none() || self.snapshot_floor().is_none() {
+            return;
+        }
         let mut known = logged.iter().chain(&self.meta.at_stop);
-        self.interval.is_some()
-            && self.snapshot_floor().is_some()
-            && !known.any(|it| it.index >= self.changed_at && self.binds(it))
-    }
-
-    pub(crate) fn on_stop(&mut self, index: Index, digest: StateDigest) {
-        let trust = self.meta.trust.min(Trust::Unconfirmed);
-        self.meta.at_stop = Some(Reference { index, release: self.release, digest, trust });
+        let current = known.find(|it| it.index >= self.changed_at && self.binds(it));
+        let current = current.map(|it| (it.index.max(self.queued), it.digest));
+        if let Some((index, digest)) = current.or_else(compute) {
+            let trust = self.meta.trust.min(Trust::Unconfirmed);
+            self.meta.at_stop = Some(Reference { index, release: self.release, digest, trust });
+        }
     }
 
     /// Schedules a request for a round, for example because the state has been changed or loaded.

@@ -79,16 +79,21 @@ impl<'a> Reports<'a> {
         &self, accepted: Accepted, successor: Option<ReleaseID>, is_complete: bool,
     ) -> CheckResult {
         let best = most_trusted(self.of(accepted.release).filter(|it| it.trust > Trust::Refuted));
-        let candidates = digests(best.iter().copied());
-        // If nobody has a better state, even a doubtful one is what the group has to go on with.
-        let is_best_of_all = is_complete
-            && self.by_id.values().all(|it| best.iter().all(|best| rank(it) <= rank(best)));
-        let trust =
-            if is_best_of_all { Some(Trust::Unconfirmed) } else { best.first().map(|it| rank(it)) };
-        let reference = self
-            .confirmed(accepted.release)
-            .or_else(|| self.reference(accepted.release, &candidates, trust?));
-        let is_disputed = reference.is_none() && !candidates.is_empty();
+        let candidates = digests(best);
+        let agreed = self.reference(accepted.release, &candidates, Trust::Unconfirmed);
+        let reference =
+            self.confirmed(accepted.release).or_else(|| self.weigh(agreed?, is_complete));
+        let is_in_conflict = reference.is_none() && agreed.is_none() && !candidates.is_empty();
+        let mut participants = self.by_id.clone();
+        if agreed.is_some() && reference.is_none() {
+            // These have to wait until the replica with the better state has come back from its trial too.
+            participants.retain(|_, it| it.release != accepted.release);
+        }
+        // All have gone back after `accept-release`, but not all have their old data back.
+        let is_split = successor.is_some_and(|it| {
+            it != accepted.release && !accepted.is_on_trial(it) && self.differs(it, None)
+        });
+        let is_disputed = is_in_conflict || is_split;
         let releases = BTreeSet::from_iter(self.by_id.values().map(|report| report.release));
         let on_trial = releases.into_iter().filter(|release| accepted.is_on_trial(*release));
         // In a dispute, we cannot tell what the accepted release does, so no rollout may go on.
@@ -96,6 +101,7 @@ impl<'a> Reports<'a> {
             Vec::from_iter(on_trial.filter(|it| is_disputed || self.differs(*it, reference)));
         let successor = successor.filter(|release| {
             is_complete
+                && !self.by_id.is_empty()
                 && self.by_id.values().all(|it| it.release == *release)
                 && !self.differs(*release, None)
         });
@@ -105,10 +111,26 @@ impl<'a> Reports<'a> {
             round: self.round,
             reference: successor.map_or(reference, reference_of),
             is_disputed,
-            participants: self.by_id.keys().copied().collect(),
+            participants: participants.into_keys().collect(),
             rejected,
             accepted: successor,
         }
+    }
+
+    /// Says how far a reference without a quorum can be trusted. It is `None` if a replica differs whose
+    /// state has been on trial for a shorter time.
+    fn weigh(&self, reference: Reference, is_complete: bool) -> Option<Reference> {
+        let best_rank = |agrees| {
+            let is_included = |it: &&DigestReport| {
+                it.outcome
+                    .digest()
+                    .is_some_and(|it| it.matches_in_order(reference.digest) == agrees)
+            };
+            self.by_id.values().filter(is_included).map(rank).max()
+        };
+        let trust = best_rank(true).filter(|trust| Some(*trust) >= best_rank(false))?;
+        // If nobody has a better state, even a doubtful one is what the group has to go on with.
+        Some(Reference { trust: if is_complete { Trust::Unconfirmed } else { trust }, ..reference })
     }
 
     /// Whether anything speaks against a release. Its replicas have switched to it at different

@@ -108,6 +108,9 @@ impl Driver {
             self.snapshot_policy.on_restored(snapshot);
             self.queued = position.last;
             self.worker.push(Work::Resume(position));
+            if position.commands == 0 {
+                self.queue_digest(None);
+            }
         } else if self.shared.status.stage() == Stage::Missing {
             self.snapshot_policy.on_restored(snapshot);
             self.queued = snapshot.last();
@@ -302,13 +305,7 @@ impl Driver {
         let mut answers = Output::default();
         if let Some(leader) = &mut self.router.leader {
             let addresses = self.router.bus.local_member.addresses();
-            leader.on_status(
-                status,
-                addresses,
-                self.router.verifier.meta().accepted,
-                now,
-                &mut answers,
-            );
+            leader.on_status(status, addresses, &self.router.monitor, now, &mut answers);
         }
         answers
     }
@@ -482,13 +479,9 @@ impl Driver {
     fn close_store(&mut self) {
         let logged = self.shared.log.lock().latest_reference();
         let Router { verifier, bus, .. } = &mut self.router;
-        if verifier.has_unchecked_changes(logged)
-            && let Some((index, digest)) = self.worker.finish().close()
-        {
-            verifier.on_stop(index, digest);
-            bus.local_member.set_check(verifier.meta());
-            bus.try_store_meta();
-        }
+        verifier.on_stop(logged, || self.worker.finish().close());
+        bus.local_member.set_check(verifier.meta());
+        bus.try_store_meta();
     }
 
     /// Sends the calls that are due, and begins a snapshot if one is needed.

@@ -10,7 +10,7 @@ use crate::calls::reconfigure::Reconfigurer;
 use crate::consistency::leader::{ConsistencyCheck, Group};
 use crate::monitor::group_health::HealthTracker;
 use crate::monitor::placement::{Candidate, Placement, Reason, Situation};
-use crate::protocol::check::{Accepted, Urgency};
+use crate::protocol::check::Urgency;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::Addresses;
@@ -56,9 +56,10 @@ impl Leader {
 
     /// Advances the batcher, the membership changes and the consistency check.
     pub(super) fn on_status(
-        &mut self, status: &Status, addresses: &Addresses, accepted: Option<Accepted>,
-        now: Instant, output: &mut Output,
+        &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor, now: Instant,
+        output: &mut Output,
     ) {
+        let accepted = monitor.own.accepted;
         self.batcher.on_persisted(now);
         self.reconfigurer.accepted = accepted.map(|accepted| accepted.release);
         self.reconfigurer.on_status(status, addresses, &self.health_tracker.group_health, output);
@@ -71,7 +72,12 @@ impl Leader {
         let Some(accepted) = accepted else { return };
         let holds_snapshot =
             self.snapshot_sender.awaited().is_some_and(|it| !self.may_send(it, status, now));
-        let group = Group { status, health: &self.health_tracker.group_health, accepted };
+        let needs_repair = &|id| {
+            let stats = if id == self.id { Some(monitor.own) } else { monitor.peers.get(id) };
+            stats.is_some_and(|stats| stats.wanted_snapshot.is_some())
+        };
+        let group =
+            Group { status, health: &self.health_tracker.group_health, accepted, needs_repair };
         if let Some(transition) = self.consistency_check.poll(&group, holds_snapshot, now, output) {
             self.proposals.push(transition);
         }

@@ -16,7 +16,7 @@ use crate::api::store::{Owner, Position};
 use crate::consistency::replica::{DigestVerifier, Start};
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
-use crate::protocol::check::{Accepted, CheckMeta};
+use crate::protocol::check::{Accepted, CheckMeta, Reference};
 use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks, with_snapshot};
 use crate::protocol::meta::{ORIGIN, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
@@ -160,6 +160,14 @@ fn new_verifier(
         None if shared.status.stage() == Stage::Missing => Start::Missing(snapshot),
         None => Start::Restored(snapshot),
     };
+    // A reference holds until the next command, so it may also describe the state that we begin with.
+    let log = shared.log.lock();
+    let mut known = log.latest_reference().into_iter().chain(meta.at_stop);
+    if meta.at_stop.is_none_or(|it| it.index < start.index())
+        && let Some(reference) = known.find(|it| log.has_no_commands(it.index, start.index()))
+    {
+        meta.at_stop = Some(Reference { index: start.index(), ..reference });
+    }
     let last = stored.map(last_entry).unwrap_or_default();
     DigestVerifier::new(mailbox.id, *release, config.consistency_check_interval, meta, start, last)
 }

@@ -43,6 +43,17 @@ impl LogCache {
         self.latest_reference
     }
 
+    /// Whether we have all entries after `first` up to `last`, and none has a command.
+    pub(crate) fn has_no_commands(&self, first: Index, last: Index) -> bool {
+        if first > last || first < self.base() {
+            return false;
+        }
+        let is_command = |it: &Transition| matches!(it, Transition::Command { .. });
+        self.entries(first + 1..=last)
+            .iter()
+            .all(|(_, entry)| !entry.transitions.iter().any(is_command))
+    }
+
     /// The entries that we have in this range, with their indices.
     pub(crate) fn entries(&self, range: RangeInclusive<Index>) -> Vec<(Index, Entry<Transition>)> {
         let all = self.log.iter().flat_map(|log| (log.first..).zip(log.entries.iter().cloned()));

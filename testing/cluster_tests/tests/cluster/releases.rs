@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use little_raft_cluster::StoreResult;
+use little_raft_cluster::backup::{Recovery, recover};
 use little_raft_cluster::health::Phase;
 use little_raft_cluster::{Batch, Error, Handle, Position, SnapshotWriter, State, Store};
 use parking_lot::Mutex;
@@ -16,6 +17,8 @@ enum Release {
     Rebuilt,
     HigherFee,
     Panics,
+    /// It reads only the lowest bits of a stored balance.
+    Misreads,
 }
 
 type Disk = Arc<Mutex<(u64, Option<Position>)>>;
@@ -34,7 +37,7 @@ impl Store for Account {
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let commit = batch.for_each(|amount, _| {
             self.balance += match self.release {
-                Release::Original | Release::Rebuilt => amount - 1,
+                Release::Original | Release::Rebuilt | Release::Misreads => amount - 1,
                 Release::HigherFee => amount - 2,
                 Release::Panics => panic!("this release has no deposits"),
             };
@@ -63,7 +66,11 @@ impl Store for Account {
     }
 
     fn digest(&self) -> StoreResult<Option<u64>> {
-        Ok(Some(self.balance))
+        Ok(Some(if matches!(self.release, Release::Misreads) {
+            self.balance % 64
+        } else {
+            self.balance
+        }))
     }
 }
 
@@ -87,9 +94,13 @@ impl Bank {
 
     fn start(&mut self, id: usize, release: Release) -> Handle<Account> {
         self.disks.config.release = Some(format!("{release:?}"));
+        self.disks.try_start(id, self.account(id, release)).unwrap()
+    }
+
+    fn account(&self, id: usize, release: Release) -> Account {
         let disk = self.stores.get(id - 1).cloned();
         let (balance, _) = disk.as_ref().map(|disk| *disk.lock()).unwrap_or_default();
-        self.disks.try_start(id, Account { release, balance, disk }).unwrap()
+        Account { release, balance, disk }
     }
 
     fn start_all<const N: usize>(&mut self, release: Release) -> [Handle<Account>; N] {
@@ -215,6 +226,74 @@ fn a_learner_with_the_only_right_data_repairs_the_voters_once_it_is_promoted() {
 }
 
 #[test]
+fn the_first_replica_to_go_back_does_not_overwrite_better_stores() {
+    let mut bank = Bank::on_disk(3);
+    // A routine check would tell the first replica that it is the one that is wrong.
+    bank.disks.config.consistency_check_interval = Some(100 * DEADLINE);
+    let [first, second, third] = bank.open();
+    make_leader(&second);
+    drop(first);
+    assert_eq!(second.submit(100).wait(), Ok(198));
+    assert_eq!(balance(&third), Ok(198));
+    drop([second, third]);
+    let [first, second, third] = bank.start_all(Release::HigherFee);
+    [&first, &second, &third].into_iter().for_each(wait_until_rejected);
+    let first = bank.restart(1, first, Release::Original);
+    wait_until("a check", || {
+        first.health().members.iter().any(|it| {
+            it.id == first.id()
+                && it.release == Some(first.health().release)
+                && it.last_check.is_some()
+        })
+    });
+    assert_eq!(first.read_stale(|_| ()), Err(Error::NotCurrent));
+    let second = bank.restart(2, second, Release::Original);
+    let third = bank.restart(3, third, Release::Original);
+    assert_eq!([&first, &second, &third].map(|it| insist(|| balance(it))), [198; 3]);
+}
+
+#[test]
+fn a_release_that_misreads_the_data_is_rejected_although_it_replays_nothing() {
+    for mut bank in [Bank::in_memory(1), Bank::on_disk(1)] {
+        drop(bank.open::<1>());
+        bank.start_all::<1>(Release::Rebuilt).iter().for_each(wait_until_accepted);
+        for _ in 0..2 {
+            assert_never_serves(&bank.start(1, Release::Misreads));
+        }
+        assert_eq!(balance(&bank.start(1, Release::Rebuilt)), Ok(99));
+    }
+}
+
+#[test]
+fn a_recovery_passes_over_a_store_that_a_trial_has_changed() {
+    let mut bank = Bank::on_disk(2);
+    let [first, second] = bank.open();
+    second.snapshot().wait().unwrap();
+    let second = bank.restart(2, second, Release::HigherFee);
+    make_leader(&second);
+    assert_eq!(first.submit(100).wait(), Ok(198));
+    wait_until_rejected(&second);
+    drop([first, second]);
+    let dirs = [1, 2].map(|id| bank.disks.dir(id));
+    let recovered = recover(&dirs, "main", Recovery::from_quorum(), |dir| {
+        Ok(bank.account(if dir == dirs[0] { 1 } else { 2 }, Release::Original))
+    });
+    assert_eq!(recovered.unwrap().state.balance, 198);
+}
+
+#[test]
+fn a_rollout_ends_although_its_last_replica_has_lost_its_store() {
+    let mut bank = Bank::on_disk(2);
+    let [first, second] = bank.open();
+    [&first, &second].iter().for_each(|replica| replica.snapshot().wait().unwrap());
+    let _first = bank.restart(1, first, Release::Rebuilt);
+    drop(second);
+    bank.stores[1] = Disk::default();
+    let second = bank.start(2, Release::Rebuilt);
+    assert_eq!(insist(|| balance(&second)), 99);
+}
+
+#[test]
 fn a_release_that_panics_on_trial_keeps_its_vote() {
     let mut bank = Bank::in_memory(2);
     let [first, second] = bank.open();
@@ -249,6 +328,7 @@ fn a_release_is_accepted_once_even_the_learners_run_it() {
     let voter = bank.restart(1, voter, Release::Rebuilt);
     assert_eq!(voter.submit(100).wait(), Ok(198));
     assert_eq!(voter.snapshot().wait(), Err(Error::ReleaseNotAccepted));
+    voter.write_backup(bank.disks.dir(1).with_file_name("backup")).unwrap_err();
     let learner = bank.restart(2, learner, Release::Rebuilt);
     wait_until_accepted(&voter);
     wait_until_accepted(&learner);

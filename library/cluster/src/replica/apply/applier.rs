@@ -41,6 +41,8 @@ use std::time::{Duration, Instant};
 
 /// The least time between two routine checks of a stored digest. The value is arbitrary.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(600);
+/// A large store on disk must not hold up a stop. `docker stop` waits for twice as long.
+const MAX_SCAN_AT_STOP: Duration = Duration::from_secs(5);
 
 /// What the applier tells the replica's thread, in the order in which it happened.
 pub(crate) enum Event {
@@ -461,18 +463,17 @@ impl Applier {
         self.check(result, "make its store durable")
     }
 
-    /// Prepares for a start with another release. A store that keeps its position becomes durable, so
-    /// that it replays nothing. For any other, we return the index and the digest that a replay
-    /// has to arrive at.
+    /// Prepares for a start with another release, and returns the index and the digest that this has to
+    /// arrive at. A store that keeps its position becomes durable, so that it replays nothing.
     pub(crate) fn close(&mut self) -> Option<(Index, StateDigest)> {
-        if !self.is_applying()
-            || self.commands_begun > 0
-            || self.applied.index == 0
-            || self.make_durable()?
-        {
+        if !self.is_applying() || self.commands_begun > 0 || self.applied.index == 0 {
             return None;
         }
-        Some((self.applied.index, self.shared.state.inspect(|store| store.digest_or_scan()).ok()??))
+        let is_durable = self.make_durable()?;
+        let deadline = system::now() + MAX_SCAN_AT_STOP;
+        let is_too_late = || is_durable && system::now() > deadline;
+        let digest = self.shared.state.inspect(|store| store.digest_unless(&is_too_late));
+        Some((self.applied.index, digest.ok()??))
     }
 
     /// Lets a new thread `freeze` a view of the store, and pass it to `job`. Returns once that
