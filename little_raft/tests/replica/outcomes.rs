@@ -2,9 +2,9 @@
 
 use crate::support::*;
 use crate::threads::Threads;
-use little_raft::{Body, Message, Replica, Snapshot};
+use little_raft::{Body, LogId, Message, Replica, Snapshot};
 use little_raft::{TransitionAbandonedReason::*, TransitionState::*};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -136,4 +136,43 @@ fn a_snapshot_in_the_middle_of_an_entry_only_abandons_the_rest_of_it() {
     replica.iterate(true, || false, &alarm).unwrap();
     assert_eq!(lock(&user).states_of(7), [Queued, Committed, Applied]);
     assert_eq!(lock(&user).states_of(8), [Queued, Abandoned(OutcomeUnknown)]);
+}
+
+/// The simulator practically never pauses an entry for as long as it takes to lose the leadership.
+#[test]
+fn a_candidate_finishes_the_entry_that_it_has_begun_to_apply() {
+    let user: Arc<Mutex<User>> = Arc::default();
+    let mut replica =
+        Replica::new(1, vec![2], user.clone(), user.clone(), Write(NOOP), HEARTBEAT, ELECTION);
+    let alarm = Arc::new(AtomicBool::new(false));
+    let mut step = |later, message: Option<TestMessage>| {
+        replica.raft.now += later;
+        lock(&user).inbox.extend(message);
+        replica.iterate(true, || true, &alarm).unwrap();
+    };
+    let stored = |index| {
+        let last = LogId { term: 1, index };
+        Message::new(
+            2,
+            1,
+            1,
+            Body::AppendResponse { success: true, last, commit: 0, sent_at: DEADLINE },
+        )
+    };
+    step(DEADLINE, None);
+    for term in [0, 1] {
+        step(Duration::ZERO, Some(Message::new(2, 1, term, Body::Vote { pre_vote: term == 0 })));
+    }
+    step(Duration::ZERO, Some(stored(1)));
+    lock(&user).pending.extend([Write(7), Write(8)]);
+    step(Duration::ZERO, None);
+    lock(&user).event = Some(("apply_transition", Event::Ring(alarm.clone())));
+    step(Duration::ZERO, Some(stored(2)));
+    assert_eq!(lock(&user).written, [NOOP, 7]);
+
+    step(Duration::ZERO, Some(Message::new(2, 1, 2, Body::NewerTerm)));
+    step(DEADLINE, None);
+    alarm.store(false, Ordering::Relaxed);
+    step(Duration::ZERO, None);
+    assert_eq!(lock(&user).states_of(8), [Queued, Committed, Applied]);
 }

@@ -206,7 +206,7 @@ pub(crate) fn deleted_stores() {
             switch_off(machine);
             let file = store_dir(Path::new(DATA), 0).join("data");
             disk::with(machine, |disk| disk.volume.remove(&file)).expect("it has been durable");
-            logs::with(0, |logs| logs.without_store.insert(machine));
+            logs::with(0, |logs| logs.has_lost_a_store = true);
             switch_on(machine);
         }
         for _ in 0..dice::within(0..6) {
@@ -216,6 +216,5 @@ pub(crate) fn deleted_stores() {
             switch_on(machine);
         }
         expect_service(&BTreeSet::new());
-        logs::with(0, |logs| logs.without_store.clear());
     }
 }

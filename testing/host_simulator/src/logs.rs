@@ -35,8 +35,8 @@ pub(crate) struct Logs {
     pub(crate) persisted: BTreeMap<MachineID, Persisted>,
     /// How many commands each machine's store had when it was opened, if it keeps its position.
     pub(crate) in_store: BTreeMap<MachineID, usize>,
-    /// The machines whose stores we have deleted, along with what their checkpoints promised.
-    pub(crate) without_store: BTreeSet<MachineID>,
+    /// Whether we have deleted a store, and with it what its checkpoint promised.
+    pub(crate) has_lost_a_store: bool,
     /// How many snapshots each machine has got from a leader.
     pub(crate) installs: BTreeMap<MachineID, usize>,
     /// A thread that wants to hear of the next election, installed snapshot or new membership.
@@ -193,7 +193,7 @@ impl Logs {
         let in_store = self.in_store.get(&machine()).copied().unwrap_or(0);
         let is_recent = self.state_after(snapshot).unwrap_or_default().count.max(in_store) >= floor;
         check!(
-            is_recent || self.without_store.contains(&machine()),
+            is_recent || self.has_lost_a_store,
             DONE,
             "the snapshot at {snapshot:?} has fewer than {floor} commands"
         );

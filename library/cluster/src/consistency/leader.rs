@@ -14,7 +14,7 @@ use crate::api::health::{MemberHealth, Phase, ReleaseID};
 use crate::protocol::check::{Accepted, CheckResult, DigestReport, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
-use crate::protocol::meta::ORIGIN;
+use crate::protocol::meta::{Addresses, ORIGIN};
 use crate::protocol::stats::GroupHealth;
 use little_raft::{Index, ReplicaID, Role, Status};
 use std::collections::BTreeMap;
@@ -57,6 +57,7 @@ struct Round {
 pub(crate) struct Group<'a> {
     pub(crate) status: &'a Status,
     pub(crate) health: &'a GroupHealth,
+    pub(crate) addresses: &'a Addresses,
     pub(crate) accepted: Accepted,
     /// Whether a member's store needs a snapshot, although its log does not.
     pub(crate) needs_repair: &'a dyn Fn(ReplicaID) -> bool,
@@ -219,7 +220,7 @@ impl Group<'_> {
         let all = &self.health.members;
         all.iter().filter(|member| {
             let is_in_its_place = |it: &MemberHealth| {
-                it.release.is_some() && it.address.eq_ignore_ascii_case(&member.address)
+                it.release.is_some() && self.addresses.get(&it.id) == self.addresses.get(&member.id)
             };
             member.release.is_some() || !all.iter().any(is_in_its_place)
         })

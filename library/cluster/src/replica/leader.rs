@@ -76,8 +76,13 @@ impl Leader {
             let stats = if id == self.id { Some(monitor.own) } else { monitor.peers.get(id) };
             stats.is_some_and(|stats| stats.wanted_snapshot.is_some())
         };
-        let group =
-            Group { status, health: &self.health_tracker.group_health, accepted, needs_repair };
+        let group = Group {
+            status,
+            health: &self.health_tracker.group_health,
+            addresses,
+            accepted,
+            needs_repair,
+        };
         if let Some(transition) = self.consistency_check.poll(&group, holds_snapshot, now, output) {
             self.proposals.push(transition);
         }

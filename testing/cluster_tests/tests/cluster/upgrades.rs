@@ -188,7 +188,7 @@ fn survives_an_early(change: second::Change) {
     assert!(is_outdated(old.read(|_| ()).wait()));
     assert!(is_outdated(old.read_stale(|_| ())));
     assert!(is_outdated(old.submit(first::Change::Bonus).wait()));
-    assert!(warnings_with(&format!("{} of main has stopped applying", old.address())) > 0);
+    wait_for_warning(&format!("{} of main has stopped applying", old.address()));
 
     // An outdated replica can even lead, and it never takes a snapshot of what it has.
     make_leader(&old);
