@@ -261,6 +261,7 @@ pub(super) async fn announce(database: Arc<Database>) {
                 http: own.http.clone(),
                 client_urls: own.client_urls.iter().map(ToString::to_string).collect(),
                 raft: plan.map_or(&own.raft, |plan| &plan.raft).clone(),
+                is_learner: !member.is_voter,
                 unstarted: None,
             };
             if is_done && known.as_ref() != Some(&record) {

@@ -376,8 +376,11 @@ impl Store {
                         Some(UnstartedMember { raft: update.raft, ..plan })
                     }
                     // The node may not have seen the latest plan when it sent this, so a plan only ends
-                    // once the node announces itself from the planned address.
-                    (Some(plan), None) => (plan.raft != node.raft).then_some(plan),
+                    // once the node announces itself from the planned address, and with the planned vote.
+                    (Some(plan), None) => {
+                        let lacks_vote = node.is_learner && !plan.is_learner && !plan.is_move;
+                        (plan.raft != node.raft || lacks_vote).then_some(plan)
+                    }
                     (None, update) => update,
                 };
                 // If an operator has given a node another ID, its old record would shadow the new.

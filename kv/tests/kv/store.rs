@@ -693,6 +693,19 @@ fn a_late_announcement_from_the_old_address_does_not_cancel_a_planned_move() {
 }
 
 #[test]
+fn a_late_announcement_from_a_learner_does_not_cancel_its_planned_vote() {
+    let mut store = Replica::new();
+    let mut announce = |is_learner, unstarted| {
+        let record = NodeRecord { id: 3, is_learner, unstarted, ..NodeRecord::default() };
+        act(&mut store, Action::Announce(record));
+        store.nodes()[&3].unstarted.is_some()
+    };
+    assert!(announce(false, Some(UnstartedMember::default())));
+    assert!(announce(true, None));
+    assert!(!announce(false, None));
+}
+
+#[test]
 fn a_store_that_has_lost_its_summary_is_not_taken_for_an_empty_one() {
     let mut store = Replica::new();
     put(&mut store, "a", "1");

@@ -125,7 +125,7 @@ fn a_diverged_leader_and_its_copy_do_not_outvote_the_replica_that_is_right() {
 
 #[test]
 fn good_upgrades_go_through_and_bad_ones_are_rejected_and_undone() {
-    let events = serve(Service::Upgrades, 16);
+    let events = serve(Service::Upgrades, 32);
     for event in ["upgrades", "rejected releases", "repaired stores"] {
         assert!(events.contains(event), "there were no {event}");
     }
