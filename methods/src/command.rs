@@ -1,7 +1,7 @@
 //! What we put into the log, and what a caller gets back for it.
 
 use crate::error::CallError;
-use crate::header::Program;
+use crate::header::{Program, encode};
 use crate::keys::Key;
 use crate::service::Reply;
 use little_raft_cluster::store::{Bytes, CodecError, Encode};
@@ -92,9 +92,4 @@ impl Encode for Command {
     fn decode(bytes: &Bytes, _: &[&str]) -> Result<Command, CodecError> {
         Ok(Command(bytes.clone()))
     }
-}
-
-/// Encodes a type of our own.
-pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("our types only use what postcard supports")
 }

@@ -1,7 +1,6 @@
 //! The part of the replicated state that is ours rather than the user's, apart from the idempotency
 //! keys.
 
-use crate::command::encode;
 use crate::context::Context;
 use crate::service::Service;
 use fnv::FnvHasher;
@@ -175,4 +174,9 @@ pub(crate) fn check_version<S: Service>(version: u32, checksum: Option<u32>) -> 
         )));
     }
     Ok(())
+}
+
+/// Encodes a type of our own.
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("our types only use what postcard supports")
 }

@@ -3,8 +3,9 @@
 //! upgrade. It never waits for the store, so it carries on during a long migration.
 
 use crate::clock::TOLERANCE;
-use crate::command::{Action, Command, Outcome, Stamp, encode};
+use crate::command::{Action, Command, Outcome, Stamp};
 use crate::context::microseconds;
+use crate::header::encode;
 use crate::header::{Header, Program};
 use crate::service::Service;
 use crate::service_store::ServiceStore;

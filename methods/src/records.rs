@@ -7,8 +7,8 @@
 //! length of the records: u64 | the records, in postcard | the snapshot of the user's state
 //! ```
 
-use crate::command::encode;
 use crate::header::Header;
+use crate::header::encode;
 use crate::keys::Keys;
 use crate::state::Records;
 use little_raft_cluster::store::{Bytes, outdated};

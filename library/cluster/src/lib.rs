@@ -29,8 +29,10 @@ pub mod transport;
 // All that is sent or stored.
 mod protocol;
 
-// What a user provides and gets back, and small tools.
+// What a user provides and gets back.
 mod api;
+
+// Small tools.
 mod util;
 
 pub use api::config::Config;

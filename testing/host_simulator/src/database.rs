@@ -3,11 +3,12 @@
 
 use crate::history::{self, FOLLOWS_LOG, Summary};
 use crate::ledger::{Item, Ledger, New, NewCommand, Release, dawdle};
+use crate::logs;
+use crate::moments::{self, Moment};
 use crate::os::dice::chance;
 use crate::os::scheduler::{self, check, count, is_alive, machine};
 use crate::replica_loop::APPLY_PANICS_ON;
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
-use crate::{audit, logs, program};
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_cluster::storage::write_atomically;
 use little_raft_cluster::store::{create_dir, outdated};
@@ -96,7 +97,7 @@ impl Database {
         scheduler::with_process(scheduler::process(), |process| process.errors += 1);
         self.state = New::with(Ledger::wrong(self.group));
         // A reader waits for our lock, and gets its chance as soon as the library lets go of it.
-        program::call(machine(), self.group, "client", |client| client.read_locally());
+        moments::report(Moment::StoreFails, self.group);
         scheduler::sleep(Duration::from_millis(1));
         preempt_soon();
         Err(io::Error::other("the store has failed"))
@@ -115,7 +116,7 @@ impl Database {
         let is_joining =
             self.position.is_some_and(|it| !it.is_in_group()) && position.is_in_group();
         if is_joining && is_alive() && scenario().machines().contains(&machine()) {
-            audit::begin_for(machine(), self.group);
+            moments::report(Moment::StoreJoins, self.group);
         }
         if !COMMIT_TIME.get().is_zero() {
             scheduler::sleep(COMMIT_TIME.get());

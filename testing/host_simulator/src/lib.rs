@@ -44,7 +44,8 @@
 // 3. `replicas`, `logs`, `rules` and `members` check the rest. `clients` make calls, and `program`
 //    runs them on a host.
 // 4. `replica_loop` looks at the cores, and `traffic` records their messages.
-// 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, `service` demands a recovery,
+// 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, often at the `moments` that hurt most.
+//    `service` demands a recovery,
 //    `stories`, `situations` and `laggards` make more trouble, and `phases` directs them all.
 // 6. `services` stand apart from all that, and only use the testkit's public API.
 mod audit;
@@ -57,6 +58,7 @@ mod ledger;
 mod logs;
 mod members;
 mod mistakes;
+mod moments;
 mod nemesis;
 mod operator;
 mod phases;

@@ -1,6 +1,7 @@
 //! The faults of processes, disks and the network. Each knows from the start when it will end.
 
 use crate::history::MISTAKES;
+use crate::moments::Moment;
 use crate::os::dice::{self, chance, one_of};
 use crate::os::disk::{self, Call};
 use crate::os::network;
@@ -291,4 +292,15 @@ fn open_again(machine: MachineID) {
         MISTAKES,
         "a directory was opened twice"
     );
+}
+
+pub(crate) fn on_moment(moment: Moment, group: GroupID) {
+    let machine = scheduler::machine();
+    match moment {
+        Moment::StoreFails => {
+            program::call(machine, group, "client", |client| client.read_locally())
+        }
+        Moment::StoreJoins => audit::begin_for(machine, group),
+        Moment::DelicateWrite => audit_next_write(machine, group),
+    }
 }

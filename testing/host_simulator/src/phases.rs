@@ -11,9 +11,13 @@ use crate::nemesis::{self, inject};
 use crate::os::dice::{self, chance, one_of};
 use crate::os::scheduler::{self, NEVER, count, trace};
 use crate::os::{self, disk, network};
+use crate::scenario::Situation;
 use crate::scenario::{Fault, scenario};
 use crate::service::{expect_repair, expect_service, is_lost};
-use crate::{audit, bootstrap, logs, mistakes, operator, program, replicas, situations, stories};
+use crate::{
+    audit, bootstrap, laggards, logs, mistakes, moments, operator, program, replicas, situations,
+    stories,
+};
 use little_raft_cluster::config::Joining;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,6 +26,7 @@ use std::time::Duration;
 const LASTING: Duration = Duration::from_secs(7);
 
 pub(crate) fn run() {
+    moments::LISTENER.set(nemesis::on_moment);
     let scenario = scenario();
     trace!("{scenario:#?}");
     set_up();
@@ -30,7 +35,7 @@ pub(crate) fn run() {
     expect_repair();
     expect_service(&BTreeSet::new());
     match scenario.situation {
-        Some(situation) => situations::play(situation),
+        Some(situation) => play(situation),
         _ if scenario.is_recorded => {}
         // Few runs have a group that has grown from one member, so those should not miss their
         // story.
@@ -145,5 +150,40 @@ fn harm_minority_for_good() {
         expect_service(&faulty);
         scheduler::sleep(LASTING);
         expect_service(&faulty);
+    }
+}
+
+fn play(situation: Situation) {
+    count("situations");
+    let voters = BTreeSet::from([1, 2, 3]);
+    match situation {
+        Situation::SlowDisks => situations::slow_disks(),
+        Situation::SlowLeaderDisk => situations::slow_leader_disk(),
+        Situation::SlowLeaderLink => situations::slow_leader_link(),
+        Situation::HungLeaderDisk => situations::hung_leader_disk(),
+        Situation::HungFollowerDisk => situations::hung_follower_disk(),
+        Situation::HungLeaderStore => situations::hung_leader_store(),
+        Situation::SlowCommits => situations::slow_commits(),
+        Situation::DeletedStores => laggards::deleted_stores(),
+        Situation::CorruptSnapshot => situations::corrupt_snapshot(),
+        Situation::ForeignStore => mistakes::swap_stores(),
+        Situation::LateRequests => situations::late_requests(),
+        Situation::Failovers => situations::failovers(),
+        Situation::Priority => situations::priority(),
+        Situation::DistantReplica => situations::distant_replica(),
+        Situation::LargeWrites => situations::large_writes(),
+        Situation::FatalCommand => situations::fatal_command(),
+        Situation::ElectionStorm => situations::election_storm(),
+        Situation::SnapshotStorm => situations::snapshot_storm(),
+        Situation::RollingRestart | Situation::LargeRollingRestart => situations::rolling_restart(),
+        Situation::DivergedLeader => laggards::diverged_leader(),
+        Situation::Dispute => laggards::dispute(),
+        Situation::UnwitnessedDivergence => laggards::unwitnessed_divergence(),
+        Situation::RelayedSnapshot => laggards::relayed_snapshot(),
+        Situation::ConflictingLogs => laggards::conflicting_logs(),
+        Situation::TornWrites => laggards::torn_writes(),
+        Situation::RolledBackDisk => stories::roll_back(&voters),
+        Situation::ErasedMember => stories::erase_one_member(&voters),
+        Situation::DeletedGroup => stories::delete_group(&voters, &voters),
     }
 }

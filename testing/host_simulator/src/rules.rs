@@ -7,13 +7,14 @@
 //!
 //! `logs` only learns of new entries at the end of an iteration, so most checks wait until then.
 
+use crate::ledger;
 use crate::logs::{self, Logs, Raft};
+use crate::moments::{self, Moment};
 use crate::os::scheduler::{
     self, MachineID, ProcessID, Time, check, count, is_alive, machine, now,
 };
 use crate::replicas::{self, machine_of};
 use crate::scenario::{GroupID, scenario};
-use crate::{ledger, nemesis};
 use little_raft::{Body, Index, LogId, Membership, ReplicaID, Snapshot, Term};
 use little_raft_cluster::check::{CheckResult, Reference, Trust};
 use little_raft_cluster::{SnapshotData, Transition};
@@ -193,7 +194,7 @@ impl Evidence {
             let previous = self.own().snapshot;
             self.own().snapshot = previous.max(snapshot.last());
             if snapshot.last() == update.base && previous.index > 0 {
-                nemesis::audit_next_write(machine(), self.group);
+                moments::report(Moment::DelicateWrite, self.group);
             }
         }
         self.own().unchecked.push(Deed::Wrote(update.clone()));

@@ -34,41 +34,6 @@ pub(crate) const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-pub(crate) fn play(situation: Situation) {
-    count("situations");
-    let voters = BTreeSet::from([1, 2, 3]);
-    match situation {
-        Situation::SlowDisks => slow_disks(),
-        Situation::SlowLeaderDisk => slow_leader_disk(),
-        Situation::SlowLeaderLink => slow_leader_link(),
-        Situation::HungLeaderDisk => hung_leader_disk(),
-        Situation::HungFollowerDisk => hung_follower_disk(),
-        Situation::HungLeaderStore => hung_leader_store(),
-        Situation::SlowCommits => slow_commits(),
-        Situation::DeletedStores => laggards::deleted_stores(),
-        Situation::CorruptSnapshot => corrupt_snapshot(),
-        Situation::ForeignStore => mistakes::swap_stores(),
-        Situation::LateRequests => late_requests(),
-        Situation::Failovers => failovers(),
-        Situation::Priority => priority(),
-        Situation::DistantReplica => distant_replica(),
-        Situation::LargeWrites => large_writes(),
-        Situation::FatalCommand => fatal_command(),
-        Situation::ElectionStorm => election_storm(),
-        Situation::SnapshotStorm => snapshot_storm(),
-        Situation::RollingRestart | Situation::LargeRollingRestart => rolling_restart(),
-        Situation::DivergedLeader => laggards::diverged_leader(),
-        Situation::Dispute => laggards::dispute(),
-        Situation::UnwitnessedDivergence => laggards::unwitnessed_divergence(),
-        Situation::RelayedSnapshot => laggards::relayed_snapshot(),
-        Situation::ConflictingLogs => laggards::conflicting_logs(),
-        Situation::TornWrites => laggards::torn_writes(),
-        Situation::RolledBackDisk => stories::roll_back(&voters),
-        Situation::ErasedMember => stories::erase_one_member(&voters),
-        Situation::DeletedGroup => stories::delete_group(&voters, &voters),
-    }
-}
-
 pub(crate) fn leader_of(group: GroupID) -> MachineID {
     logs::with(group, |logs| logs.latest_leader()).expect("the group has served")
 }
@@ -128,7 +93,7 @@ fn wait_until_a_voter_can_be_spared(machine: MachineID) {
 
 /// Every fsync takes about a second. The group keeps its leader, whether it is busy or idle, and
 /// elects another once that has died.
-fn slow_disks() {
+pub(crate) fn slow_disks() {
     set_fsyncs(seconds(1));
     let follower = any_follower();
     let keep_leader = || {
@@ -151,7 +116,7 @@ fn slow_disks() {
 
 /// Only the leader's fsyncs are slow, so it hands over. Although it has the highest priority, it
 /// does not get the leadership back.
-fn slow_leader_disk() {
+pub(crate) fn slow_leader_disk() {
     scheduler::sleep(seconds(15));
     let slow = leader_of(0);
     let follower = any_follower();
@@ -168,7 +133,7 @@ fn slow_leader_disk() {
 
 /// The leadership moves to a replica whose link to the third voter is slow, which the old leader
 /// cannot see. It comes back, and stays, although that replica has the highest priority.
-fn slow_leader_link() {
+pub(crate) fn slow_leader_link() {
     make_leader_of_all(1);
     let lag = millis(dice::one_of([60, 150]));
     for (from, to) in [(2, 3), (3, 2)] {
@@ -188,7 +153,7 @@ fn slow_leader_link() {
 }
 
 /// The leader's disk hangs, perhaps a while after all disks were slow.
-fn hung_leader_disk() {
+pub(crate) fn hung_leader_disk() {
     if dice::chance(0.5) {
         set_fsyncs(seconds(1));
         keep_writing(any_follower(), seconds(5));
@@ -209,7 +174,7 @@ fn hung_leader_disk() {
 }
 
 /// In an idle group, a follower's disk hangs, and an operator wants to remove the other follower.
-fn hung_follower_disk() {
+pub(crate) fn hung_follower_disk() {
     set_quiet(true);
     scheduler::sleep(seconds(20));
     let leader = leader_of(0);
@@ -225,7 +190,7 @@ fn hung_follower_disk() {
 }
 
 /// The leader's store hangs, while its heartbeats and its log go on.
-fn hung_leader_store() {
+pub(crate) fn hung_leader_store() {
     let leader = leader_of(0);
     HANGS_ON.set(Some(leader));
     let follower = any_follower();
@@ -239,7 +204,7 @@ fn hung_leader_store() {
 }
 
 /// A bit flips in the snapshots of an idle leader, so it has to make a new one for a learner.
-fn corrupt_snapshot() {
+pub(crate) fn corrupt_snapshot() {
     let leader = leader_of(0);
     let files = disk::with(leader, |disk| disk.volume.files(&group_dir(0)));
     let flip_bits = || {
@@ -263,7 +228,7 @@ fn corrupt_snapshot() {
 
 /// Some of machine 2's packets only reach machine 1 after machine 1 has lost the leadership and won
 /// it back.
-fn late_requests() {
+pub(crate) fn late_requests() {
     for _ in 0..8 {
         make_leader_of_all(1);
         let end = now() + seconds(8);
@@ -277,7 +242,7 @@ fn late_requests() {
 }
 
 /// Each fsync takes longer than the timer of an early election, and yet most take only one term.
-fn failovers() {
+pub(crate) fn failovers() {
     const ROUNDS: usize = 9;
     set_fsyncs(millis(30));
     let mut quick = 0;
@@ -295,7 +260,7 @@ fn failovers() {
 }
 
 /// Machine 3 has the highest priority. It leads unless it is down, or the operator wants another.
-fn priority() {
+pub(crate) fn priority() {
     let expect_leader = |machine: MachineID| {
         scheduler::sleep(seconds(15));
         let term = term_of(0);
@@ -330,7 +295,7 @@ pub(crate) fn add_spare(group: GroupID) {
 
 /// A new replica is 150 ms away, behind a link of 100 kB/s. Its snapshot takes longer than the log
 /// lasts, and it needs no second one.
-fn distant_replica() {
+pub(crate) fn distant_replica() {
     throttle_links_to_spare(Duration::from_micros(10), millis(150));
     let term = term_of(0);
     add_spare(0);
@@ -343,7 +308,7 @@ fn distant_replica() {
 }
 
 /// The leader's links carry 500 kB/s, so its heartbeats wait behind an entry for up to 4 s.
-fn large_writes() {
+pub(crate) fn large_writes() {
     make_leader_of_all(1);
     let term = term_of(0);
     let throttle_until = |end| {
@@ -363,7 +328,7 @@ fn large_writes() {
 }
 
 /// A command kills every process that applies it. The group is recovered up to just before it.
-fn fatal_command() {
+pub(crate) fn fatal_command() {
     let acknowledged = history::with(0, |history| history.applied);
     let fatal = history::with(0, |history| history.next_command());
     FATAL_FROM.set(Some(fatal));
@@ -379,7 +344,7 @@ fn fatal_command() {
 }
 
 /// Forty groups share disks that do 25 fsyncs a second, and all lose their leader at once.
-fn election_storm() {
+pub(crate) fn election_storm() {
     make_leader_of_all(1);
     set_fsyncs(millis(40));
     let began = now();
@@ -392,7 +357,7 @@ fn election_storm() {
 }
 
 /// Sixteen groups send their snapshots through one link of 20 Mbit/s, while another is busy.
-fn snapshot_storm() {
+pub(crate) fn snapshot_storm() {
     make_leader_of_all(1);
     add_spare(0);
     time_of(SPARE, 0, |client| client.read_one());
@@ -415,7 +380,7 @@ fn snapshot_storm() {
 
 /// Each host is restarted as soon as the one before it says that this is safe. Writes go on all the
 /// while, and afterwards the hosts share the leadership again.
-fn rolling_restart() {
+pub(crate) fn rolling_restart() {
     for machine in 1..=3 {
         let other = machine % 3 + 1;
         inject(Fault::Shutdown, machine, now() + seconds(2));
@@ -439,7 +404,7 @@ fn rolling_restart() {
 }
 
 /// The writes don't wait for each other, and go on for long enough to meet a consistency check.
-fn slow_commits() {
+pub(crate) fn slow_commits() {
     const WRITES: usize = 2400;
     COMMIT_TIME.set(millis(100));
     let times = Rc::new(RefCell::new(Vec::new()));

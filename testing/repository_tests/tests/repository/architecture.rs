@@ -28,14 +28,15 @@ fn no_modules_of_kv_import_each_other_in_a_cycle() {
 }
 
 /// The modules of the library, from the top layer down, as `docs/design.md` shows them.
-const LAYERS: [&[&str]; 7] = [
+const LAYERS: [&[&str]; 8] = [
     &["lib"],
     &["host", "handle", "endpoint", "testing"],
     &["replica"],
     &["calls", "membership", "snapshot", "consistency", "monitor", "backup"],
     &["transport", "storage"],
     &["protocol"],
-    &["api", "util"],
+    &["api"],
+    &["util"],
 ];
 
 #[test]
@@ -114,7 +115,7 @@ fn the_library_only_reaches_the_operating_system_through_one_package() {
         "std::sync::Condvar",
     ];
     // The simulator does not run these.
-    const EXEMPT: [&str; 7] = [
+    const EXEMPT: [&str; 8] = [
         "certificates.rs",
         "tls.rs",
         "testing/mod.rs",

@@ -1,0 +1,24 @@
+//! Brief moments at which a client or an audit is most likely to find a fault. The code that comes
+//! across one reports it here, and the nemesis decides what to do with it.
+
+use crate::scenario::GroupID;
+use std::cell::Cell;
+
+#[derive(Clone, Copy)]
+pub(crate) enum Moment {
+    /// A store is about to fail, and is still locked.
+    StoreFails,
+    /// The group exists, but its store still has the position of a backup.
+    StoreJoins,
+    /// The replica's next write is one that a power cut could easily spoil.
+    DelicateWrite,
+}
+
+thread_local! {
+    pub(crate) static LISTENER: Cell<fn(Moment, GroupID)> = const { Cell::new(|_, _| {}) };
+}
+
+/// The moment has come on the calling thread's machine.
+pub(crate) fn report(moment: Moment, group: GroupID) {
+    LISTENER.get()(moment, group);
+}
