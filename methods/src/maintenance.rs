@@ -5,8 +5,7 @@
 use crate::clock::TOLERANCE;
 use crate::command::{Action, Command, Outcome, Stamp};
 use crate::context::microseconds;
-use crate::header::encode;
-use crate::header::{Header, Program};
+use crate::header::{Header, Program, encode};
 use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::shared::Shared;

@@ -7,8 +7,7 @@
 //! length of the records: u64 | the records, in postcard | the snapshot of the user's state
 //! ```
 
-use crate::header::Header;
-use crate::header::encode;
+use crate::header::{Header, encode};
 use crate::keys::Keys;
 use crate::state::Records;
 use little_raft_cluster::store::{Bytes, outdated};

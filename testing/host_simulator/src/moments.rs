@@ -10,8 +10,8 @@ pub(crate) enum Moment {
     StoreFails,
     /// The group exists, but its store still has the position of a backup.
     StoreJoins,
-    /// The replica's next write is one that a power cut could easily spoil.
-    DelicateWrite,
+    /// With its next write, a replica puts the leader's snapshot in the place of its log.
+    SnapshotReplacesLog,
 }
 
 thread_local! {

@@ -205,7 +205,7 @@ fn audit_rare_renames(machine: MachineID) {
 }
 
 /// While a leader's snapshot replaces a log, the disk has files of both.
-pub(crate) fn audit_next_write(machine: MachineID, group: GroupID) {
+fn audit_next_write(machine: MachineID, group: GroupID) {
     trap(machine, Some(Call::Write), one_of([0, 0, 1, 2]), move || {
         audit::begin_for(machine, group)
     });
@@ -301,6 +301,6 @@ pub(crate) fn on_moment(moment: Moment, group: GroupID) {
             program::call(machine, group, "client", |client| client.read_locally())
         }
         Moment::StoreJoins => audit::begin_for(machine, group),
-        Moment::DelicateWrite => audit_next_write(machine, group),
+        Moment::SnapshotReplacesLog => audit_next_write(machine, group),
     }
 }

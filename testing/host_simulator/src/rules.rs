@@ -194,7 +194,7 @@ impl Evidence {
             let previous = self.own().snapshot;
             self.own().snapshot = previous.max(snapshot.last());
             if snapshot.last() == update.base && previous.index > 0 {
-                moments::report(Moment::DelicateWrite, self.group);
+                moments::report(Moment::SnapshotReplacesLog, self.group);
             }
         }
         self.own().unchecked.push(Deed::Wrote(update.clone()));

@@ -115,7 +115,7 @@ fn the_library_only_reaches_the_operating_system_through_one_package() {
         "std::sync::Condvar",
     ];
     // The simulator does not run these.
-    const EXEMPT: [&str; 8] = [
+    const EXEMPT: [&str; 7] = [
         "certificates.rs",
         "tls.rs",
         "testing/mod.rs",
