@@ -10,8 +10,7 @@ fn get(db: &Db, key: &str) -> Option<String> {
 
 #[test]
 fn a_text_survives_a_restart() -> StoreResult<()> {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = TestCluster::with(3, move |id| Db::open(&dir.path().join(id.to_string())));
+    let mut cluster = TestCluster::on_disk(3, |dir| Db::open(&dir.join("texts.redb")));
     cluster.submit(Command::Append { key: "a".into(), text: "apple".into() })?;
     cluster.submit(Command::Append { key: "b".into(), text: "pear".into() })?;
     cluster.submit(Command::Remove { key: "b".into() })?;
@@ -22,8 +21,7 @@ fn a_text_survives_a_restart() -> StoreResult<()> {
 
 #[test]
 fn the_command_of_a_deposed_leader_does_nothing() -> StoreResult<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = TestCluster::with(3, move |id| Db::open(&dir.path().join(id.to_string())));
+    let cluster = TestCluster::on_disk(3, |dir| Db::open(&dir.join("texts.redb")));
     let cluster = cluster.without_audit();
     let old = cluster.at_leader()?;
     let term = old.subscribe().changed().wait()?.term;

@@ -3,7 +3,7 @@
 //! Generic code is compiled again for every store, in every program and test. So the rest of the
 //! library only sees a [`DynStore`], whose commands are bytes, and whose outcomes are boxed.
 
-use super::error::to_io;
+use super::error::{StoreResult, to_io};
 use super::scan::Scan;
 use super::snapshot_writer::SnapshotWriter;
 use super::store::{AnyOutcome, Batch, CommandSource, Commit, Owner, Position, Store};
@@ -84,8 +84,8 @@ impl CommandSource for FixedBatch<'_> {
         self.last_outcome = Some(outcome);
     }
 
-    fn finish(&mut self) -> Commit {
-        self.commit
+    fn finish(&mut self) -> StoreResult<Commit> {
+        Ok(self.commit)
     }
 }
 

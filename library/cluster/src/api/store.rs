@@ -191,7 +191,8 @@ pub(crate) trait CommandSource {
     /// These two are about the command that `next` has returned last.
     fn on_name(&mut self, name: &'static str);
     fn on_outcome(&mut self, outcome: AnyOutcome);
-    fn finish(&mut self) -> Commit;
+    /// Only the audit lets this fail.
+    fn finish(&mut self) -> StoreResult<Commit>;
 }
 
 impl<S: Store> Batch<'_, S> {
@@ -214,8 +215,9 @@ impl<S: Store> Batch<'_, S> {
             }
             self.source.on_outcome(Box::new(execute(command, term)?));
         }
+        let commit = self.source.finish()?;
         *self.is_complete = true;
-        Ok(self.source.finish())
+        Ok(commit)
     }
 
     pub(crate) fn apply(store: &mut S, source: &mut dyn CommandSource) -> StoreResult<()> {

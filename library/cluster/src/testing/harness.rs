@@ -1,6 +1,7 @@
 //! All of a [`TestCluster`](super::TestCluster) that does not depend on the type of its store.
 
-use super::audit::{Audit, Recorded, Spares, View, check_final_state};
+use super::audit::{Audit, MAX_COMMANDS, Recorded, Spares, Viewer, check_final_state};
+use super::files::TempDir;
 use crate::api::config::Config;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult};
@@ -16,11 +17,12 @@ use crate::transport::memory::ChannelNetwork;
 use little_raft::{Index, LogUpdate, ReplicaID, Storage};
 use little_raft_system::sync::Mutex;
 use std::collections::BTreeMap;
-use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 pub(super) struct Harness {
     config: Config,
@@ -33,18 +35,17 @@ pub(super) struct Harness {
     pub(super) audited: Mutex<Option<Index>>,
     /// The ID that `open` gets for the audit's next store.
     next_spare: AtomicUsize,
+    /// Holds the directories of the stores, if they are on disk.
+    root: Option<TempDir>,
 }
 
 type Open = Box<dyn Fn(ReplicaID) -> StoreResult<Box<dyn DynStore>> + Send + Sync>;
+type OpenDir = Box<dyn Fn(&Path) -> StoreResult<Box<dyn DynStore>> + Send + Sync>;
 /// The commands of the entry that was last persisted at each index, by any replica.
 type Commands = Arc<Mutex<BTreeMap<Index, Vec<Recorded>>>>;
 
 /// The audit's stores get IDs from here on, which no test is likely to give a replica.
 const FIRST_SPARE: ReplicaID = 1_000_000;
-
-/// The audit would never get to later entries, and a long test should not fill its memory with
-/// them.
-const MAX_RECORDED_INDEX: Index = 4096;
 
 /// A storage that keeps the commands for the audit.
 struct Recorder {
@@ -70,7 +71,19 @@ impl Harness {
             commands: Commands::default(),
             audited: Mutex::new(Some(0)),
             next_spare: AtomicUsize::new(FIRST_SPARE),
+            root: None,
         }
+    }
+
+    pub(super) fn on_disk(config: Config, open: OpenDir) -> Harness {
+        let root = TempDir::new().expect("cannot create a temporary directory for the stores");
+        let path = root.path.clone();
+        let open = move |id: ReplicaID| {
+            let dir = path.join(id.to_string());
+            fs::create_dir_all(&dir)?;
+            open(&dir)
+        };
+        Harness { root: Some(root), ..Harness::new(config, Box::new(open)) }
     }
 
     pub(super) fn initial_members(&self) -> Vec<ReplicaID> {
@@ -115,7 +128,7 @@ impl Harness {
     }
 
     /// Panics if the audit finds a mistake. Does nothing unless there are new commands.
-    pub(super) fn audit(&self, view: &dyn Fn(&dyn DynStore) -> Box<dyn View>) {
+    pub(super) fn audit(&self, view: Viewer<'_>) {
         let recorded = self.commands.lock().clone();
         let last = recorded.keys().next_back().copied();
         {
@@ -126,7 +139,8 @@ impl Harness {
             *audited = last;
         }
         let commands = Vec::from_iter(recorded.into_values().flatten());
-        let stores = Spares { open: &*self.open, next_id: &self.next_spare };
+        let root = self.root.as_ref().map(|root| &*root.path);
+        let stores = Spares { open: &*self.open, next_id: &self.next_spare, root };
         if let Err(error) = Audit::run(&stores, view, &commands) {
             panic!("the audit has failed: {error}");
         }
@@ -200,14 +214,16 @@ impl Storage<Transition, SnapshotData> for Recorder {
     }
 
     fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
-        for (index, entry) in (update.first..=MAX_RECORDED_INDEX).zip(&update.entries) {
+        for (index, entry) in (update.first..).zip(&update.entries) {
             let record = |transition: &Transition| {
                 let Transition::Command { command, .. } = transition else { return None };
-                Some(Recorded { term: entry.term, command: command.clone() })
+                Some((command.clone(), entry.term))
             };
             let commands = Vec::from_iter(entry.transitions.iter().filter_map(record));
-            if !commands.is_empty() {
-                self.commands.lock().insert(index, commands);
+            let mut recorded = self.commands.lock();
+            // We keep one more than the audit takes, so that it knows when it has missed some.
+            if !commands.is_empty() && recorded.len() <= MAX_COMMANDS {
+                recorded.insert(index, commands);
             }
         }
         self.storage.persist(update)

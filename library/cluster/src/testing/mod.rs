@@ -7,6 +7,7 @@
 // user's store.
 
 mod audit;
+mod files;
 mod harness;
 
 use crate::api::address::Address;
@@ -19,6 +20,7 @@ use crate::transport::memory::ChannelNetwork;
 use harness::Harness;
 use little_raft::ReplicaID;
 use std::fmt::{self, Debug};
+use std::path::Path;
 use std::thread;
 
 /// A cluster in one process, for tests. Each replica runs on its own thread, talks to the others
@@ -40,10 +42,15 @@ use std::thread;
 /// * an `apply` that is not deterministic;
 /// * clones that share their data, or a snapshot that is taken late;
 /// * a loaded copy that comes back changed or behaves differently, as with a skipped field;
-/// * a restore that leaves old data, or whose data is gone when the store is opened again.
+/// * a restore that leaves old data, or whose data is gone when the store is opened again;
+/// * a result that depends on the batches, or a failed batch that leaves changes behind;
+/// * a position in a snapshot or a digest, or a digest that differs from the scan;
+/// * with [`on_disk`](Self::on_disk), data and a position that a kill can part.
 ///
 /// It can only find what your commands reach, so let them add, change and remove things. It
-/// compares the stored data and your view, but not the outcomes. It stops after about two seconds.
+/// compares the stored data and your view, but not the outcomes. It always gets through the first
+/// 64 commands, and takes on more for about two seconds. If it leaves out any of the test's commands,
+/// or the kills, it says so on the standard error stream.
 ///
 /// # Panics
 ///
@@ -53,9 +60,10 @@ use std::thread;
 ///
 /// See the [front page](crate#a-test) for an example.
 pub struct TestCluster<S: Store> {
-    harness: Harness,
     /// Ordered by ID. A map would be much more code to compile for each store.
     running: Vec<Handle<S>>,
+    /// This comes last, so that the stores are closed before their directories are removed.
+    harness: Harness,
 }
 
 impl<S: State> TestCluster<S> {
@@ -76,7 +84,7 @@ impl<S: State> TestCluster<S> {
 impl<S: Store> TestCluster<S> {
     /// Like [`of`](Self::of), but for a [`Store`]. `open` is called at each start of a replica. If
     /// your store keeps its position, it has to find the same data for the same ID, and none for a
-    /// new one. The audit calls it with IDs of its own.
+    /// new one. The audit calls it with IDs of its own. If it has files, use [`on_disk`](Self::on_disk).
     pub fn with(
         voters: usize, open: impl Fn(ReplicaID) -> StoreResult<S> + Send + Sync + 'static,
     ) -> Self {
@@ -87,7 +95,30 @@ impl<S: Store> TestCluster<S> {
     pub fn start_with(
         config: Config, open: impl Fn(ReplicaID) -> StoreResult<S> + Send + Sync + 'static,
     ) -> Self {
-        let harness = Harness::new(config, Box::new(move |id| Ok(Box::new(open(id)?))));
+        TestCluster::run(Harness::new(config, Box::new(move |id| Ok(Box::new(open(id)?)))))
+    }
+
+    /// Like [`with`](Self::with), for a store that keeps all its files in the directory that `open`
+    /// gets. We create those directories, and remove them at the end.
+    ///
+    /// The audit then also copies the files of an open store after each command, batch and restore,
+    /// and checks that the copy has the data of its position. That tests kills, and **not power
+    /// cuts:** it cannot see a missing fsync. Nor does it get between two writes that both follow
+    /// [`Batch::for_each`](crate::Batch::for_each). No file may be longer than 256 MiB for this.
+    pub fn on_disk(
+        voters: usize, open: impl Fn(&Path) -> StoreResult<S> + Send + Sync + 'static,
+    ) -> Self {
+        TestCluster::start_on_disk(Config::for_tests(voters), open)
+    }
+
+    /// Like [`start`](Self::start), but for a [`Store`], as in [`on_disk`](Self::on_disk).
+    pub fn start_on_disk(
+        config: Config, open: impl Fn(&Path) -> StoreResult<S> + Send + Sync + 'static,
+    ) -> Self {
+        TestCluster::run(Harness::on_disk(config, Box::new(move |dir| Ok(Box::new(open(dir)?)))))
+    }
+
+    fn run(harness: Harness) -> Self {
         let mut cluster = TestCluster { harness, running: Vec::new() };
         for id in cluster.harness.initial_members() {
             cluster.start_replica(id);

@@ -13,7 +13,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 /// The test from the guide.
-fn short_test<S: Store, V: PartialEq + Debug + 'static>(
+pub(crate) fn short_test<S: Store, V: PartialEq + Debug + 'static>(
     mut cluster: TestCluster<S>, commands: impl IntoIterator<Item = S::Command>, view: fn(&S) -> V,
 ) {
     for command in commands {
@@ -24,12 +24,12 @@ fn short_test<S: Store, V: PartialEq + Debug + 'static>(
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-enum Edit {
+pub(crate) enum Edit {
     Add(u8),
     Remove(u8),
 }
 
-const EDITS: [Edit; 5] =
+pub(crate) const EDITS: [Edit; 5] =
     [Edit::Add(1), Edit::Add(2), Edit::Add(3), Edit::Remove(1), Edit::Remove(2)];
 
 /// Defines a state whose `apply` is `$add` or `$remove`.

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod audit;
+mod audit_on_disk;
 mod backups;
 mod bootstrap;
 mod bootstrap_call;

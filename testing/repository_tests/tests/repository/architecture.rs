@@ -115,21 +115,14 @@ fn the_library_only_reaches_the_operating_system_through_one_package() {
         "std::sync::Condvar",
     ];
     // The simulator does not run these.
-    const EXEMPT: [&str; 8] = [
-        "certificates.rs",
-        "tls.rs",
-        "testing/mod.rs",
-        "testing/harness.rs",
-        "testing/audit.rs",
-        "transport/memory.rs",
-        "tests.rs",
-    ];
+    const EXEMPT: [&str; 5] =
+        ["certificates.rs", "tls.rs", "transport/memory.rs", "tests.rs", "src/testing"];
     for file in files(&root().join("library/cluster/src"), ".rs") {
         let text = std::fs::read_to_string(&file).unwrap().replace("fs::TryLockError", "");
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         let code = String::from_iter(code.lines().filter(|it| !it.trim().starts_with("//")));
         let found = FORBIDDEN.iter().find(|call| code.contains(**call));
-        let is_exempt = EXEMPT.iter().any(|name| file.ends_with(name));
+        let is_exempt = EXEMPT.iter().any(|name| file.ancestors().any(|it| it.ends_with(name)));
         assert!(is_exempt || found.is_none(), "{} uses {found:?}", file.display());
     }
 }

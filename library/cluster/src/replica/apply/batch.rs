@@ -1,5 +1,6 @@
 //! Group commit: the entries that are waiting for a store share one of its transactions.
 
+use crate::api::error::StoreResult;
 use crate::api::store::{AnyOutcome, CommandSource, Commit, Position};
 use crate::protocol::entry::{ENTRY_BYTES, StreamID, Transition};
 use crate::replica::shared::Shared;
@@ -131,12 +132,12 @@ impl CommandSource for LogBatch<'_> {
         self.outcomes.push((*stream, outcome));
     }
 
-    fn finish(&mut self) -> Commit {
+    fn finish(&mut self) -> StoreResult<Commit> {
         if let Some(marker) = self.crash_marker.as_mut().filter(|_| self.outcomes.len() > 1) {
             marker.begin_commit(self.position.last.index);
         }
         self.committing_since = Some(system::now());
-        Commit { position: self.position, sync: false }
+        Ok(Commit { position: self.position, sync: false })
     }
 }
 

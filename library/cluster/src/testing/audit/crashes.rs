@@ -1,0 +1,186 @@
+//! Checks that a store which keeps its position comes back with exactly the data of that position.
+//!
+//! Any store can be closed and opened again, but closing lets it tidy up. So if we know its
+//! directory, we also "kill" it: we copy its files while it is open, and open the copy. That has
+//! all that the store has handed to the operating system, so we cannot notice a missing fsync. Nor
+//! can we get between two writes that both come after `Batch::for_each`.
+//!
+//! The live store gets the same batches, and tells us what to expect. We never look at the victim
+//! itself, because a snapshot might make it flush.
+
+use super::compare::Expected;
+use super::mistake::Mistake;
+use super::spare::{Recorded, Spare};
+use super::{Audit, admit};
+use crate::api::error::StoreResult;
+use crate::api::store::{AnyOutcome, CommandSource, Commit, Position};
+use crate::testing::files::Image;
+use std::path::Path;
+use std::{io, slice};
+
+/// The lengths of the victim's batches, and whether they have `sync`. An empty one with `sync` is
+/// what a store gets before the log is compacted.
+const BATCHES: [(usize, bool); 6] =
+    [(1, false), (0, true), (2, false), (1, false), (2, true), (0, false)];
+
+/// What a store may come back with: its last batch with `sync`, or any later one.
+type Allowed = [(Position, Expected)];
+
+impl Audit<'_> {
+    pub(super) fn check_crashes(&mut self, commands: &[Recorded]) -> StoreResult<()> {
+        if self.live.committed()?.is_none() {
+            return Ok(());
+        }
+        let full = self.comparer.expected(&mut self.live)?;
+        let mut victim = self.stores.new_store()?;
+        victim.restore(&full.saved)?;
+        victim = self.stores.reopen(victim)?;
+        if victim.dir.is_none() && victim.committed()?.is_none() {
+            return Ok(());
+        }
+        self.expect_one_of(&[(victim.position, full)], &mut victim, Mistake::NotDurable)?;
+        victim = self.fail_batches(victim, commands)?;
+
+        let Some(dir) = victim.dir.as_ref().map(|dir| dir.path.clone()) else {
+            admit("has not tried any kills: use `TestCluster::on_disk`");
+            return Ok(());
+        };
+        // A correct store may refuse any copy, for example if its lock file names our process.
+        let image = Image::of(&dir).map_err(Into::into);
+        if let Err(error) = image.and_then(|image| self.stores.open_copy(&image)) {
+            admit(&format!(
+                "has not tried any kills, as it cannot open a copy of a store: {error}"
+            ));
+            return Ok(());
+        }
+        // The first restore has to add rows for good, and the second has to remove them.
+        victim.restore(&self.initial)?;
+        self.kill_in_restore(&mut victim, &dir)?;
+        self.live.restore(&self.initial)?;
+        let restored = self.kill_in_restore(&mut victim, &dir)?;
+        self.kill_in_batches(&mut victim, &dir, restored, commands)
+    }
+
+    /// Lets a batch fail after each command, which must leave no trace.
+    fn fail_batches(&mut self, mut victim: Spare, commands: &[Recorded]) -> StoreResult<Spare> {
+        self.live.restore(&self.initial)?;
+        victim.restore(&self.initial)?;
+        for command in commands.chunks(1) {
+            let allowed = [(victim.position, self.comparer.expected(&mut self.live)?)];
+            let mut batch =
+                Probe { commands: command.iter(), after_each: &mut || (), commit: None };
+            victim.call(|store| Ok(store.apply(&mut batch).is_err()))?;
+            victim = self.stores.reopen(victim)?;
+            self.expect_one_of(&allowed, &mut victim, Mistake::EarlyWrite)?;
+            victim.apply(command, true)?;
+            self.live.apply(command, false)?;
+
+            // Otherwise, the next round would blame its failed batch for what this one has lost.
+            let allowed = [(victim.position, self.comparer.expected(&mut self.live)?)];
+            victim = self.stores.reopen(victim)?;
+            self.expect_one_of(&allowed, &mut victim, Mistake::NotDurable)?;
+        }
+        Ok(victim)
+    }
+
+    /// Gives the victim the data of the live store.
+    fn kill_in_restore(
+        &mut self, victim: &mut Spare, dir: &Path,
+    ) -> StoreResult<(Position, Expected)> {
+        let expected = self.comparer.expected(&mut self.live)?;
+        victim.begin_restore(&expected.saved)?;
+        let unfinished = Image::of(dir);
+        victim.apply(&[], true)?;
+        let restored = (victim.position, expected);
+        self.check_kill(Image::of(dir), slice::from_ref(&restored), Mistake::Parted)?;
+        if let Some(mut copy) = self.open_killed(unfinished)? {
+            copy.expect_no_entry()?;
+        }
+        Ok(restored)
+    }
+
+    /// Kills the victim after each command, and after each batch.
+    fn kill_in_batches(
+        &mut self, victim: &mut Spare, dir: &Path, start: (Position, Expected),
+        commands: &[Recorded],
+    ) -> StoreResult<()> {
+        let mut allowed = vec![start];
+        let rounds = commands.len().div_ceil(BATCHES.iter().map(|(length, _)| length).sum());
+        let mut commands = commands.iter().cycle();
+        for (length, sync) in BATCHES.repeat(rounds) {
+            let commands = Vec::from_iter(commands.by_ref().take(length).cloned());
+            let mut images = Vec::new();
+            let mut batch = Probe {
+                commands: commands.iter(),
+                after_each: &mut || images.push(Image::of(dir)),
+                commit: Some(Commit { position: victim.next_position(), sync }),
+            };
+            victim.call(|store| Ok(store.apply(&mut batch)?))?;
+            let after_batch = Image::of(dir);
+            for image in images {
+                self.check_kill(image, &allowed, Mistake::EarlyWrite)?;
+            }
+            if sync {
+                allowed.clear();
+            }
+            self.live.apply(&commands, false)?;
+            allowed.push((victim.position, self.comparer.expected(&mut self.live)?));
+            self.check_kill(after_batch, &allowed, Mistake::Parted)?;
+        }
+        Ok(())
+    }
+
+    fn check_kill(
+        &self, image: io::Result<Image>, allowed: &Allowed, mistake: Mistake,
+    ) -> StoreResult<()> {
+        let Some(mut copy) = self.open_killed(image)? else { return Ok(()) };
+        self.expect_one_of(allowed, &mut copy, mistake)
+    }
+
+    /// `None` if we could not read the files, which is no mistake of the store.
+    fn open_killed(&self, image: io::Result<Image>) -> StoreResult<Option<Spare>> {
+        match image.map(|image| self.stores.open_copy(&image)) {
+            Ok(Ok(copy)) => Ok(Some(copy)),
+            Ok(Err(error)) => Err(Mistake::Unreadable.error(&error.to_string(), false)),
+            Err(error) => {
+                admit(&format!("has left out a kill, as it cannot copy the store: {error}"));
+                Ok(None)
+            }
+        }
+    }
+
+    fn expect_one_of(
+        &self, allowed: &Allowed, store: &mut Spare, mistake: Mistake,
+    ) -> StoreResult<()> {
+        let found = store.committed()?;
+        match allowed.iter().find(|(position, _)| Some(*position) == found) {
+            Some((_, expected)) => self.comparer.expect(expected, store, mistake),
+            None if found.is_none() => Err(Mistake::NotSynced.error("it has no position", false)),
+            None => Err(Mistake::NotSynced.error("it has an older position", false)),
+        }
+    }
+}
+
+/// A batch that lets us act in the middle of a store's transaction.
+struct Probe<'a> {
+    commands: slice::Iter<'a, Recorded>,
+    after_each: &'a mut (dyn FnMut() + Send),
+    /// `None` makes the batch fail after its last command.
+    commit: Option<Commit>,
+}
+
+impl CommandSource for Probe<'_> {
+    fn next(&mut self) -> Option<Recorded> {
+        self.commands.next().cloned()
+    }
+
+    fn on_name(&mut self, _: &'static str) {}
+
+    fn on_outcome(&mut self, _: AnyOutcome) {
+        (self.after_each)();
+    }
+
+    fn finish(&mut self) -> StoreResult<Commit> {
+        self.commit.ok_or_else(|| "the audit lets this batch fail: return this error".into())
+    }
+}

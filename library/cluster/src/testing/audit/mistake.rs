@@ -1,0 +1,113 @@
+//! What the audit can find, and how it explains that.
+
+use crate::api::error::StoreError;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Mistake {
+    Incomplete,
+    OldData,
+    Late,
+    NotDurable,
+    NotDeterministic,
+    LateScan,
+    WrongDigest,
+    PositionInDigest,
+    PositionInSnapshot,
+    StaleRead,
+    EarlyWrite,
+    Parted,
+    NotSynced,
+    Unreadable,
+}
+
+impl Mistake {
+    pub(super) fn error(self, evidence: &str, is_value: bool) -> StoreError {
+        let (symptom, cause) = self.describe(is_value);
+        format!("{symptom} ({evidence}). The likely cause is {cause}").into()
+    }
+
+    /// What we have seen, and its likely cause.
+    fn describe(self, is_value: bool) -> (&'static str, &'static str) {
+        const LOADED: &str = "a copy that was loaded from a snapshot differs from its original";
+        match self {
+            Mistake::Incomplete if is_value => (
+                LOADED,
+                "a skipped field, or a type that does not store all of its inner order, such as a \
+                 priority queue, an arena or a graph",
+            ),
+            Mistake::Incomplete => (
+                LOADED,
+                "data that the snapshot leaves out, or a cache or a digest that `restore` does not \
+                 rebuild",
+            ),
+            Mistake::OldData => (
+                "what a restore leaves depends on what the store had before",
+                "a `restore` that does not remove the old data first, or leaves a cache as it was",
+            ),
+            Mistake::Late if is_value => (
+                "a clone has changed along with its original, so a snapshot would have commands \
+                 that are then applied again",
+                "data that clones share, as in an `Arc<Mutex<_>>`: use `Arc::make_mut`, or \
+                 implement `Store`",
+            ),
+            Mistake::Late => (
+                "a snapshot has a command that was applied after `snapshot` had returned",
+                "a snapshot that is taken late: freeze a view before you call \
+                 `SnapshotWriter::new`, and keep its closure away from the live data",
+            ),
+            Mistake::NotDurable => (
+                "a store that was opened again has kept its position, but not its data",
+                "a batch with `sync` that does not store all data, also that of `restore`, or a cache or a \
+                 digest that is not loaded when the store is opened",
+            ),
+            Mistake::NotDeterministic => (
+                "two copies differ after the same commands",
+                "an `apply` that is not deterministic: look for clocks, random numbers, the order \
+                 of a `HashMap`, and data that the copies share",
+            ),
+            Mistake::LateScan => (
+                "a scan has seen a command that was applied after `scan` had returned",
+                "a scan that is taken late: freeze a view first, as for a snapshot",
+            ),
+            Mistake::WrongDigest => (
+                "`digest` and `scan` disagree about the same store",
+                "a running digest that misses a change, such as a row that is replaced or removed, \
+                 or a scan that hashes in another way",
+            ),
+            Mistake::PositionInDigest => (
+                "an empty batch has changed the hash of a store",
+                "a digest or a scan that includes the position, although each replica has its own",
+            ),
+            Mistake::PositionInSnapshot => (
+                "after `restore`, a store has another position than that of its latest batch",
+                "a position that travels in the snapshot: leave it out, or remove it before the \
+                 new data takes the place of the old",
+            ),
+            Mistake::StaleRead => (
+                "commands give another result in one batch than in a batch each",
+                "an `apply` that reads past its write batch, and so misses what the earlier \
+                 commands have written, or one that changes the data once per batch. If only the \
+                 layout of your snapshots depends on the batches, implement `digest` or `scan`",
+            ),
+            Mistake::EarlyWrite => (
+                "a store that was interrupted in a batch has other data than its position says",
+                "an `apply` that writes before the commit: put all changes and the position into \
+                 one transaction",
+            ),
+            Mistake::Parted => (
+                "a store that was killed after a batch has other data than its position says",
+                "data and a position that reach the disk separately, as when some writes skip the \
+                 write-ahead log: `sync` has to cover all earlier batches, and a restore",
+            ),
+            Mistake::NotSynced => (
+                "a store has come back without a batch that had `sync`",
+                "an `apply` that ignores `sync` or skips an empty batch, or files that are not in \
+                 the store's directory",
+            ),
+            Mistake::Unreadable => (
+                "a store cannot be opened after a kill",
+                "a file that is changed in place, or that is only complete once it is closed",
+            ),
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! The audit finds the mistakes that embedded databases invite, and passes their harmless quirks.
+
+use crate::audit::{EDITS, Edit, short_test};
+use crate::consistency::{JobCommand, Jobs};
+use little_raft_cluster::store::Scan;
+use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreResult};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle, ThreadId};
+use std::time::Duration;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Quirk {
+    // These are harmless.
+    None,
+    OnlyWritesAtSync,
+    Compacts,
+    LockFile,
+    HugeSparseFile,
+    // These are not.
+    StaleRead,
+    EarlyWrite,
+    /// It undoes that if the batch fails, so only a kill shows it.
+    EarlyWriteWithUndo,
+    NoWalWithoutSync,
+    NoWalInRestore,
+    IgnoresSync,
+    SendersPosition,
+    SendersPositionOnDisk,
+    PositionInScan,
+    LateScan,
+    DigestMissesRemovals,
+    UnreadableInBatch,
+    SlowWithRandomRemove,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Data {
+    counts: BTreeMap<u8, u64>,
+    digest: u64,
+    position: Option<Position>,
+}
+
+/// Counts how often each key was added. Like RocksDB, it flushes when it is closed.
+struct Db {
+    dir: PathBuf,
+    data: Data,
+    /// Whether some rows have bypassed the file.
+    has_skipped_wal: bool,
+    quirk: Quirk,
+    opened_by: ThreadId,
+    /// It runs for as long as we hold the `Arc`.
+    compactor: Option<(Arc<()>, JoinHandle<()>)>,
+}
+
+fn load(dir: &Path) -> StoreResult<Data> {
+    let Ok(bytes) = fs::read(dir.join("data")) else { return Ok(Data::default()) };
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+fn save(dir: &Path, data: &Data) -> StoreResult<()> {
+    fs::write(dir.join("new"), serde_json::to_vec(data)?)?;
+    Ok(fs::rename(dir.join("new"), dir.join("data"))?)
+}
+
+/// Keeps moving a table between two levels, so that a careless copy has it twice or not at all.
+fn start_compactor(dir: &Path) -> StoreResult<(Arc<()>, JoinHandle<()>)> {
+    let mut places = ["0", "1"].map(|level| dir.join(level).join("table"));
+    if !dir.join("0").exists() {
+        for level in ["0", "1"] {
+            fs::create_dir(dir.join(level))?;
+            File::create(dir.join(level).join("sparse"))?.set_len(1 << 20)?;
+        }
+        File::create(&places[0])?;
+    }
+    assert_ne!(places[0].exists(), places[1].exists(), "no kill would have left these files");
+    let is_open = Arc::new(());
+    let watched = Arc::downgrade(&is_open);
+    let thread = thread::spawn(move || {
+        while watched.strong_count() > 0 {
+            let _ = fs::rename(&places[0], &places[1]);
+            places.reverse();
+            if rand::random_ratio(1, 1000) {
+                thread::sleep(Duration::from_millis(40));
+            }
+        }
+    });
+    Ok((is_open, thread))
+}
+
+impl Db {
+    fn open(dir: &Path, quirk: Quirk) -> StoreResult<Db> {
+        let mut compactor = None;
+        match quirk {
+            Quirk::Compacts => compactor = Some(start_compactor(dir)?),
+            Quirk::LockFile => drop(File::create_new(dir.join("lock"))?),
+            Quirk::HugeSparseFile => File::create(dir.join("map"))?.set_len(257 << 20)?,
+            _ => {}
+        }
+        let opened_by = thread::current().id();
+        let data = load(dir)?;
+        Ok(Db { dir: dir.into(), data, has_skipped_wal: false, quirk, opened_by, compactor })
+    }
+
+    fn execute(&mut self, changed: &mut Data, edit: Edit) -> StoreResult<()> {
+        let (Edit::Add(key) | Edit::Remove(key)) = edit;
+        let source = if self.quirk == Quirk::StaleRead { &self.data } else { &*changed };
+        let new = match edit {
+            Edit::Add(_) => source.counts.get(&key).unwrap_or(&0) + 1,
+            Edit::Remove(_) if self.quirk == Quirk::SlowWithRandomRemove => {
+                rand::random::<u32>().into()
+            }
+            Edit::Remove(_) => 0,
+        };
+        let old = changed.counts.insert(key, new).unwrap_or(0);
+        if new > 0 || self.quirk != Quirk::DigestMissesRemovals {
+            changed.digest = changed.digest + new - old;
+        }
+        match self.quirk {
+            Quirk::EarlyWrite => self.data = changed.clone(),
+            Quirk::EarlyWriteWithUndo => save(&self.dir, changed)?,
+            Quirk::UnreadableInBatch => fs::write(self.dir.join("data"), "")?,
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Db {
+    fn drop(&mut self) {
+        if let Some((is_open, thread)) = self.compactor.take() {
+            drop(is_open);
+            thread.join().unwrap();
+        }
+        let _ = save(&self.dir, &self.data);
+        let _ = fs::remove_file(self.dir.join("lock"));
+    }
+}
+
+impl Store for Db {
+    type Command = Edit;
+    type Outcome = ();
+
+    fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        assert_ne!(thread::current().id(), self.opened_by, "`block_on` might panic here");
+        let mut changed = self.data.clone();
+        let commit = batch.for_each(|edit, _| self.execute(&mut changed, edit))?;
+        self.data = Data { position: Some(commit.position), ..changed };
+        match self.quirk {
+            Quirk::IgnoresSync => {}
+            Quirk::OnlyWritesAtSync if !commit.sync => {}
+            Quirk::NoWalWithoutSync if !commit.sync => self.has_skipped_wal = true,
+            _ if self.has_skipped_wal => {
+                save(&self.dir, &Data { counts: load(&self.dir)?.counts, ..self.data })?;
+            }
+            _ => save(&self.dir, &self.data)?,
+        }
+        Ok(())
+    }
+
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
+        // The position is harmless in here, as long as `restore` ignores it.
+        let data = self.data.clone();
+        Ok(SnapshotWriter::new(move |to| Ok(serde_json::to_writer(to, &data)?)))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        assert_ne!(thread::current().id(), self.opened_by, "`block_on` might panic here");
+        let sent: Data = serde_json::from_reader(from)?;
+        self.data = Data { position: self.data.position, ..sent.clone() };
+        match self.quirk {
+            Quirk::SendersPosition => self.data = sent,
+            Quirk::SendersPositionOnDisk => save(&self.dir, &sent)?,
+            Quirk::NoWalInRestore => self.has_skipped_wal = true,
+            // This uses up the audit's time before the first removal.
+            Quirk::SlowWithRandomRemove => thread::sleep(Duration::from_millis(200)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn committed(&self) -> StoreResult<Option<Position>> {
+        Ok(self.data.position)
+    }
+
+    fn digest(&self) -> StoreResult<Option<u64>> {
+        Ok(Some(self.data.digest))
+    }
+
+    fn scan(&self) -> StoreResult<Option<Scan>> {
+        let dir = self.dir.clone();
+        let data = self.data.clone();
+        Ok(Some(match self.quirk {
+            Quirk::PositionInScan => Scan::of_value(data),
+            Quirk::LateScan => Scan::new(move |_| Ok(load(&dir)?.counts.values().sum())),
+            _ => Scan::new(move |_| Ok(data.counts.values().sum())),
+        }))
+    }
+}
+
+/// With a single replica, only the audit can notice a difference.
+fn test(quirk: Quirk) {
+    short_test(TestCluster::on_disk(1, move |dir| Db::open(dir, quirk)), EDITS, |_| ());
+}
+
+fn test_without_kills(quirk: Quirk) {
+    let root = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::with(1, move |id| {
+        let dir = root.path().join(id.to_string());
+        fs::create_dir_all(&dir)?;
+        Db::open(&dir, quirk)
+    });
+    short_test(cluster, EDITS, |_| ());
+}
+
+#[test]
+fn correct_stores_pass_and_are_never_changed_on_the_thread_of_the_test() {
+    for quirk in [Quirk::None, Quirk::OnlyWritesAtSync, Quirk::Compacts] {
+        test(quirk);
+    }
+}
+
+macro_rules! finds {
+    ($($name:ident: $quirk:ident => $cause:literal,)*) => {$(
+        #[test]
+        #[should_panic = $cause]
+        fn $name() {
+            test(Quirk::$quirk);
+        }
+    )*};
+}
+
+finds! {
+    a_read_past_the_write_batch: StaleRead => "reads past its write batch",
+    a_write_that_a_kill_leaves_behind: EarlyWriteWithUndo => "writes before the commit",
+    a_sync_that_misses_earlier_batches: NoWalWithoutSync => "reach the disk separately",
+    a_sync_that_misses_a_restore: NoWalInRestore => "reach the disk separately",
+    a_sync_that_is_ignored: IgnoresSync => "ignores `sync`",
+    the_position_of_the_sender: SendersPosition => "travels in the snapshot",
+    the_position_of_the_sender_after_a_kill: SendersPositionOnDisk => "travels in the snapshot",
+    a_scan_of_the_position: PositionInScan => "includes the position",
+    a_scan_that_is_taken_late: LateScan => "a scan that is taken late",
+    a_digest_that_differs_from_the_scan: DigestMissesRemovals => "misses a change",
+    a_file_that_a_kill_leaves_unreadable: UnreadableInBatch => "changed in place",
+    a_late_command_of_a_slow_store: SlowWithRandomRemove => "not deterministic",
+}
+
+#[test]
+#[should_panic = "writes before the commit"]
+fn a_write_that_a_failed_batch_leaves_behind() {
+    test_without_kills(Quirk::EarlyWrite);
+}
+
+#[test]
+fn the_audit_says_what_it_has_left_out() {
+    // It writes past the test harness, so only another process can read that.
+    if std::env::var_os("IS_AUDIT_CHILD").is_some() {
+        test(Quirk::LockFile);
+        test(Quirk::HugeSparseFile);
+        test_without_kills(Quirk::None);
+        let takes = (0..1100).map(|_| JobCommand::Take);
+        return short_test(TestCluster::of(Jobs::default(), 1), takes, |_| ());
+    }
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.arg("the_audit_says_what_it_has_left_out").env("IS_AUDIT_CHILD", "1");
+    let output = child.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let said = String::from_utf8(output.stderr).unwrap();
+    for gap in ["exists", "larger than", "`TestCluster::on_disk`", "only checked the first"] {
+        assert!(said.contains(gap), "{said}");
+    }
+}
