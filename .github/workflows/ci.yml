@@ -12,6 +12,7 @@ jobs:
       - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy
       # Ubuntu forbids unprivileged user namespaces, which the fault test and one other test need.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
   other-systems:
     strategy:

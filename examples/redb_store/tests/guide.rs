@@ -1,4 +1,4 @@
-//! The chapter of `docs/guide.md` about stores shows the code of this package.
+//! The chapter of `docs/guide.md` about stores shows the code of this package, and a little of `stores`.
 
 const GUIDE: &str = include_str!("../../../docs/guide.md");
 const GLUE: &str = include_str!("../src/db.rs");
@@ -12,6 +12,7 @@ fn the_guide_shows_all_of_the_glue_and_no_code_from_elsewhere() {
         include_str!("../src/main.rs"),
         include_str!("../src/texts.rs"),
         include_str!("../src/tests.rs"),
+        include_str!("../../stores/src/rocks.rs"),
     ];
     let program = words(&(others.concat() + GLUE));
     for block in chapter.split("```rust").skip(1) {
