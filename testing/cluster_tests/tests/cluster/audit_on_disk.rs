@@ -75,7 +75,7 @@ fn start_compactor(dir: &Path) -> StoreResult<(Arc<()>, JoinHandle<()>)> {
     if !dir.join("0").exists() {
         for level in ["0", "1"] {
             fs::create_dir(dir.join(level))?;
-            File::create(dir.join(level).join("sparse"))?.set_len(1 << 20)?;
+            File::create(dir.join(level).join("sparse"))?.set_len(8 << 20)?;
         }
         File::create(&places[0])?;
     }
@@ -86,9 +86,8 @@ fn start_compactor(dir: &Path) -> StoreResult<(Arc<()>, JoinHandle<()>)> {
         while watched.strong_count() > 0 {
             let _ = fs::rename(&places[0], &places[1]);
             places.reverse();
-            if rand::random_ratio(1, 1000) {
-                thread::sleep(Duration::from_millis(40));
-            }
+            let is_idle = rand::random_ratio(1, 300);
+            thread::sleep(Duration::from_micros(if is_idle { 100_000 } else { 200 }));
         }
     });
     Ok((is_open, thread))
