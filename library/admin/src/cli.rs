@@ -106,7 +106,7 @@ pub fn command() -> clap::Command {
 /// that store, so return a copy if its replica should be able to run again.
 pub fn run<S: Store>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
-    open: impl FnOnce(&Path) -> StoreResult<S>,
+    open: impl FnMut(&Path) -> StoreResult<S>,
 ) -> ExitCode {
     run_to(arguments, open, &mut io::stdout(), &mut io::stderr())
 }
@@ -115,7 +115,7 @@ pub fn run<S: Store>(
 /// result of the form `{"error": "..."}`.
 pub fn run_to<S: Store>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
-    open: impl FnOnce(&Path) -> StoreResult<S>, out: &mut dyn Write, errors: &mut dyn Write,
+    open: impl FnMut(&Path) -> StoreResult<S>, out: &mut dyn Write, errors: &mut dyn Write,
 ) -> ExitCode {
     let arguments = match Arguments::try_parse_from(arguments.into_iter().map(Into::into)) {
         Ok(arguments) => arguments,
@@ -137,7 +137,7 @@ fn print(to: &mut dyn Write, text: impl ToString, code: u8) -> ExitCode {
 }
 
 fn carry_out<S: Store>(
-    arguments: &Arguments, open: impl FnOnce(&Path) -> StoreResult<S>,
+    arguments: &Arguments, open: impl FnMut(&Path) -> StoreResult<S>,
 ) -> StoreResult<Report> {
     let group = arguments.group.as_deref();
     let dir = || arguments.data.as_deref().ok_or("name the host's directory with --data");

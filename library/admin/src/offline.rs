@@ -42,7 +42,7 @@ fn check_restorable(dir: &Path, group: &str) -> StoreResult<()> {
 
 pub(crate) fn recover<S: Store>(
     dirs: &[PathBuf], group: Option<&str>, backup: &Path, recovery: Recovery,
-    open: impl FnOnce(&Path) -> StoreResult<S>,
+    open: impl FnMut(&Path) -> StoreResult<S>,
 ) -> StoreResult<Report> {
     // Somebody may have left the file out, and we would take a directory for it.
     if backup.is_dir() {

@@ -89,7 +89,8 @@ pub(crate) fn begin_recovery_from(machines: Vec<MachineID>, group: GroupID) {
             Err(error) => {
                 let is_too_few =
                     matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound);
-                check!(is_too_few, DURABLE, "{error}");
+                let may_lack_stores = logs::with(group, |logs| logs.has_lost_a_store);
+                check!(is_too_few || may_lack_stores, DURABLE, "{error}");
             }
         }
     });

@@ -1,7 +1,7 @@
 //! The threads that call a replica, and check what they are told.
 
 use crate::history::{self, CommandID, HEALTHY, History, Summary};
-use crate::ledger::{Item, Release, dawdle};
+use crate::ledger::{Item, PLANNED_PANICS, Release, dawdle};
 use crate::members::{self, Change};
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
@@ -246,6 +246,11 @@ impl<S: Release> Client<S> {
             Err(_) => "errors: other",
         });
         if let Err(Error::Outdated(reason)) = &result {
+            // A release that panics on its trial keeps running for its vote, so we have to restart it.
+            if reason.to_string().contains("panics") && scheduler::counted(PLANNED_PANICS) > 0 {
+                crate::os::kill(scheduler::process());
+                return None;
+            }
             let has_cause = !self.is_new && history::with(self.group, |it| it.has_bonuses());
             check!(has_cause, HEALTHY, "the replica is outdated: {reason}");
         }

@@ -27,6 +27,8 @@ thread_local! {
 /// What it panics with.
 pub(crate) struct PlannedPanic;
 
+pub(crate) const PLANNED_PANICS: &str = "planned panics";
+
 /// What a program replicates. `is_new` says which release it is, unless its type does.
 pub(crate) trait Release: little_raft_cluster::Store<Outcome = Summary> + Sized {
     fn open(ledger: Ledger, is_new: bool) -> io::Result<Self>;
@@ -146,6 +148,7 @@ impl Ledger {
         self.count = after.count;
         dawdle();
         if DOOMED.get() == Some(scheduler::thread()) {
+            count(PLANNED_PANICS);
             std::panic::resume_unwind(Box::new(PlannedPanic));
         }
         self.hash = after.hash;

@@ -204,6 +204,8 @@ fn try_bad_release(BadRelease { machines, on_begin }: BadRelease) {
         scheduler::sleep_until(settings().faults_end);
         end_clients(PATIENCE);
     }
+    // A replica that needs a snapshot cannot be compared, and so could reject nothing.
+    others.iter().copied().for_each(wait_until_serving);
     on_begin();
     install(NEW, upgraded);
     for &machine in upgraded {

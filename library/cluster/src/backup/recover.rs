@@ -21,6 +21,7 @@ use crate::storage::wal::identity::check_owner;
 use crate::storage::wal::log::Wal;
 use crate::util::stack::with_large_stack;
 use little_raft::{LogId, LogUpdate, Membership, Snapshot};
+use std::cmp::Reverse;
 use std::io::{self, ErrorKind, Read};
 use std::mem::take;
 use std::path::{Path, PathBuf};
@@ -90,7 +91,8 @@ pub(super) struct Survivor {
 /// more. The group must be stopped in each, but their other groups may run.
 /// Copies will do, but only if their replicas have not run since. The logs are not changed.
 ///
-/// `open` gets the directory with the most up-to-date log, and returns the store that goes with it.
+/// `open` gets one of the directories, and returns the store that goes with it. If that store is of no
+/// use, we try another.
 /// Use the [accepted](crate::Config::release) release, because nothing checks the result.
 /// For a [`State`](crate::State), any value will do. **We apply the rest of the log to that
 /// store,** so if it keeps a position, its old replica can no longer use it. Give us a copy if you
@@ -111,17 +113,22 @@ pub(super) struct Survivor {
 /// * Any error of the store. The call is always safe to repeat.
 pub fn recover<S: Store>(
     dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str, recovery: Recovery,
-    open: impl FnOnce(&Path) -> StoreResult<S>,
+    mut open: impl FnMut(&Path) -> StoreResult<S>,
 ) -> io::Result<Recovered<S>> {
     let dirs = Vec::from_iter(dirs.into_iter().map(|dir| dir.as_ref().to_path_buf()));
     let survivors = read_survivors(&dirs, group)?;
     let winner = elect(&survivors, group, recovery)?;
     let fatal = find_fatal_command(&survivors, recovery)?;
     let snapshot = winner.snapshot()?;
-    let source = choose_store(winner, &snapshot, &survivors);
-    let mut state = open(&source.host_dir).map_err(to_io)?;
-    winner.rebuild(source, &snapshot, fatal, &mut state)?;
-    Ok(Recovered { state, last: winner.last })
+    for source in rank_stores(winner, &snapshot, &survivors) {
+        let mut state = open(&source.host_dir).map_err(to_io)?;
+        let store: &mut dyn DynStore = &mut state;
+        if winner.can_build_on(source, &snapshot, store)? {
+            winner.rebuild(source, &snapshot, fatal, store)?;
+            return Ok(Recovered { state, last: winner.last });
+        }
+    }
+    Err(winner.no_snapshot())
 }
 
 fn read_survivors(dirs: &[PathBuf], group: &str) -> io::Result<Vec<Survivor>> {
@@ -160,18 +167,22 @@ fn elect<'a>(
     Ok(newest)
 }
 
-/// Returns the replica to whose store we apply the winner's log. That is the winner itself, unless a
-/// release on trial may have changed its store, and its snapshot cannot replace that.
-fn choose_store<'a>(
+/// Returns the replicas to whose stores we could apply the winner's log, best first. Its own may have been
+/// deleted, or changed by a release on trial.
+fn rank_stores<'a>(
     winner: &'a Survivor, snapshot: &Snapshot<SnapshotData>, survivors: &'a [Survivor],
-) -> &'a Survivor {
-    if winner.trust() >= Trust::Unconfirmed || snapshot.data.has_bytes() {
-        return winner;
+) -> Vec<&'a Survivor> {
+    let mut ranked = vec![winner];
+    if !winner.has_trusted(snapshot) {
+        let base = winner.log.as_ref().map_or(0, |log| log.base.index);
+        ranked.extend(
+            survivors
+                .iter()
+                .filter(|it| !ptr::eq(*it, winner) && it.applied_record.survived >= base),
+        );
+        ranked.sort_by_key(|it| Reverse(it.trust().min(Trust::Unconfirmed)));
     }
-    let base = winner.log.as_ref().map_or(0, |log| log.base.index);
-    let is_better =
-        |it: &&Survivor| it.trust() > winner.trust() && it.applied_record.survived >= base;
-    survivors.iter().filter(is_better).max_by_key(|it| it.trust()).unwrap_or(winner)
+    ranked
 }
 
 /// Returns the command to stop at, if `recovery` wants one.
@@ -276,18 +287,39 @@ impl Survivor {
         &self, data: &SnapshotData, restore: impl FnOnce(&mut dyn Read) -> io::Result<R>,
     ) -> io::Result<R> {
         if !data.has_bytes() {
-            let text = format!(
-                "{} has lost its snapshot, or the store is not the one that goes with its log: use \
-                 another replica",
-                self.dir.path.display()
-            );
-            return Err(io::Error::new(ErrorKind::InvalidData, text));
+            return Err(self.no_snapshot());
         }
         data.restore(&Meters::default(), "use another replica", restore)
     }
 
+    fn no_snapshot(&self) -> io::Error {
+        let text = format!(
+            "{} has lost its snapshot, or the store is not the one that goes with its log: use \
+             another replica",
+            self.dir.path.display()
+        );
+        io::Error::new(ErrorKind::InvalidData, text)
+    }
+
+    /// Whether our snapshot has a state that no release on trial has touched.
+    fn has_trusted(&self, snapshot: &Snapshot<SnapshotData>) -> bool {
+        snapshot.data.has_bytes() && !self.member_meta.check.has_doubtful_snapshot
+    }
+
     fn trust(&self) -> Trust {
         self.member_meta.check.trust
+    }
+
+    fn can_build_on(
+        &self, source: &Survivor, snapshot: &Snapshot<SnapshotData>, store: &dyn DynStore,
+    ) -> io::Result<bool> {
+        let position = store.position()?.filter(|it| it.last.index > 0);
+        if ptr::eq(self, source) {
+            return Ok(snapshot.data.has_bytes() || position.is_some());
+        }
+        let log = self.log()?;
+        let owners = [source.member_meta.owner(), self.recovery_owner()];
+        Ok(position.is_some_and(|it| owners.contains(&it.owner) && it.continues(log, log.base)))
     }
 
     /// Brings the store of `source` to the end of our log.
@@ -309,8 +341,7 @@ impl Survivor {
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        // No release on trial has touched the snapshot.
-        let least_trust = if snapshot.data.has_bytes() {
+        let least_trust = if self.has_trusted(snapshot) {
             Trust::Unconfirmed
         } else {
             Trust::Doubtful { after: 0 }

@@ -20,6 +20,10 @@
 //! A replica on trial takes no snapshots, so it keeps the accepted release's last one, and the log
 //! after it. A release is accepted by the first round in which all members run it and agree.
 //!
+//! A store on disk has no such snapshot, so a member that needs one has to get it from the accepted
+//! release. If no voter has that, the group could be stuck for good. As a last resort, the leader then
+//! sends its unverified state to the members with its own release, which treat it as doubtful.
+//!
 //! * `replica`: every replica's part.
 //! * `leader`: when a round begins and ends.
 //! * `result`: what follows from the reports of a round.

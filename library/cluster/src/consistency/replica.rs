@@ -54,6 +54,8 @@ pub(crate) struct DigestVerifier {
     changed_at: Index,
     /// The entry after which our state began in this run.
     started_at: Index,
+    /// Whether the latest snapshot that a leader has announced to us may be a trial's work.
+    is_receiving_doubtful: bool,
     /// The digests that we have asked the store for, by index, until we have compared them.
     comparisons: BTreeMap<Index, Comparison>,
     last_check: Option<LastCheck>,
@@ -110,6 +112,7 @@ impl DigestVerifier {
             queued: index,
             changed_at: index,
             started_at: index,
+            is_receiving_doubtful: false,
             comparisons: BTreeMap::new(),
             last_check: None,
             requested: BTreeSet::new(),
@@ -118,7 +121,9 @@ impl DigestVerifier {
             abstentions: 0,
             ask_at: None,
         };
-        if let Start::Restored(after) = start {
+        if let Start::Restored(after) = start
+            && !meta.has_doubtful_snapshot
+        {
             let has_no_earlier_entries = meta.accepted.is_some_and(|it| after >= it.index);
             verifier.raise_trust(if has_no_earlier_entries {
                 Trust::Unconfirmed
@@ -159,8 +164,15 @@ impl DigestVerifier {
         may_take_snapshots.then_some(self.meta.accepted?.index)
     }
 
+    /// Whether nothing speaks against our state, although it may not be verified.
+    pub(crate) fn is_unrefuted(&self) -> bool {
+        self.meta.trust > Trust::Refuted
+            && matches!(self.verdict(), Verdict::Passed | Verdict::Pending)
+    }
+
     fn raise_trust(&mut self, trust: Trust) {
         self.meta.trust = self.meta.trust.max(trust);
+        self.meta.has_doubtful_snapshot &= self.meta.trust < Trust::Unconfirmed;
     }
 
     /// Finds the verdict that we begin with, at a start or under a new accepted release.
@@ -204,8 +216,11 @@ impl DigestVerifier {
     }
 
     /// Call this before a snapshot from the leader can reach our disk.
-    pub(crate) fn on_receiving_snapshot(&mut self) {
-        self.meta.trust = self.meta.trust.min(Trust::Unconfirmed);
+    pub(crate) fn on_receiving_snapshot(&mut self, is_doubtful: bool) {
+        self.is_receiving_doubtful = is_doubtful;
+        self.meta.has_doubtful_snapshot |= is_doubtful;
+        let trust = if is_doubtful { Trust::Doubtful { after: 0 } } else { Trust::Unconfirmed };
+        self.meta.trust = self.meta.trust.min(trust);
     }
 
     /// The store is going to restore a snapshot, so what we have asked it so far is of no interest.
@@ -213,15 +228,24 @@ impl DigestVerifier {
         self.comparisons.clear();
         self.missing = None;
         self.changed_at = index;
-        if matches!(self.verdict, Verdict::NeedsRepair { .. }) {
+        let is_in_doubt = self.is_receiving_doubtful
+            && self.verdict == Verdict::Passed
+            && self.interval.is_some();
+        if is_in_doubt || matches!(self.verdict, Verdict::NeedsRepair { .. }) {
             self.verdict = Verdict::Pending;
         }
     }
 
     /// The store has restored a snapshot from the leader, which ends at this index.
     pub(crate) fn on_installed(&mut self, after: Index) {
-        self.meta.trust =
-            if self.is_accepted() { Trust::Unconfirmed } else { Trust::Doubtful { after } };
+        self.meta.has_doubtful_snapshot = self.is_receiving_doubtful;
+        self.meta.trust = if self.is_receiving_doubtful {
+            Trust::Doubtful { after: 0 }
+        } else if self.is_accepted() {
+            Trust::Unconfirmed
+        } else {
+            Trust::Doubtful { after }
+        };
     }
 
     pub(crate) fn on_command(&mut self) {

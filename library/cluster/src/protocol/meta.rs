@@ -27,6 +27,7 @@ pub(crate) struct GroupID(pub(crate) u64);
 pub(crate) type Addresses = BTreeMap<ReplicaID, Address>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "a replica only has one")]
 pub(crate) enum ReplicaMeta {
     /// Not a member yet. An initial member has to keep its ID if it restarts during the bootstrap,
     /// so the ID is derived from `salt`.

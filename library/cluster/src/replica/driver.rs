@@ -494,7 +494,16 @@ impl Driver {
         if let Some(snapshot) = self.router.repair.take_if(|it| it.last() <= self.queued) {
             return self.repair(snapshot);
         }
-        let Some(floor) = self.router.verifier.snapshot_floor() else { return };
+        let Router { verifier, leader, monitor, .. } = &mut self.router;
+        let floor = verifier.snapshot_floor();
+        if floor.is_none() {
+            let is_forced = verifier.is_unrefuted()
+                && leader.as_mut().is_some_and(|it| it.must_send_unverified(&monitor.own, now));
+            if !is_forced {
+                return;
+            }
+            self.follow_verifier();
+        }
         let snapshot_sender = self.router.leader.as_ref().map(|leader| &leader.snapshot_sender);
         if snapshot_sender.is_some_and(SnapshotSender::needs_snapshot)
             && self.snapshot_policy.begin_for_follower(now)
@@ -503,8 +512,9 @@ impl Driver {
             self.worker.push(Work::SnapshotForFollower(membership));
         }
         let is_catching_up = snapshot_sender.is_some_and(SnapshotSender::has_followers);
-        if let Some(encoder) =
-            self.snapshot_policy.begin_snapshot(self.queued, floor, is_catching_up)
+        if let Some(floor) = floor
+            && let Some(encoder) =
+                self.snapshot_policy.begin_snapshot(self.queued, floor, is_catching_up)
         {
             self.worker.push(Work::Snapshot(encoder));
         }

@@ -14,13 +14,17 @@ use crate::protocol::check::Urgency;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::Addresses;
+use crate::protocol::stats::PeerStats;
 use crate::snapshot::archive::Archive;
 use crate::snapshot::log_cache::LogCache;
 use crate::snapshot::sender::SnapshotSender;
 use little_raft::{Index, Message, ReplicaID, Role, Status, Term};
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// This gives a voter with the accepted release the time to restart.
+const LAST_RESORT_DELAY: Duration = Duration::from_secs(20);
 
 pub(super) struct Leader {
     id: ReplicaID,
@@ -30,6 +34,10 @@ pub(super) struct Leader {
     pub(super) commit_notifier: CommitNotifier,
     pub(super) snapshot_sender: SnapshotSender,
     pub(super) consistency_check: ConsistencyCheck,
+    /// Since when a follower has been waiting for a snapshot that only we could make.
+    only_source_since: Option<Instant>,
+    /// Set once we have made one in spite of our trial.
+    pub(super) is_last_resort: bool,
     health_tracker: HealthTracker,
     placement: Placement,
     /// The time for which we have last asked the ticker to wake the core.
@@ -50,6 +58,8 @@ impl Leader {
             consistency_check: ConsistencyCheck::new(id, config, now),
             health_tracker: HealthTracker::new(status.commit, now),
             placement: Placement::new(shared.host.clone(), config, now),
+            only_source_since: None,
+            is_last_resort: false,
             alarm: None,
         }
     }
@@ -86,6 +96,28 @@ impl Leader {
         if let Some(transition) = self.consistency_check.poll(&group, holds_snapshot, now, output) {
             self.proposals.push(transition);
         }
+    }
+
+    /// Whether a follower with our own release has waited for long enough that it gets our state, although
+    /// that is not verified. Without that follower, there may be no quorum to verify it.
+    pub(super) fn must_send_unverified(&mut self, own: &PeerStats, now: Instant) -> bool {
+        let members = &self.health_tracker.group_health.members;
+        let accepted = own.accepted.map(|accepted| accepted.release);
+        let has_better_source = members.iter().any(|it| {
+            it.is_voter
+                && it.is_ready()
+                && it.release == accepted
+                && it.release != Some(own.release)
+        });
+        let is_waiting =
+            |id| members.iter().any(|it| it.id == id && it.release == Some(own.release));
+        let is_needed = !has_better_source
+            && self.snapshot_sender.needs_snapshot()
+            && self.snapshot_sender.needing_snapshot().any(is_waiting);
+        self.only_source_since = is_needed.then(|| self.only_source_since.unwrap_or(now));
+        let is_due = self.only_source_since.is_some_and(|since| now - since >= LAST_RESORT_DELAY);
+        self.is_last_resort |= is_due;
+        is_due
     }
 
     fn may_send(&self, snapshot: Index, status: &Status, now: Instant) -> bool {

@@ -208,7 +208,7 @@ impl SnapshotSender {
         self.followers.values().any(|follower| follower.is_ours)
     }
 
-    fn needing_snapshot(&self) -> impl Iterator<Item = ReplicaID> {
+    pub(crate) fn needing_snapshot(&self) -> impl Iterator<Item = ReplicaID> {
         let is_too_far =
             |it: &Follower| it.needs_repair || (it.is_ours && it.matched < self.start());
         self.followers.iter().filter(move |(_, it)| is_too_far(it)).map(|(id, _)| *id)

@@ -158,7 +158,7 @@ fn a_failed_commit_is_not_acknowledged_and_the_restart_blames_the_right_command(
     let fatal = inspect(disks.dir(1), "main").unwrap().unwrap().fatal_command.unwrap();
     assert_eq!((fatal.number, fatal.name.as_deref()), (2, Some("insert")));
     let recovery = Recovery::from_quorum().before_fatal_command();
-    let recovered = recover([disks.dir(1)], "main", recovery, |_| Ok(store)).unwrap();
+    let recovered = recover([disks.dir(1)], "main", recovery, |_| Ok(store.clone())).unwrap();
     assert_eq!(recovered.state.all(), ["first", "a", "b"]);
 }
 

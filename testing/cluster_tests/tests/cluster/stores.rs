@@ -254,6 +254,28 @@ fn a_replica_waits_if_no_member_has_the_data_of_its_deleted_store() {
 }
 
 #[test]
+fn a_recovery_passes_over_a_deleted_store() {
+    let group = Group::new(2, 0, true);
+    let [first, second] = group.bootstrap();
+    write_and_compact(&second);
+    write_and_compact(&first);
+    assert_eq!(rows_at(&second), 4);
+    second.snapshot().wait().unwrap();
+    drop([first, second]);
+    let dirs = [1, 2].map(|id| group.disks.dir(id));
+    for intact in [1, 2] {
+        let recovered = recover(&dirs, "main", Recovery::from_quorum(), |dir| {
+            Ok(if dir == dirs[intact - 1] {
+                group.machine(intact).open()
+            } else {
+                Machine::new(true).open()
+            })
+        });
+        assert_eq!(recovered.unwrap().state.len(), 4);
+    }
+}
+
+#[test]
 fn each_initial_member_loads_a_backup_once() {
     let old = Group::new(1, 0, true);
     let [replica] = old.bootstrap();
