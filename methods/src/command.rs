@@ -7,7 +7,7 @@ use crate::service::Reply;
 use little_raft_cluster::store::{Bytes, CodecError, Encode};
 use serde::{Deserialize, Serialize};
 
-/// An encoded [`Action`].
+/// An encoded `Action`.
 #[derive(Clone, Debug)]
 pub struct Command(Bytes);
 

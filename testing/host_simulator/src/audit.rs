@@ -194,8 +194,8 @@ impl Audit {
             Err(it) if it.kind() == ErrorKind::NotFound && self.floors.shown == 0 => return Ok(()),
             // It refuses a replica that was outvoted.
             Err(it) if it.kind() == ErrorKind::InvalidInput && self.dir.is_rotten => return Ok(()),
-// Only a peer has the data of a store that we have deleted.
-Err(_) if logs::with(self.group, |logs| logs.has_lost_a_store) => return Ok(()),
+            // Only a peer has the data of a store that we have deleted.
+            Err(_) if logs::with(self.group, |logs| logs.has_lost_a_store) => return Ok(()),
             result => result?,
         };
         let state = recovered.state.summary();

@@ -47,7 +47,7 @@ pub struct Config {
     /// The replica takes a snapshot when the log has grown by this many bytes, or by the size of
     /// the previous snapshot if that is more. It keeps about twice as much of the log in memory,
     /// and up to five times as much on disk. For a store that keeps its
-    /// [position](crate::Store::commit), the size of the snapshot does not count. Default: 1 MiB.
+    /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 1 MiB.
     pub snapshot_bytes: usize,
     /// A leader keeps up to this many bytes of compacted entries on its disk while it is sending a
     /// snapshot, or as many as that snapshot has. With a store that keeps its position, every
