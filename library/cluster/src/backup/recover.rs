@@ -159,7 +159,8 @@ fn read_survivors(dirs: &[PathBuf], group: &str) -> io::Result<Vec<Survivor>> {
 fn elect<'a>(
     survivors: &'a [Survivor], group: &str, recovery: Recovery,
 ) -> io::Result<&'a Survivor> {
-    let newest = survivors.iter().max_by_key(|survivor| survivor.last);
+    // A repeated call has to pick the same one, whatever the order of its directories.
+    let newest = survivors.iter().max_by_key(|survivor| (survivor.last, survivor.member_meta.id));
     let newest = newest.ok_or_else(|| no_state(format!("the group {group}")))?;
     if recovery.needs_quorum {
         check_quorum(newest, survivors)?;

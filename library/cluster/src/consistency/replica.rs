@@ -164,6 +164,12 @@ impl DigestVerifier {
         may_take_snapshots.then_some(self.meta.accepted?.index)
     }
 
+    /// Whether the very state that we have started with differs, or is still being compared.
+    pub(crate) fn may_misread(&self) -> bool {
+        let is_rejected = self.verdict == Verdict::Rejected { index: self.started_at };
+        self.is_on_trial() && (is_rejected || self.comparisons.contains_key(&self.started_at))
+    }
+
     /// Whether nothing speaks against our state, although it may not be verified.
     pub(crate) fn is_unrefuted(&self) -> bool {
         self.meta.trust > Trust::Refuted
@@ -304,13 +310,14 @@ impl DigestVerifier {
 
     /// Our answer in a round, or `None` if we don't have it yet.
     pub(crate) fn report(&self, round: Index) -> Option<DigestReport> {
+        let is_rejected = matches!(self.verdict, Verdict::Rejected { .. });
         let outcome = match self.comparisons.get(&round) {
             _ if self.verdict == Verdict::Outvoted || self.queued < round => return None,
             _ if self.interval.is_none() => DigestOutcome::NoDigest,
+            _ if is_rejected && self.may_misread() => DigestOutcome::NoDigest,
             Some(comparison) => comparison.own?,
             None => DigestOutcome::Skipped,
         };
-        let is_rejected = matches!(self.verdict, Verdict::Rejected { .. });
         Some(DigestReport {
             round,
             outcome,
@@ -396,7 +403,8 @@ impl DigestVerifier {
             Some((_, reference)) => {
                 is_rejected = true;
                 // Otherwise our data may be the best there is, and this release only misreads it.
-                if self.meta.trust < reference.trust && self.changed_at > self.started_at {
+                let is_changed = self.changed_at.min(index) > self.started_at;
+                if self.meta.trust < reference.trust && is_changed {
                     self.meta.trust = Trust::Refuted;
                 }
             }

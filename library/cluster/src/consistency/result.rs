@@ -97,8 +97,9 @@ impl<'a> Reports<'a> {
         let releases = BTreeSet::from_iter(self.by_id.values().map(|report| report.release));
         let on_trial = releases.into_iter().filter(|release| accepted.is_on_trial(*release));
         // In a dispute, we cannot tell what the accepted release does, so no rollout may go on.
-        let rejected =
-            Vec::from_iter(on_trial.filter(|it| is_disputed || self.differs(*it, reference)));
+        let rejected = Vec::from_iter(
+            on_trial.filter(|it| is_disputed || self.differs(*it, reference.or(agreed))),
+        );
         let successor = successor.filter(|release| {
             is_complete
                 && !self.by_id.is_empty()
@@ -129,6 +130,8 @@ impl<'a> Reports<'a> {
             self.by_id.values().filter(is_included).map(rank).max()
         };
         let trust = best_rank(true).filter(|trust| Some(*trust) >= best_rank(false))?;
+        let is_unknown = |it: &DigestReport| it.is_rejected && it.outcome.digest().is_none();
+        let is_complete = is_complete && !self.by_id.values().any(is_unknown);
         // If nobody has a better state, even a doubtful one is what the group has to go on with.
         Some(Reference { trust: if is_complete { Trust::Unconfirmed } else { trust }, ..reference })
     }

@@ -54,6 +54,8 @@ pub(super) struct Driver {
     round: Option<Purpose>,
     /// The index of the snapshot from the leader that the store is restoring.
     installing: Option<Index>,
+    /// Set while our release may be misreading a store on disk, and so must not write to it.
+    holds_entries: bool,
     applied_file: Option<AppliedFile>,
     router: Router,
     /// The old entries that we keep in case we are elected. While we lead, `Leader` owns them.
@@ -84,6 +86,7 @@ impl Driver {
             finished: None,
             round: None,
             installing: None,
+            holds_entries: false,
             applied_file,
             archive: Archive::new(files),
             has_known_a_leader: false,
@@ -111,6 +114,8 @@ impl Driver {
             if position.commands == 0 {
                 self.queue_digest(None);
             }
+            self.holds_entries = self.router.verifier.may_misread();
+            self.worker.hold_entries(self.holds_entries);
         } else if self.shared.status.stage() == Stage::Missing {
             self.snapshot_policy.on_restored(snapshot);
             self.queued = snapshot.last();
@@ -487,6 +492,10 @@ impl Driver {
     /// Sends the calls that are due, and begins a snapshot if one is needed.
     fn begin_work(&mut self, now: Instant) {
         self.router.send_calls(now);
+        if self.holds_entries && !self.router.verifier.may_misread() {
+            self.holds_entries = false;
+            self.worker.hold_entries(false);
+        }
         self.router.schedule_work(now, self.worker.is_full());
         if self.is_in_entry || self.finished.is_some() {
             return;

@@ -129,7 +129,8 @@ impl Shared {
                 "it hears from no leader: check that a quorum is running and connected"
             }
             (Phase::Verifying, _) => {
-                "it has changed its release, and is comparing its state with the others"
+                "it has changed its release, and is comparing its state with the others. If those \
+                 are rejected, take them back to the previous release too"
             }
             _ => match published.lifecycle.verdict {
                 Verdict::Rejected { index } => return Error::ReleaseRejected { index }.to_string(),

@@ -146,6 +146,7 @@ impl Leader {
         let Role::Leader { peers, .. } = &status.role else { return None };
         let group_health = &self.health_tracker.group_health;
         let fails_a_follower = cannot_serve_followers && self.snapshot_sender.needs_snapshot();
+        let is_ready = group_health.phase_of(self.id) == Phase::Serving;
         let mut candidates = Vec::new();
         let mut round_trips = BTreeMap::new();
         for member in group_health.members.iter().filter(|it| it.is_voter) {
@@ -156,14 +157,13 @@ impl Leader {
                 round_trips.insert(id, round_trip);
             }
             let is_on_trial = stats.accepted.is_some_and(|it| it.release != stats.release);
-            if member.is_ready() && !(fails_a_follower && is_on_trial) {
+            if member.is_ready() && !(fails_a_follower && is_on_trial && is_ready) {
                 candidates.push(Candidate { id, stats, round_trip });
             }
         }
         if let Some(max_rtt) = self.placement.measure_max_rtt(round_trips) {
             monitor.on_max_rtt(max_rtt, now);
         }
-        let is_ready = group_health.phase_of(self.id) == Phase::Serving;
         let is_busy = status.is_changing || self.snapshot_sender.has_followers();
         let situation = Situation {
             own: monitor.own,

@@ -257,10 +257,20 @@ fn a_release_that_misreads_the_data_is_rejected_although_it_replays_nothing() {
     for mut bank in [Bank::in_memory(1), Bank::on_disk(1)] {
         drop(bank.open::<1>());
         bank.start_all::<1>(Release::Rebuilt).iter().for_each(wait_until_accepted);
+        let on_disk = |bank: &Bank| bank.stores.first().map(|disk| *disk.lock());
+        let before = on_disk(&bank);
         for _ in 0..2 {
-            assert_never_serves(&bank.start(1, Release::Misreads));
+            let replica = bank.start(1, Release::Misreads);
+            assert_never_serves(&replica);
+            insist(|| replica.probe_voters().wait());
         }
+        assert_eq!(on_disk(&bank), before);
         assert_eq!(balance(&bank.start(1, Release::Rebuilt)), Ok(99));
+
+        let replica = bank.start(1, Release::Misreads);
+        assert_never_serves(&replica);
+        insist(|| replica.accept_release().wait());
+        wait_until_eq(|| balance(&replica), Ok(99));
     }
 }
 

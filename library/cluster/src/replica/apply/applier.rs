@@ -100,6 +100,8 @@ impl Applier {
         shared: Arc<Shared>, files: Option<SnapshotFiles>, owner: Owner, last_at_start: LogId,
         crash_marker: Option<CrashMarker>, events: Sender<Event>,
     ) -> Applier {
+        // The previous release has stored the digest, so it says nothing about how this one reads the data.
+        let doubts_digest = !shared.lifecycle().is_release_accepted;
         Applier {
             shared,
             files,
@@ -114,7 +116,7 @@ impl Applier {
             snapshot_thread: None,
             follower_thread: None,
             digest_thread: None,
-            scans: Arc::default(),
+            scans: Arc::new(Mutex::new(Scans { doubts_digest, ..Scans::default() })),
             has_begun_snapshot: false,
         }
     }
@@ -403,7 +405,8 @@ impl Applier {
     pub(crate) fn compute_digest(&mut self, purpose: Purpose) {
         // If this digest rejects a release, our store may be the only one that is still right. So it
         // must never replay these entries under that release.
-        let is_ready = self.is_applying() && self.make_durable().is_some();
+        let is_ready =
+            self.is_applying() && (purpose == Purpose::Replay || self.make_durable().is_some());
         let index = self.applied.index;
         let began = system::now();
         let event = |outcome| Event::Digest { index, outcome, cost: system::now() - began };

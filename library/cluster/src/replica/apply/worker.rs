@@ -59,6 +59,8 @@ struct Backlog {
     work: VecDeque<Work>,
     bytes: usize,
     is_closed: bool,
+    /// While this is set, entries wait. If the queue fills up, they go ahead, or we would stop storing the log.
+    holds_entries: bool,
 }
 
 pub(crate) enum Work {
@@ -146,6 +148,13 @@ impl ApplyWorker {
         self.applier.lock()
     }
 
+    /// Keeps the store from being changed, or lets it go on.
+    pub(crate) fn hold_entries(&self, holds_entries: bool) {
+        let Some(Background { queue, .. }) = &self.background else { return };
+        queue.backlog.lock().holds_entries = holds_entries;
+        queue.changed.notify_one();
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         let Some(background) = &self.background else { return false };
         background.queue.backlog.lock().bytes >= MAX_QUEUED_BYTES.get()
@@ -202,10 +211,19 @@ impl Work {
     }
 }
 
+impl Backlog {
+    fn has_work(&self) -> bool {
+        self.work
+            .front()
+            .is_some_and(|work| !(self.holds_entries && matches!(work, Work::Entry(_))))
+    }
+}
+
 impl Queue {
     fn push(&self, work: Work) {
         let mut backlog = self.backlog.lock();
         backlog.bytes += work.size();
+        backlog.holds_entries &= backlog.bytes < MAX_QUEUED_BYTES.get();
         backlog.work.push_back(work);
         self.changed.notify_one();
     }
@@ -213,7 +231,7 @@ impl Queue {
     /// Waits for work. Returns `None` once the queue is closed, even if there is more.
     fn pop(&self) -> Option<Work> {
         let mut backlog = self.backlog.lock();
-        self.changed.wait_while(&mut backlog, None, |it| it.work.is_empty() && !it.is_closed);
+        self.changed.wait_while(&mut backlog, None, |it| !it.has_work() && !it.is_closed);
         if backlog.is_closed {
             return None;
         }
