@@ -189,7 +189,8 @@ impl ConsistencyCheck {
         for member in group.members().filter(|member| !round.reports.contains_key(&member.id)) {
             // Once a quorum agrees, the others can compare their digests by themselves.
             let can_be_late = has_quorum && member.phase != Phase::Verifying && successor.is_none();
-            if is_needed(member) || (self.is_awaited(member.phase, now) && !can_be_late) {
+            let is_awaited = self.is_awaited(member.phase, now) && !cannot_answer(member.id);
+            if is_needed(member) || (is_awaited && !can_be_late) {
                 return None;
             }
         }
