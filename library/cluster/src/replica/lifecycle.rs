@@ -147,7 +147,7 @@ impl Lifecycle {
     pub(super) fn check_readable(&self) -> Result<(), Error> {
         match &self.stage {
             Stage::NotMember(reason) => Err(Error::NotMember(reason.clone())),
-            Stage::CatchingUp | Stage::Missing => Err(Error::NotCurrent),
+            Stage::CatchingUp | Stage::Missing => self.check_verdict().and(Err(Error::NotCurrent)),
             Stage::Current => self.check_verdict(),
             Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
             Stage::Broken => Err(Error::Stopped),
