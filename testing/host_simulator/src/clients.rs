@@ -88,12 +88,15 @@ struct Stopwatch {
 
 impl Stopwatch {
     fn start() -> Stopwatch {
-        let delays = scheduler::with_process(scheduler::process(), |process| process.delays);
+        let delays = scheduler::with_process(scheduler::process(), |process| {
+            // Another thread may have lost its core already, and can still hold our call up.
+            process.delays - process.preempted_until.saturating_sub(now())
+        });
         Stopwatch { began_at: now(), delays }
     }
 
     fn check(&self, timeouts: u32) {
-        let delays = Stopwatch::start().delays - self.delays;
+        let delays = scheduler::with_process(scheduler::process(), |it| it.delays) - self.delays;
         let taken = (now() - self.began_at).saturating_sub(delays);
         let is_in_time = taken <= (scenario().config.call_timeout + TIMEOUT_SLACK) * timeouts;
         check!(is_in_time, "calls end in time", "a call has taken {taken:?}");

@@ -118,6 +118,8 @@ pub struct Process {
     watchers: Vec<ThreadID>,
     /// The sum of its pauses and preemptions, by which its timeouts may be late.
     pub delays: Duration,
+    /// When its last preemption ends. `delays` has all of that from its beginning.
+    pub preempted_until: Time,
     /// How many errors we have made it see. They excuse the replicas that were running then.
     pub errors: usize,
     /// Its disk was mounted over, so no replica can start in it any more.
@@ -383,7 +385,11 @@ pub fn sleep(duration: Duration) {
 pub fn preempt(duration: Duration) {
     // Rust counts panics by real thread, so all others would seem to be panicking too.
     if !std::thread::panicking() {
-        with_process(process(), |process| process.delays += duration + WAKE_UP);
+        let end = now() + duration;
+        with_process(process(), |process| {
+            process.delays += duration + WAKE_UP;
+            process.preempted_until = process.preempted_until.max(end);
+        });
         sleep(duration);
     }
 }
