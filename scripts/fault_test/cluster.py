@@ -24,6 +24,8 @@ class Cluster:
         self.machines = {node: Machine(node) for node in INITIAL_MEMBERS}
         # The nodes that should be running.
         self.processes = {}
+        # The nodes whose removal we have asked for.
+        self.removed = set()
         self.latest_node = max(INITIAL_MEMBERS)
 
     def add_machine(self):
@@ -52,8 +54,13 @@ class Cluster:
 
     def check_processes(self):
         for node, process in self.processes.items():
-            if process.poll() is not None:
+            if process.poll() is not None and not self.has_left(node):
                 raise Violation(f"node {node} stopped by itself, with code {process.returncode}")
+
+    def has_left(self, node):
+        """A program may exit once it learns that we have removed it."""
+        log = self.subject.output / f"node-{node}.log"
+        return node in self.removed and "this replica was removed" in log.read_text()
 
     def wait_until(self, what, condition):
         deadline = time.monotonic() + PATIENCE

@@ -294,6 +294,7 @@ class Nemesis:
         staying = [node for node in cluster.members if node != old]
         add = self.subject.add
         cluster.wait_until(f"node {new} is added", lambda: add(new, random.choice(staying)))
+        cluster.removed.add(old)
         remove = self.subject.remove
         cluster.wait_until(f"node {old} is removed", lambda: remove(old, random.choice(staying)))
         cluster.members = [new if node == old else node for node in cluster.members]
