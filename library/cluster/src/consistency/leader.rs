@@ -114,7 +114,10 @@ impl ConsistencyCheck {
     pub(crate) fn may_send(
         &self, snapshot: Index, status: &Status, health: &GroupHealth, now: Instant,
     ) -> bool {
-        let could_outvote_us = |id| id != self.own_id && self.is_awaited(health.phase_of(id), now);
+        let could_outvote_us = |id| {
+            id != self.own_id
+                && (self.is_awaited(health.phase_of(id), now) || is_replaying(id, status, health))
+        };
         snapshot <= self.survived
             || self.interval.is_none()
             || !status.membership.reached_by_quorum(could_outvote_us)
@@ -200,7 +203,13 @@ impl ConsistencyCheck {
         // If all are on trial, a member that needs a snapshot may only get one after the acceptance.
         let is_complete =
             group.members().all(|it| reports.has(it.id) || group.awaits_snapshot(it.id));
-        Some(reports.result(group.accepted, successor, is_complete))
+        let result = reports.result(group.accepted, successor, is_complete);
+        // A dispute lets our snapshot out, so first we hear every voter that could settle it.
+        let could_settle_it =
+            |id: &ReplicaID| !has_answered(*id) && is_replaying(*id, group.status, group.health);
+        let is_premature =
+            result.is_disputed && group.status.membership.voters.iter().any(could_settle_it);
+        (!is_premature).then_some(result)
     }
 
     fn ask_again(&mut self, group: &Group<'_>, now: Instant, output: &mut Output) {
@@ -228,9 +237,7 @@ impl Group<'_> {
     }
 
     fn awaits_snapshot(&self, id: ReplicaID) -> bool {
-        let Role::Leader { peers, .. } = &self.status.role else { return false };
-        peers.get(&id).is_some_and(|peer| peer.snapshot_sent_at.is_some())
-            || (self.needs_repair)(id)
+        is_behind_the_log(id, self.status) || (self.needs_repair)(id)
     }
 
     fn has_verifying_member(&self) -> bool {
@@ -250,4 +257,15 @@ impl Group<'_> {
         let is_new = release != self.accepted.release || self.accepted.waiver.is_some();
         (is_new && self.members().all(runs_it)).then_some(release)
     }
+}
+
+fn is_behind_the_log(id: ReplicaID, status: &Status) -> bool {
+    let Role::Leader { peers, .. } = &status.role else { return false };
+    peers.get(&id).is_some_and(|peer| peer.snapshot_sent_at.is_some())
+}
+
+/// Whether a member is behind, but needs nothing but our log. Right after an election, they all are.
+fn is_replaying(id: ReplicaID, status: &Status, health: &GroupHealth) -> bool {
+    let is_loading = |it: &MemberHealth| it.phase == Phase::Loading && it.progress.is_none();
+    health.member(id).is_some_and(is_loading) && !is_behind_the_log(id, status)
 }

@@ -178,6 +178,8 @@ fn tampered_cluster() -> (Cluster, [Replicated<Plain>; 3]) {
         let members = first.handle().health().members;
         members.iter().all(|it| it.last_check.is_some_and(|check| check.agrees)).then_some(())
     });
+    // Otherwise a new member might replay the whole log, rather than get the leader's rows.
+    first.handle().snapshot().wait().unwrap();
     drop((first, second, third));
     let entries = cluster.path("0/state/main").read_dir().unwrap();
     let file = entries.map(|it| it.unwrap().path().join("db.sqlite")).find(|it| it.exists());
