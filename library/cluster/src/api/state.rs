@@ -51,7 +51,8 @@ use serde::{Serialize, de::DeserializeOwned};
 /// But their logs grow meanwhile, and only an upgraded program can ever apply that command.
 ///
 /// To delete a command, first roll out a release that no longer submits it. Once that is accepted,
-/// nobody applies the earlier entries again, so the next release can do without it.
+/// nobody applies the earlier entries again, so the next release can do without it. One release is
+/// enough if each replica is stopped cleanly, and nobody submits the command during the rollout.
 pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The commands that change the value.
     type Command: Serialize + DeserializeOwned;

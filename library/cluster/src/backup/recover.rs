@@ -174,7 +174,7 @@ fn rank_stores<'a>(
     winner: &'a Survivor, snapshot: &Snapshot<SnapshotData>, survivors: &'a [Survivor],
 ) -> Vec<&'a Survivor> {
     let mut ranked = vec![winner];
-    if !winner.has_trusted(snapshot) {
+    if !snapshot.data.has_bytes() {
         let base = winner.log.as_ref().map_or(0, |log| log.base.index);
         ranked.extend(
             survivors
@@ -302,11 +302,6 @@ impl Survivor {
         io::Error::new(ErrorKind::InvalidData, text)
     }
 
-    /// Whether our snapshot has a state that no release on trial has touched.
-    fn has_trusted(&self, snapshot: &Snapshot<SnapshotData>) -> bool {
-        snapshot.data.has_bytes() && !self.member_meta.check.has_doubtful_snapshot
-    }
-
     fn trust(&self) -> Trust {
         self.member_meta.check.trust
     }
@@ -316,7 +311,8 @@ impl Survivor {
     ) -> io::Result<bool> {
         let position = store.position()?.filter(|it| it.last.index > 0);
         if ptr::eq(self, source) {
-            return Ok(snapshot.data.has_bytes() || position.is_some());
+            let has_store = position.is_some_and(|it| it.last >= snapshot.last());
+            return Ok(snapshot.data.has_bytes() || has_store);
         }
         let log = self.log()?;
         let owners = [source.member_meta.owner(), self.recovery_owner()];
@@ -342,7 +338,7 @@ impl Survivor {
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        let least_trust = if self.has_trusted(snapshot) {
+        let least_trust = if snapshot.data.has_bytes() {
             Trust::Unconfirmed
         } else {
             Trust::Doubtful { after: 0 }

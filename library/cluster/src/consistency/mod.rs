@@ -21,8 +21,8 @@
 //! after it. A release is accepted by the first round in which all members run it and agree.
 //!
 //! A store on disk has no such snapshot, so a member that needs one has to get it from the accepted
-//! release. If no voter has that, the group could be stuck for good. As a last resort, the leader then
-//! sends its unverified state to the members with its own release, which treat it as doubtful.
+//! release, or wait for the rollout to end. If the quorum depends on that member, the leader lets it
+//! skip the compacted entries. It then stores the log and votes, and gets its data later.
 //!
 //! * `replica`: every replica's part.
 //! * `leader`: when a round begins and ends.

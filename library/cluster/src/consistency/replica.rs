@@ -54,8 +54,6 @@ pub(crate) struct DigestVerifier {
     changed_at: Index,
     /// The entry after which our state began in this run.
     started_at: Index,
-    /// Whether the latest snapshot that a leader has announced to us may be a trial's work.
-    is_receiving_doubtful: bool,
     /// The digests that we have asked the store for, by index, until we have compared them.
     comparisons: BTreeMap<Index, Comparison>,
     last_check: Option<LastCheck>,
@@ -112,7 +110,6 @@ impl DigestVerifier {
             queued: index,
             changed_at: index,
             started_at: index,
-            is_receiving_doubtful: false,
             comparisons: BTreeMap::new(),
             last_check: None,
             requested: BTreeSet::new(),
@@ -121,9 +118,7 @@ impl DigestVerifier {
             abstentions: 0,
             ask_at: None,
         };
-        if let Start::Restored(after) = start
-            && !meta.has_doubtful_snapshot
-        {
+        if let Start::Restored(after) = start {
             let has_no_earlier_entries = meta.accepted.is_some_and(|it| after >= it.index);
             verifier.raise_trust(if has_no_earlier_entries {
                 Trust::Unconfirmed
@@ -164,21 +159,19 @@ impl DigestVerifier {
         may_take_snapshots.then_some(self.meta.accepted?.index)
     }
 
+    /// The last entry that has changed our state.
+    pub(crate) fn changed_at(&self) -> Index {
+        self.changed_at
+    }
+
     /// Whether the very state that we have started with differs, or is still being compared.
     pub(crate) fn may_misread(&self) -> bool {
         let is_rejected = self.verdict == Verdict::Rejected { index: self.started_at };
         self.is_on_trial() && (is_rejected || self.comparisons.contains_key(&self.started_at))
     }
 
-    /// Whether nothing speaks against our state, although it may not be verified.
-    pub(crate) fn is_unrefuted(&self) -> bool {
-        self.meta.trust > Trust::Refuted
-            && matches!(self.verdict(), Verdict::Passed | Verdict::Pending)
-    }
-
     fn raise_trust(&mut self, trust: Trust) {
         self.meta.trust = self.meta.trust.max(trust);
-        self.meta.has_doubtful_snapshot &= self.meta.trust < Trust::Unconfirmed;
     }
 
     /// Finds the verdict that we begin with, at a start or under a new accepted release.
@@ -222,11 +215,15 @@ impl DigestVerifier {
     }
 
     /// Call this before a snapshot from the leader can reach our disk.
-    pub(crate) fn on_receiving_snapshot(&mut self, is_doubtful: bool) {
-        self.is_receiving_doubtful = is_doubtful;
-        self.meta.has_doubtful_snapshot |= is_doubtful;
-        let trust = if is_doubtful { Trust::Doubtful { after: 0 } } else { Trust::Unconfirmed };
-        self.meta.trust = self.meta.trust.min(trust);
+    pub(crate) fn on_receiving_snapshot(&mut self, is_checkpoint: bool) {
+        self.meta.has_skipped_entries |= is_checkpoint;
+        self.meta.trust = self.meta.trust.min(Trust::Unconfirmed);
+    }
+
+    /// Our log now begins after this index, and our store is of no use for it.
+    pub(crate) fn on_skipped(&mut self, index: Index) {
+        self.comparisons.clear();
+        self.missing = Some(index);
     }
 
     /// The store is going to restore a snapshot, so what we have asked it so far is of no interest.
@@ -234,24 +231,16 @@ impl DigestVerifier {
         self.comparisons.clear();
         self.missing = None;
         self.changed_at = index;
-        let is_in_doubt = self.is_receiving_doubtful
-            && self.verdict == Verdict::Passed
-            && self.interval.is_some();
-        if is_in_doubt || matches!(self.verdict, Verdict::NeedsRepair { .. }) {
+        if matches!(self.verdict, Verdict::NeedsRepair { .. }) {
             self.verdict = Verdict::Pending;
         }
     }
 
     /// The store has restored a snapshot from the leader, which ends at this index.
     pub(crate) fn on_installed(&mut self, after: Index) {
-        self.meta.has_doubtful_snapshot = self.is_receiving_doubtful;
-        self.meta.trust = if self.is_receiving_doubtful {
-            Trust::Doubtful { after: 0 }
-        } else if self.is_accepted() {
-            Trust::Unconfirmed
-        } else {
-            Trust::Doubtful { after }
-        };
+        self.meta.has_skipped_entries = self.missing.is_some();
+        self.meta.trust =
+            if self.is_accepted() { Trust::Unconfirmed } else { Trust::Doubtful { after } };
     }
 
     pub(crate) fn on_command(&mut self) {

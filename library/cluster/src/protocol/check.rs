@@ -49,8 +49,8 @@ pub(crate) struct CheckMeta {
     pub(crate) trust: Trust,
     /// Our state at a clean stop, for the release that replays our log next.
     pub(crate) at_stop: Option<Reference>,
-    /// Whether we have a snapshot from a leader that had nothing but a `Doubtful` state to offer.
-    pub(crate) has_doubtful_snapshot: bool,
+    /// Whether a leader has let us skip entries, so that our store may be older than our log.
+    pub(crate) has_skipped_entries: bool,
 }
 
 /// The state that the accepted release has after an entry.

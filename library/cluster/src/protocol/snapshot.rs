@@ -62,7 +62,12 @@ struct SharedFile {
 
 impl SnapshotData {
     pub(crate) fn checkpoint() -> SnapshotData {
-        SnapshotData { size: 0, checksum: 0, location: None }
+        SnapshotData { size: 0, checksum: u32::MAX, location: None }
+    }
+
+    /// This also works for an announcement, because an empty snapshot has the checksum 0.
+    pub fn is_checkpoint(&self) -> bool {
+        self.size == 0 && self.checksum == u32::MAX
     }
 
     pub(crate) fn in_memory(bytes: Vec<u8>) -> SnapshotData {

@@ -26,8 +26,6 @@ pub(crate) struct PeerStats {
     pub(crate) last_check: Option<LastCheck>,
     /// Set if its store needs a snapshot although its log does not: the least index that will do.
     pub(crate) wanted_snapshot: Option<Index>,
-    /// Whether a release on trial may have computed the snapshot that it would send.
-    pub(crate) has_doubtful_snapshot: bool,
 }
 
 /// How long something took, and how long ago that was. An idle replica cannot see its disk recover,

@@ -56,6 +56,8 @@ pub(super) struct Driver {
     installing: Option<Index>,
     /// Set while our release may be misreading a store on disk, and so must not write to it.
     holds_entries: bool,
+    /// The last entry of the snapshot that the accepted release has left behind at its stop.
+    fallback_at: Option<LogId>,
     applied_file: Option<AppliedFile>,
     router: Router,
     /// The old entries that we keep in case we are elected. While we lead, `Leader` owns them.
@@ -87,6 +89,7 @@ impl Driver {
             round: None,
             installing: None,
             holds_entries: false,
+            fallback_at: None,
             applied_file,
             archive: Archive::new(files),
             has_known_a_leader: false,
@@ -104,7 +107,7 @@ impl Driver {
     /// own loop, and it goes on from `get_applied_index`.
     pub(super) fn replay(
         &mut self, stored: &LogUpdate<Transition, SnapshotData>, resumed: Option<Position>,
-        committed: LogId,
+        committed: LogId, at_stop: Option<Snapshot<SnapshotData>>,
     ) {
         let Some(snapshot) = &stored.snapshot else { return };
         if let Some(position) = resumed {
@@ -123,6 +126,10 @@ impl Driver {
             self.queued = snapshot.last();
             self.queue_restore(snapshot.clone());
             self.queue_digest(None);
+            if let Some(at_stop) = at_stop.filter(|it| it.last() > self.queued) {
+                self.fallback_at = Some(at_stop.last());
+                self.worker.push(Work::KeepFallback(at_stop));
+            }
         }
         // `committed` comes from the `applied` file, which may be lost, or older than the start of
         // the log.
@@ -284,6 +291,10 @@ impl Driver {
             floor = floor.max(self.snapshot_policy.requested_at());
         }
         let monitor = &self.router.monitor;
+        if is_durable && self.router.verifier.snapshot_floor().is_none() {
+            let messages = leader.let_voters_skip(status, &self.shared.log.lock(), monitor, now);
+            messages.into_iter().for_each(|it| self.router.bus.send_message(it));
+        }
         let messages =
             leader.catch_up(status, &mut self.shared.log.lock(), monitor, floor, is_durable, now);
         match messages {
@@ -440,7 +451,11 @@ impl Driver {
 
     fn queue_restore(&mut self, snapshot: Snapshot<SnapshotData>) {
         self.has_changed = true;
-        self.router.verifier.on_restoring(snapshot.last_included_index);
+        if snapshot.data.is_checkpoint() {
+            self.router.verifier.on_skipped(snapshot.last_included_index);
+        } else {
+            self.router.verifier.on_restoring(snapshot.last_included_index);
+        }
         self.snapshot_policy.on_restored(&snapshot);
         self.worker.push(Work::Restore(snapshot));
     }
@@ -487,6 +502,12 @@ impl Driver {
         verifier.on_stop(logged, || self.worker.finish().close());
         bus.local_member.set_check(verifier.meta());
         bus.try_store_meta();
+        let may_replay_commands = !self.snapshot_policy.is_durable()
+            && verifier.changed_at() > self.shared.log.lock().base().index;
+        let has_trials = self.shared.config.consistency_check_interval.is_some();
+        if may_replay_commands && has_trials && verifier.snapshot_floor().is_some() {
+            self.worker.finish().write_fallback();
+        }
     }
 
     /// Sends the calls that are due, and begins a snapshot if one is needed.
@@ -503,16 +524,7 @@ impl Driver {
         if let Some(snapshot) = self.router.repair.take_if(|it| it.last() <= self.queued) {
             return self.repair(snapshot);
         }
-        let Router { verifier, leader, monitor, .. } = &mut self.router;
-        let floor = verifier.snapshot_floor();
-        if floor.is_none() {
-            let is_forced = verifier.is_unrefuted()
-                && leader.as_mut().is_some_and(|it| it.must_send_unverified(&monitor.own, now));
-            if !is_forced {
-                return;
-            }
-            self.follow_verifier();
-        }
+        let Some(floor) = self.router.verifier.snapshot_floor() else { return };
         let snapshot_sender = self.router.leader.as_ref().map(|leader| &leader.snapshot_sender);
         if snapshot_sender.is_some_and(SnapshotSender::needs_snapshot)
             && self.snapshot_policy.begin_for_follower(now)
@@ -521,9 +533,8 @@ impl Driver {
             self.worker.push(Work::SnapshotForFollower(membership));
         }
         let is_catching_up = snapshot_sender.is_some_and(SnapshotSender::has_followers);
-        if let Some(floor) = floor
-            && let Some(encoder) =
-                self.snapshot_policy.begin_snapshot(self.queued, floor, is_catching_up)
+        if let Some(encoder) =
+            self.snapshot_policy.begin_snapshot(self.queued, floor, is_catching_up)
         {
             self.worker.push(Work::Snapshot(encoder));
         }
@@ -663,6 +674,9 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.is_in_entry = false;
         self.snapshot_policy.count_entry();
         self.worker.finish_entry(self.queued);
+        if self.fallback_at == Some(self.queued) {
+            self.worker.push(Work::UseFallback);
+        }
         let now = system::now();
         let round = self.round.take();
         if round.is_some() {

@@ -14,17 +14,16 @@ use crate::protocol::check::Urgency;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::Addresses;
-use crate::protocol::stats::PeerStats;
 use crate::snapshot::archive::Archive;
 use crate::snapshot::log_cache::LogCache;
 use crate::snapshot::sender::SnapshotSender;
 use little_raft::{Index, Message, ReplicaID, Role, Status, Term};
 use std::collections::BTreeMap;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// This gives a voter with the accepted release the time to restart.
-const LAST_RESORT_DELAY: Duration = Duration::from_secs(20);
+/// For how many of the longest election timeouts we wait for a quorum that needs no snapshot.
+const SKIP_DELAY_IN_ELECTIONS: u32 = 3;
 
 pub(super) struct Leader {
     id: ReplicaID,
@@ -34,10 +33,8 @@ pub(super) struct Leader {
     pub(super) commit_notifier: CommitNotifier,
     pub(super) snapshot_sender: SnapshotSender,
     pub(super) consistency_check: ConsistencyCheck,
-    /// Since when a follower has been waiting for a snapshot that only we could make.
-    only_source_since: Option<Instant>,
-    /// Set once we have made one in spite of our trial.
-    pub(super) is_last_resort: bool,
+    /// Set while the quorum depends on a snapshot that we cannot make: when we do without it.
+    skip_at: Option<Instant>,
     health_tracker: HealthTracker,
     placement: Placement,
     /// The time for which we have last asked the ticker to wake the core.
@@ -58,8 +55,7 @@ impl Leader {
             consistency_check: ConsistencyCheck::new(id, config, now),
             health_tracker: HealthTracker::new(status.commit, now),
             placement: Placement::new(shared.host.clone(), config, now),
-            only_source_since: None,
-            is_last_resort: false,
+            skip_at: None,
             alarm: None,
         }
     }
@@ -98,26 +94,25 @@ impl Leader {
         }
     }
 
-    /// Whether a follower with our own release has waited for long enough that it gets our state, although
-    /// that is not verified. Without that follower, there may be no quorum to verify it.
-    pub(super) fn must_send_unverified(&mut self, own: &PeerStats, now: Instant) -> bool {
-        let members = &self.health_tracker.group_health.members;
-        let accepted = own.accepted.map(|accepted| accepted.release);
-        let has_better_source = members.iter().any(|it| {
-            it.is_voter
-                && it.is_ready()
-                && it.release == accepted
-                && it.release != Some(own.release)
-        });
-        let is_waiting =
-            |id| members.iter().any(|it| it.id == id && it.release == Some(own.release));
-        let is_needed = !has_better_source
-            && self.snapshot_sender.needs_snapshot()
-            && self.snapshot_sender.needing_snapshot().any(is_waiting);
-        self.only_source_since = is_needed.then(|| self.only_source_since.unwrap_or(now));
-        let is_due = self.only_source_since.is_some_and(|since| now - since >= LAST_RESORT_DELAY);
-        self.is_last_resort |= is_due;
-        is_due
+    /// Call this while we may not take snapshots. If there is no quorum without the voters that wait
+    /// for one, nothing could ever be committed to change that. So we send them a mere checkpoint.
+    pub(super) fn let_voters_skip(
+        &mut self, status: &Status, log: &LogCache, monitor: &Monitor, now: Instant,
+    ) -> Vec<RaftMessage> {
+        let mut waiting = status.membership.all_voters();
+        waiting.retain(|id| self.snapshot_sender.is_out_of_reach(*id));
+        let can_append = |id| !waiting.contains(&id) && monitor.stats_of(id).is_some();
+        if !self.snapshot_sender.needs_snapshot() || status.membership.reached_by_quorum(can_append)
+        {
+            self.skip_at = None;
+            return Vec::new();
+        }
+        self.skip_at.get_or_insert(now + monitor.timeouts.longest() * SKIP_DELAY_IN_ELECTIONS);
+        if self.skip_at.take_if(|at| now >= *at).is_none() {
+            return Vec::new();
+        }
+        let body = self.snapshot_sender.checkpoint(log);
+        waiting.into_iter().map(|to| Message::new(self.id, to, self.term(), body.clone())).collect()
     }
 
     fn may_send(&self, snapshot: Index, status: &Status, now: Instant) -> bool {
@@ -197,7 +192,7 @@ impl Leader {
                 floor = floor.max(index.min(status.commit));
             }
         }
-        self.snapshot_sender.on_status(peers, log.base(), floor, &to_repair, now);
+        self.snapshot_sender.on_status(peers, log.base().index, floor, &to_repair, now);
         archived?;
         let mut bodies = self.snapshot_sender.old_entries(status.commit)?;
         if self.snapshot_sender.awaited().is_some_and(|index| self.may_send(index, status, now)) {

@@ -19,8 +19,8 @@ pub(super) const NEEDS_REPAIR: &str = "a release that was not accepted has chang
                                        fetches that again from a voter with the accepted release. If \
                                        only a learner is left with that, make it a voter";
 
-pub(super) const IS_MISSING: &str = "its store is empty, so it waits for a snapshot from a voter that has \
-                                     the data. If none has, start it with its old store, or restore a backup";
+pub(super) const IS_MISSING: &str = "its store is empty or too old, so it waits for a snapshot. If a rollout is \
+    under way, finish it. If no voter has the data, start this replica with its old store, or restore a backup";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {
@@ -44,7 +44,7 @@ pub(crate) enum Stage {
     /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
     /// that it can read. The core does not notice, and goes on storing, voting and leading.
     Outdated(little_raft_codec::CodecError),
-    /// The store was deleted. As in `Outdated`, we skip the log until a snapshot arrives.
+    /// The store was deleted, or lacks entries. As in `Outdated`, we skip the log until a snapshot arrives.
     Missing,
     /// A change of the store has failed, panicked or been cut short, and the replica is stopping.
     Broken,

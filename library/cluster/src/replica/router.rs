@@ -157,9 +157,6 @@ impl Router {
         self.monitor.own.accepted = meta.accepted;
         self.monitor.own.last_check = self.verifier.last_check();
         self.monitor.own.wanted_snapshot = self.wanted_snapshot();
-        let is_last_resort = self.leader.as_ref().is_some_and(|it| it.is_last_resort)
-            && self.verifier.snapshot_floor().is_none();
-        self.monitor.own.has_doubtful_snapshot = meta.has_doubtful_snapshot || is_last_resort;
         self.bus.stats = self.monitor.own;
         let is_accepted = self.verifier.is_accepted();
         if self.published.replace((verdict, is_accepted)) != Some((verdict, is_accepted)) {
@@ -207,15 +204,7 @@ impl Router {
             }
             (Body::InstallSnapshot { snapshot, .. }, None) => {
                 if snapshot.last() > ORIGIN && self.snapshot_receiver.has_use_for(snapshot) {
-                    let doubtful =
-                        self.monitor.peers.get(from).filter(|it| it.has_doubtful_snapshot);
-                    if doubtful.is_some_and(|sender| sender.release != self.shared.release) {
-                        logger.ignore(format_args!(
-                            "a snapshot from another release that is on trial"
-                        ));
-                        return None;
-                    }
-                    self.verifier.on_receiving_snapshot(doubtful.is_some());
+                    self.verifier.on_receiving_snapshot(snapshot.data.is_checkpoint());
                 }
                 let arrival =
                     self.snapshot_receiver.on_announcement(message, system::now(), output);

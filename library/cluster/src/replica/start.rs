@@ -12,13 +12,13 @@ use super::status::ReplicaStatus;
 use crate::api::config::{Bootstrap, Config};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::Error;
-use crate::api::store::{Owner, Position};
+use crate::api::store::Position;
 use crate::consistency::replica::{DigestVerifier, Start};
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::check::{Accepted, CheckMeta, Reference};
 use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks, with_snapshot};
-use crate::protocol::meta::{ORIGIN, ReplicaMeta};
+use crate::protocol::meta::{MemberMeta, ORIGIN, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
@@ -116,7 +116,7 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
     let owner = member_meta.owner();
-    let resumed = resume_point(shared, owner, stored.as_ref())?;
+    let resumed = resume_point(shared, &member_meta, stored.as_ref())?;
     let applied_file =
         dir.map(|dir| AppliedFile::open(dir, applied_record.survived)).transpose()?;
     let verifier = new_verifier(shared, member_meta.check, stored.as_ref(), resumed);
@@ -132,12 +132,16 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     let crash_marker = dir.and_then(|dir| {
         open_crash_marker(shared, dir, applied_record.survived.saturating_add(1)..=shown.index)
     });
+    let fallback = match (&files, &stored) {
+        (Some(files), Some(stored)) if verifier.is_on_trial() => files.fallback_in(stored),
+        _ => None,
+    };
     let router = Router::new(shared.clone(), bus, verifier, files.clone());
     let mut driver =
         Driver::new(shared.clone(), router, owner, shown, files, applied_file, crash_marker)?;
     shared.update_calls(|calls, wakers| calls.bootstrap.on_member(wakers));
     if let Some(stored) = &stored {
-        driver.replay(stored, resumed, applied_record.applied);
+        driver.replay(stored, resumed, applied_record.applied, fallback);
     }
     Ok(Some((driver, Preloaded { log_storage, stored, shared: shared.clone() })))
 }
@@ -190,8 +194,9 @@ fn open_crash_marker(
 /// Returns the position from which the store can go on without restoring a snapshot. If it needs one from a
 /// peer, we enter [`Stage::Missing`].
 fn resume_point(
-    shared: &Shared, owner: Owner, stored: Option<&Stored>,
+    shared: &Shared, member_meta: &MemberMeta, stored: Option<&Stored>,
 ) -> io::Result<Option<Position>> {
+    let owner = member_meta.owner();
     let refuse =
         |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.mailbox.logger.name())));
     let position = shared.state.inspect(|store| store.position())?;
@@ -216,7 +221,9 @@ fn resume_point(
     match position {
         Some(position) if position.continues(log, snapshot.last()) => Ok(Some(position)),
         _ if snapshot.data.has_bytes() => Ok(None),
-        _ if is_empty && shared.apply_mode == ApplyMode::Background => {
+        _ if member_meta.check.has_skipped_entries
+            || (is_empty && shared.apply_mode == ApplyMode::Background) =>
+        {
             shared.enter(Stage::Missing);
             Ok(None)
         }

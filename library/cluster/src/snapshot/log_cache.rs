@@ -45,7 +45,7 @@ impl LogCache {
 
     /// Whether we have all entries after `first` up to `last`, and none has a command.
     pub(crate) fn has_no_commands(&self, first: Index, last: Index) -> bool {
-        if first > last || first < self.base() {
+        if first > last || first < self.base().index {
             return false;
         }
         let is_command = |it: &Transition| matches!(it, Transition::Command { .. });
@@ -65,8 +65,8 @@ impl LogCache {
     }
 
     /// The last entry that was compacted.
-    pub(crate) fn base(&self) -> Index {
-        self.log.as_ref().map_or(0, |log| log.base.index)
+    pub(crate) fn base(&self) -> LogId {
+        self.log.as_ref().map(|log| log.base).unwrap_or_default()
     }
 
     pub(crate) fn last(&self) -> LogId {

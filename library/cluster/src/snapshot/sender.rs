@@ -7,8 +7,10 @@
 //! as we have the entries that follow it, and only take a new snapshot when we have no offer.
 
 use super::archive::{Archive, Entries};
+use super::log_cache::LogCache;
 use crate::api::config::Config;
 use crate::api::progress::{Meter, Meters, SnapshotTask};
+use crate::protocol::entry::snapshot_at;
 use crate::protocol::message::{RaftBody, RaftMessage};
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use little_raft::{Body, Index, Membership, Progress, ReplicaID, Snapshot};
@@ -208,10 +210,25 @@ impl SnapshotSender {
         self.followers.values().any(|follower| follower.is_ours)
     }
 
-    pub(crate) fn needing_snapshot(&self) -> impl Iterator<Item = ReplicaID> {
-        let is_too_far =
-            |it: &Follower| it.needs_repair || (it.is_ours && it.matched < self.start());
-        self.followers.iter().filter(move |(_, it)| is_too_far(it)).map(|(id, _)| *id)
+    /// Whether we no longer have the entries that this follower needs.
+    pub(crate) fn is_out_of_reach(&self, id: ReplicaID) -> bool {
+        self.followers.get(&id).is_some_and(|it| it.is_ours && it.matched < self.start())
+    }
+
+    fn needing_snapshot(&self) -> impl Iterator<Item = ReplicaID> {
+        let followers = self.followers.iter();
+        followers
+            .filter(|(id, it)| it.needs_repair || self.is_out_of_reach(**id))
+            .map(|(id, _)| *id)
+    }
+
+    /// A message that moves a follower to the start of our log, without any data.
+    pub(crate) fn checkpoint(&self, log: &LogCache) -> RaftBody {
+        Body::InstallSnapshot {
+            snapshot: snapshot_at(log.base(), SnapshotData::checkpoint()),
+            membership: log.membership_at(log.base().index),
+            sent_at: self.sent_at,
+        }
     }
 
     pub(crate) fn needs_snapshot(&self) -> bool {

@@ -21,11 +21,6 @@ pub(crate) struct Paced<'a> {
 }
 
 impl<'a> Paced<'a> {
-    /// Writes without a check before each step.
-    pub(crate) fn unchecked(file: &'a mut File) -> Paced<'a> {
-        Paced::new(file, &|| Ok(()))
-    }
-
     /// Continues at the file's current position.
     pub(crate) fn new(file: &'a mut File, before_step: BeforeStep<'a>) -> Paced<'a> {
         Paced { file, written: 0, before_step }

@@ -8,7 +8,7 @@
 use super::files::{explain, list_dir, open_patiently, rename_open, sync_dir, write_atomically};
 use super::format::{corrupt, read_header, strip_format_line};
 use super::group_dir::LogDir;
-use super::paced::{Paced, STEP};
+use super::paced::{BeforeStep, Paced, STEP};
 use super::space::check_room;
 use super::wal::identity::check_owner;
 use crate::api::progress::Meter;
@@ -22,6 +22,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 const MAGIC: &str = "little_raft_cluster state";
+const FALLBACK: &str = "stop";
 
 #[derive(Clone)]
 pub(crate) struct SnapshotFiles {
@@ -51,16 +52,42 @@ impl SnapshotFiles {
     pub(crate) fn create(
         &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
+        self.write(&self.path(last), last, writer, encoder, meter, &|| Ok(()))
+    }
+
+    /// Writes the state at a clean stop. The log is not compacted, so it only serves a new release
+    /// that cannot replay that.
+    pub(crate) fn create_fallback(
+        &self, last: LogId, writer: SnapshotWriter, meter: Meter,
+    ) -> io::Result<()> {
+        self.delete(|name| name.ends_with(FALLBACK))?;
+        let path = self.path(last).with_extension(FALLBACK);
+        let check = || check_room(&self.dir.path);
+        self.write(&path, last, writer, Encoder::Buffered, meter, &check).map(drop)
+    }
+
+    /// `None` unless there is one that goes with this log.
+    pub(crate) fn fallback_in<D>(
+        &self, log: &LogUpdate<Transition, D>,
+    ) -> Option<Snapshot<SnapshotData>> {
+        let name = list_dir(&self.dir.path).ok()?.into_iter().find(|it| it.ends_with(FALLBACK))?;
+        let last = last_of(&name).filter(|last| contains(log, *last))?;
+        Some(snapshot_at(last, self.open(&self.dir.path.join(name), last).ok()?))
+    }
+
+    fn write(
+        &self, path: &Path, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
+        check: BeforeStep<'_>,
+    ) -> io::Result<(SnapshotData, Option<Loss>)> {
         // Somebody may have replaced the directory since we opened it.
         check_owner(&self.dir.path, self.dir.identity)?;
-        let path = self.path(last);
-        let written = write_atomically(&path, |file, _| {
+        let written = write_atomically(path, |file, _| {
             file.write_all(self.header(last).as_bytes())?;
-            let loss = write_to_file(writer, encoder, meter, &mut Paced::unchecked(file))?;
+            let loss = write_to_file(writer, encoder, meter, &mut Paced::new(file, check))?;
             Ok((open_patiently(|| file.try_clone())?, loss))
         });
-        let (file, loss) = written.map_err(|error| explain(error, "write", &path))?;
-        Ok((self.data_in(file, last)?, loss))
+        let (file, loss) = written.map_err(|error| explain(error, "write", path))?;
+        Ok((self.data_in(file, path, last)?, loss))
     }
 
     /// Creates a file without a name, so its space is free again once nobody has it open.
@@ -114,27 +141,25 @@ impl SnapshotFiles {
         let newest =
             complete.filter_map(|name| last_of(name)).filter(|it| contains(log, *it)).max();
         Ok(match newest {
-            Some(last) => Some(snapshot_at(last, self.open(last)?)),
+            Some(last) => Some(snapshot_at(last, self.open(&self.path(last), last)?)),
             None if log.base.index > 0 => Some(snapshot_at(log.base, SnapshotData::checkpoint())),
             None => None,
         })
     }
 
-    fn open(&self, last: LogId) -> io::Result<SnapshotData> {
-        let path = self.path(last);
-        let file = files().open(&path, Access::Read);
-        let mut file = file.map_err(|error| explain(error, "open", &path))?;
-        let header = read_header(&mut file).map_err(|error| explain(error, "read", &path))?;
-        if !strip_format_line(&header, MAGIC, &path)?.starts_with(self.label(last).as_bytes()) {
-            return Err(corrupt(&path));
+    fn open(&self, path: &Path, last: LogId) -> io::Result<SnapshotData> {
+        let file = open_patiently(|| files().open(path, Access::Read));
+        let mut file = file.map_err(|error| explain(error, "open", path))?;
+        let header = read_header(&mut file).map_err(|error| explain(error, "read", path))?;
+        if !strip_format_line(&header, MAGIC, path)?.starts_with(self.label(last).as_bytes()) {
+            return Err(corrupt(path));
         }
-        self.data_in(file, last)
+        self.data_in(file, path, last)
     }
 
-    fn data_in(&self, file: File, last: LogId) -> io::Result<SnapshotData> {
-        let path = self.path(last);
-        let data = SnapshotData::in_file(file, &path, self.header(last).len());
-        data.map_err(|error| explain(error, "read", &path))?.ok_or_else(|| corrupt(&path))
+    fn data_in(&self, file: File, path: &Path, last: LogId) -> io::Result<SnapshotData> {
+        let data = SnapshotData::in_file(file, path, self.header(last).len());
+        data.map_err(|error| explain(error, "read", path))?.ok_or_else(|| corrupt(path))
     }
 
     /// Deletes the snapshots that end before `last`, even those that have only partly arrived.
@@ -147,7 +172,8 @@ impl SnapshotFiles {
     pub(crate) fn delete_all_but(&self, kept: Option<LogId>) -> io::Result<()> {
         let is_other = |name: &str| name.ends_with(".state") && last_of(name) != kept;
         self.delete(|name| {
-            is_other(name) || name.ends_with(".state.new") || name.ends_with(".scratch")
+            let is_unfinished = name.ends_with(".new") && last_of(name).is_some();
+            is_other(name) || is_unfinished || name.ends_with(".scratch")
         })
     }
 
@@ -197,7 +223,7 @@ impl PartialFile {
         let result = complete();
         self.give_up_on_error(result)?;
         sync_dir(&self.files.dir.path)?;
-        self.files.data_in(self.file, self.last)
+        self.files.data_in(self.file, &self.files.path(self.last), self.last)
     }
 
     pub(crate) fn discard(self) -> io::Result<()> {

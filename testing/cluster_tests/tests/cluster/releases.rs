@@ -17,6 +17,8 @@ enum Release {
     Rebuilt,
     HigherFee,
     Panics,
+    /// It no longer has deposits.
+    Retired,
     /// It reads only the lowest bits of a stored balance.
     Misreads,
 }
@@ -39,6 +41,9 @@ impl Store for Account {
             self.balance += match self.release {
                 Release::Original | Release::Rebuilt | Release::Misreads => amount - 1,
                 Release::HigherFee => amount - 2,
+                Release::Retired => {
+                    return Err(little_raft_cluster::store::outdated("no such command"));
+                }
                 Release::Panics => panic!("this release has no deposits"),
             };
             Ok(self.balance)
@@ -311,6 +316,46 @@ fn a_release_that_panics_on_trial_keeps_its_vote() {
     wait_until_eq(|| first.health().phase, Phase::Outdated);
     assert_eq!(second.submit(100).wait(), Ok(198));
     assert_eq!(balance(&bank.restart(1, first, Release::Original)), Ok(198));
+}
+
+#[test]
+fn a_release_can_retire_a_command_that_is_still_in_the_log() {
+    let mut bank = Bank::in_memory(1);
+    drop(bank.open::<1>());
+    let mut upgraded = vec![bank.start(1, Release::Retired)];
+    let mut bank = Bank::in_memory(3);
+    for (id, replica) in (1..).zip(bank.open::<3>()) {
+        upgraded.push(bank.restart(id, replica, Release::Retired));
+        assert_eq!(balance(&upgraded[id]), Ok(99));
+    }
+    for replica in upgraded {
+        wait_until_accepted(&replica);
+        assert_eq!(balance(&replica), Ok(99));
+    }
+}
+
+#[test]
+fn a_voter_that_needs_a_snapshot_during_a_trial_votes_without_getting_one() {
+    let mut bank = Bank::on_disk(3);
+    bank.disks.config.catch_up_bytes = 0;
+    let [first, second, third] = bank.open();
+    drop(third);
+    for _ in 0..2 {
+        first.submit(100).wait().unwrap();
+        first.snapshot().wait().unwrap();
+    }
+    drop([first, second]);
+
+    let first = bank.start(1, Release::Rebuilt);
+    let third = bank.start(3, Release::Rebuilt);
+    assert_eq!(first.submit(100).wait(), Ok(396));
+    let third = bank.restart(3, third, Release::Rebuilt);
+    assert_eq!(first.submit(100).wait(), Ok(495));
+    assert_eq!(third.read_stale(|_| ()), Err(Error::NotCurrent));
+    assert_eq!(bank.account(3, Release::Rebuilt).balance, 99);
+
+    let _second = bank.start(2, Release::Rebuilt);
+    assert_eq!(insist(|| balance(&third)), 495);
 }
 
 #[test]

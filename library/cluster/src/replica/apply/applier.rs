@@ -11,7 +11,7 @@ use super::mode::ApplyMode;
 use super::snapshot_policy::Taken;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, to_io};
-use crate::api::progress::SnapshotTask;
+use crate::api::progress::{Meters, SnapshotTask};
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::store::{AnyOutcome, Owner, Position, outdated};
 use crate::consistency::REST_FACTOR;
@@ -41,8 +41,8 @@ use std::time::{Duration, Instant};
 
 /// The least time between two routine checks of a stored digest. The value is arbitrary.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(600);
-/// A large store on disk must not hold up a stop. `docker stop` waits for twice as long.
-const MAX_SCAN_AT_STOP: Duration = Duration::from_secs(5);
+/// A store that is large or hangs must not hold up a stop. `docker stop` waits for twice as long.
+const MAX_WAIT_AT_STOP: Duration = Duration::from_secs(5);
 
 /// What the applier tells the replica's thread, in the order in which it happened.
 pub(crate) enum Event {
@@ -75,6 +75,9 @@ pub(crate) struct Applier {
     /// How many commands of the next entry we have begun.
     commands_begun: usize,
     crash_marker: Option<CrashMarker>,
+    /// Set while we replay what the accepted release had applied at its stop, and has its state there.
+    /// If this release has retired one of those commands, we skip to that state.
+    fallback: Option<Snapshot<SnapshotData>>,
     /// How long the store took to commit the latest batch.
     commit_time: Duration,
     /// The outcomes of the commands that we have applied since we last settled our calls.
@@ -111,6 +114,7 @@ impl Applier {
             last_at_start,
             commands_begun: 0,
             crash_marker,
+            fallback: None,
             commit_time: Duration::ZERO,
             outcomes: Vec::new(),
             snapshot_thread: None,
@@ -212,6 +216,7 @@ impl Applier {
                 Ok(result) => result.inspect_err(|error| self.stop_applying(Stage::after(error))),
                 // Most likely the new release is to blame, and the group may need our vote.
                 Err(panic) if !shared.lifecycle().is_release_accepted => {
+                    self.fallback = None;
                     let error =
                         to_io(outdated(format!("this release panics: {}", message_of(&*panic))));
                     self.stop_applying(Stage::after(&error));
@@ -229,7 +234,58 @@ impl Applier {
     fn stop_applying(&mut self, stage: Stage) {
         let outcomes = take(&mut self.outcomes);
         self.shared.update_calls(|calls, wakers| calls.writes.on_outcomes(outcomes, wakers));
-        self.shared.enter(stage);
+        let can_skip = matches!(stage, Stage::Outdated(_)) && self.fallback.is_some();
+        self.shared.enter(if can_skip { Stage::Missing } else { stage });
+    }
+
+    pub(super) fn keep_fallback(&mut self, snapshot: Snapshot<SnapshotData>) {
+        self.fallback = Some(snapshot);
+    }
+
+    /// We have applied or skipped all entries of the fallback.
+    pub(super) fn use_fallback(&mut self) {
+        if let Some(snapshot) = self.fallback.take()
+            && self.shared.status.stage() == Stage::Missing
+        {
+            self.restore(&snapshot);
+        }
+    }
+
+    /// Leaves our state behind, in case the next release cannot read our latest commands.
+    pub(crate) fn write_fallback(&mut self) {
+        let Some(files) = self.files.clone() else { return };
+        let deadline = system::now() + MAX_WAIT_AT_STOP;
+        if !self.is_applying() || self.commands_begun > 0 || !self.join_threads(deadline) {
+            return;
+        }
+        let last = self.applied;
+        // The replica's own meters have been cancelled.
+        let meters = Meters::default();
+        let meter = meters.start(SnapshotTask::Writing, None);
+        self.snapshot_thread = self.in_background(
+            "raft snapshot",
+            |store| store.snapshot(),
+            move |_, writer| files.create_fallback(last, writer, meter),
+            |_| Event::Snapshot(Taken::Skipped),
+        );
+        self.join_threads(deadline);
+        meters.cancel();
+    }
+
+    /// Returns whether they have all ended in time. One that hangs in the user's code can do no harm
+    /// later, because its writer fails from now on.
+    fn join_threads(&mut self, deadline: Instant) -> bool {
+        let threads =
+            [&mut self.snapshot_thread, &mut self.follower_thread, &mut self.digest_thread];
+        let threads = threads.map(Option::take);
+        let have_ended = threads.into_iter().flatten().all(|thread| thread.join_until(deadline));
+        if !have_ended {
+            self.shared
+                .mailbox
+                .logger
+                .warn("stops without waiting any longer for a snapshot or a scan");
+        }
+        have_ended
     }
 
     pub(crate) fn finish_entry(&mut self, id: LogId) {
@@ -285,6 +341,11 @@ impl Applier {
         let stage = shared.status.stage();
         if matches!(stage, Stage::Broken | Stage::Fenced(_)) {
             return;
+        }
+        self.fallback = None;
+        if snapshot.data.is_checkpoint() {
+            shared.enter(Stage::Missing);
+            return self.finish_entry(last);
         }
         // This may take minutes, and readers should hear why rather than run into their timeout.
         if self.shared.apply_mode == ApplyMode::Background && stage == Stage::Current {
@@ -473,7 +534,7 @@ impl Applier {
             return None;
         }
         let is_durable = self.make_durable()?;
-        let deadline = system::now() + MAX_SCAN_AT_STOP;
+        let deadline = system::now() + MAX_WAIT_AT_STOP;
         let is_too_late = || is_durable && system::now() > deadline;
         let digest = self.shared.state.inspect(|store| store.digest_unless(&is_too_late));
         Some((self.applied.index, digest.ok()??))
@@ -538,6 +599,7 @@ impl Applier {
         let index = self.applied.index;
         match Error::inside(&error) {
             Some(Error::Stopped) if self.shared.mailbox.should_halt() => {}
+            Some(Error::Outdated(_)) if self.fallback.is_some() => {}
             Some(Error::Outdated(_)) => {
                 let name = self.shared.mailbox.logger.name();
                 log::error!("{name} has stopped applying the log after index {index}: {error}");
@@ -555,9 +617,7 @@ impl Applier {
 // Once the replica has stopped, another one may use its directory and its store.
 impl Drop for Applier {
     fn drop(&mut self) {
-        join(self.snapshot_thread.take());
-        join(self.follower_thread.take());
-        join(self.digest_thread.take());
+        self.join_threads(system::now() + MAX_WAIT_AT_STOP);
     }
 }
 

@@ -67,6 +67,8 @@ pub(crate) enum Work {
     Resume(Position),
     Entry(QueuedEntry),
     Restore(Snapshot<SnapshotData>),
+    KeepFallback(Snapshot<SnapshotData>),
+    UseFallback,
     Digest(Purpose),
     Snapshot(Encoder),
     SnapshotForFollower(Arc<Membership>),
@@ -166,7 +168,7 @@ fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
         while let Some(work) = queue.pop() {
             // A restore may take as long as it likes, so we show its progress rather than time it.
             match work {
-                Work::Restore(_) => work.run(applier),
+                Work::Restore(_) | Work::UseFallback => work.run(applier),
                 Work::Entry(first) => shared.timers.time_store(|| {
                     if let Some(unfinished) = applier.apply_batch(first, &mut || queue.pop_entry())
                     {
@@ -192,6 +194,8 @@ impl Work {
                 }
             }
             Work::Restore(snapshot) => applier.restore(&snapshot),
+            Work::KeepFallback(snapshot) => applier.keep_fallback(snapshot),
+            Work::UseFallback => applier.use_fallback(),
             Work::Digest(purpose) => applier.compute_digest(purpose),
             Work::Snapshot(encoder) => applier.snapshot(encoder),
             Work::SnapshotForFollower(membership) => applier.snapshot_for_follower(membership),
@@ -201,6 +205,8 @@ impl Work {
     fn size(&self) -> usize {
         match self {
             Work::Resume(_)
+            | Work::KeepFallback(_)
+            | Work::UseFallback
             | Work::Digest(_)
             | Work::Snapshot(_)
             | Work::SnapshotForFollower(_) => 0,
