@@ -328,9 +328,9 @@ fn a_release_can_retire_a_command_that_is_still_in_the_log() {
         upgraded.push(bank.restart(id, replica, Release::Retired));
         assert_eq!(balance(&upgraded[id]), Ok(99));
     }
-    for replica in upgraded {
-        wait_until_accepted(&replica);
-        assert_eq!(balance(&replica), Ok(99));
+    for replica in &upgraded {
+        wait_until_accepted(replica);
+        assert_eq!(balance(replica), Ok(99));
     }
 }
 

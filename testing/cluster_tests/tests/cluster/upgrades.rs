@@ -71,6 +71,8 @@ fn a_new_release_reads_the_log_and_the_snapshot_of_an_old_one() {
 fn a_command_can_be_deleted_once_a_snapshot_covers_it() {
     let mut disks = Disks::new(1, 0);
     disks.config.snapshot_bytes = usize::MAX;
+    // Otherwise a clean stop would leave the state behind.
+    disks.config.consistency_check_interval = None;
     disks.start::<first::Account>(1).submit(first::Change::Bonus).wait().unwrap();
     assert!(is_outdated(disks.start::<second::Account>(1).read(|_| ()).wait()));
 
