@@ -61,6 +61,12 @@ pub trait Durable: Sized + Send + 'static {
     /// state keeps changing.
     fn snapshot(&self) -> StoreResult<WriteSnapshot>;
 
+    /// About how many bytes a snapshot would have, as for
+    /// [`with_size_hint`](little_raft_cluster::SnapshotWriter::with_size_hint). The default is 0.
+    fn size_hint(&self) -> u64 {
+        0
+    }
+
     /// Reads the output of [`snapshot`](Self::snapshot) into a new state. The node takes a checkpoint
     /// afterwards.
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
@@ -118,6 +124,11 @@ pub trait Kind<S> {
     fn load(dir: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S>;
 
     fn snapshot(state: &S) -> StoreResult<WriteSnapshot>;
+
+    /// As for [`Durable::size_hint`].
+    fn size_hint(_state: &S) -> u64 {
+        0
+    }
 
     fn view(state: &S) -> StoreResult<S>;
 
@@ -217,6 +228,10 @@ impl<S: Durable> Kind<S> for OnDisk {
 
     fn snapshot(state: &S) -> StoreResult<WriteSnapshot> {
         state.snapshot()
+    }
+
+    fn size_hint(state: &S) -> u64 {
+        state.size_hint()
     }
 
     fn view(state: &S) -> StoreResult<S> {

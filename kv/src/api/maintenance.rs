@@ -6,16 +6,14 @@
 //! To keep a slow client from filling the disk, we limit the number of backups, and abort one that
 //! stalls or whose space is needed for something more important.
 
-use crate::api::{
-    Client, NO_LEADER, ResponseStream, RpcResult, Server, client_of, run_blocking, until,
-};
+use crate::api::until;
+use crate::api::{Client, NO_LEADER, ResponseStream, RpcResult, Server, client_of, run_blocking};
 use crate::database::NodeStatus;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::maintenance_server::Maintenance;
-use crate::proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Done, DowngradeInfo, Empty, HashKvRequest,
-    HashResponse, MoveLeaderRequest, SnapshotResponse, StatusResponse,
-};
+use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Done};
+use crate::proto::etcdserverpb::{DowngradeInfo, Empty, HashKvRequest, HashResponse};
+use crate::proto::etcdserverpb::{MoveLeaderRequest, SnapshotResponse, StatusResponse};
 use crate::proto::health::check_response::Status as Health;
 use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
@@ -25,7 +23,7 @@ use crate::store::{Allowance, Span, Store, check_export_reserve};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use little_raft_cluster::health::{Phase, SnapshotProgress, SnapshotTask};
+use little_raft_cluster::health::{Phase, SnapshotProgress};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::io;
@@ -295,16 +293,10 @@ fn notes(node: &NodeStatus) -> Vec<String> {
 }
 
 fn describe(progress: &SnapshotProgress) -> String {
-    let task = match progress.task {
-        SnapshotTask::Writing => "writing a snapshot",
-        SnapshotTask::Sending(_) => "sending a snapshot",
-        SnapshotTask::Receiving => "receiving a snapshot",
-        SnapshotTask::BackingUp => "writing a backup",
-        _ => "loading a snapshot",
-    };
+    let SnapshotProgress { task, age, .. } = progress;
     let megabytes = |bytes: u64| bytes / 1_000_000;
     let total = progress.total.map_or(String::new(), |total| format!(" of {}", megabytes(total)));
-    format!("{task}: {}{total} MB", megabytes(progress.bytes))
+    format!("{task}: {}{total} MB in {} s", megabytes(progress.bytes), age.as_secs())
 }
 
 fn backup_failed(error: io::Error) -> Status {

@@ -2,7 +2,7 @@
 
 use indicatif::{DecimalBytes, ProgressBar, ProgressStyle};
 use little_raft_cluster::backup::Inspection;
-use little_raft_cluster::health::{Health, MemberHealth, SnapshotProgress, SnapshotTask};
+use little_raft_cluster::health::{Health, MemberHealth, SnapshotProgress};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -54,22 +54,19 @@ impl Drop for Bar {
     }
 }
 
-pub(crate) fn name_of(task: SnapshotTask) -> &'static str {
-    match task {
-        SnapshotTask::Writing => "writing a snapshot",
-        SnapshotTask::Sending(_) => "sending a snapshot",
-        SnapshotTask::Receiving => "receiving a snapshot",
-        SnapshotTask::Verifying => "verifying a snapshot",
-        SnapshotTask::Restoring => "restoring a snapshot",
-        SnapshotTask::BackingUp => "writing a backup",
-        _ => "working",
-    }
-}
-
 fn describe_progress(progress: &SnapshotProgress) -> String {
     let total = progress.total.map(|total| format!(" of {}", DecimalBytes(total)));
     let done = DecimalBytes(progress.bytes);
-    format!("{}: {done}{}", name_of(progress.task), total.unwrap_or_default())
+    let idle = match progress.idle.as_secs() {
+        0 => String::new(),
+        seconds => format!(", none in the last {seconds} s"),
+    };
+    format!(
+        "{}: {done}{} in {} s{idle}",
+        progress.task,
+        total.unwrap_or_default(),
+        progress.age.as_secs()
+    )
 }
 
 /// One line that says what a replica is doing, and why.

@@ -1,7 +1,7 @@
 //! The commands that need the running program.
 
 use crate::admin_dir::AdminDir;
-use crate::display::{Bar, Report, describe_health, headline, name_of};
+use crate::display::{Bar, Report, describe_health, headline};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
 use little_raft_cluster::health::{Health, MemberHealth, Phase, SnapshotTask};
 use little_raft_cluster::{Index, StoreResult};
@@ -267,7 +267,9 @@ impl Client<'_> {
             };
             let Some(health) = look() else { return Err(reason.into()) };
             let newcomer = member_at(&health, address).filter(|it| it.phase != Phase::Unreachable);
-            let snapshots = Vec::from_iter(health.members.iter().map(|member| member.progress));
+            let snapshots = Vec::from_iter(
+                health.members.iter().map(|member| member.progress.map(|it| it.bytes)),
+            );
             let now_reached = newcomer.map(|it| (it.stored, it.applied, snapshots));
             let has_advanced = now_reached.is_some() && now_reached != reached;
             reached = now_reached;
@@ -315,7 +317,7 @@ fn show_progress(bar: &Bar, group: &str, health: &Health, address: Option<&str>)
     let backup = health.progress.iter().find(|it| it.task == SnapshotTask::BackingUp).copied();
     match (member.map_or(backup, |member| member.progress), member) {
         (Some(progress), _) => {
-            let message = format!("{group}: {}", name_of(progress.task));
+            let message = format!("{group}: {}", progress.task);
             bar.show(message, Some((progress.bytes, progress.total)));
         }
         (None, Some(MemberHealth { address, phase, applied, .. })) => {

@@ -266,7 +266,8 @@ impl<S: Store> Handle<S> {
         self.shared.change(parse(address).map(Change::Transfer))
     }
 
-    /// Has every voter write an empty entry, and succeeds once all have done so. An idle replica
+    /// Has every voter write an empty entry, and verify or repair the files that its next start
+    /// needs. It succeeds once all have done so. An idle replica
     /// cannot notice that its disk has hung, so call this before you take a voter down on the word
     /// of [`Health::can_spare_a_voter`].
     ///

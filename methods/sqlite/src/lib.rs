@@ -38,7 +38,7 @@ pub mod macros {
     pub use crate::database::{Outcome, Savepoint};
     pub use crate::store::{
         adopt, checkpoint, checksums, digest, engine, migrate, open, open_with, records, restore,
-        roll_back, snapshot, unpack, view,
+        roll_back, size_hint, snapshot, unpack, view,
     };
     pub use little_raft_methods::{Digest, Durable, Records, StoreResult, WriteSnapshot};
 }
@@ -73,6 +73,10 @@ macro_rules! durable {
 
                 fn snapshot(&self) -> StoreResult<WriteSnapshot> {
                     store::snapshot(&self.db)
+                }
+
+                fn size_hint(&self) -> u64 {
+                    store::size_hint(&self.db)
                 }
 
                 fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {

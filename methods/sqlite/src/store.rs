@@ -408,6 +408,12 @@ pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
     }))
 }
 
+/// A snapshot has at least as many bytes as the database's file.
+pub fn size_hint(database: &Database) -> u64 {
+    let Ok(dir) = database.dir() else { return 0 };
+    dir.join(FILE).metadata().map_or(0, |file| file.len())
+}
+
 /// Fails if a page is damaged, or if an index does not match its table. A snapshot would carry that
 /// damage to followers and into backups, until a single call could stop a quorum.
 fn check_structure(connection: &Connection) -> StoreResult<()> {

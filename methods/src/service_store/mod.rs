@@ -203,10 +203,11 @@ impl<S: Service> Store for ServiceStore<S> {
         self.save_for_reader(&mut inner)?;
         let own = inner.own.clone();
         let write_state = S::Kind::snapshot(&inner.state)?;
-        Ok(SnapshotWriter::new(move |to| {
+        let writer = SnapshotWriter::new(move |to| {
             own.write(to)?;
             write_state(to)
-        }))
+        });
+        Ok(writer.with_size_hint(S::Kind::size_hint(&inner.state)))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {

@@ -218,3 +218,38 @@ pub(crate) fn deleted_stores() {
         expect_service(&BTreeSet::new());
     }
 }
+
+/// Somebody cleans up under a running replica. After a probe, that would survive a power cut. If
+/// only its newest segment is gone, the next write that it acknowledges has to be enough.
+pub(crate) fn lost_files() {
+    for _ in 0..6 {
+        let victim = dice::within(1..=3);
+        compact(&dice::sample([victim], 0.5));
+        keep_writing(victim, seconds(1));
+        // Until the replica has noticed, an audit would rightly fail.
+        disk::with(victim, |disk| disk.traps.clear());
+        let ending = dice::one_of([
+            ".segment", ".segment", ".state", ".state", "meta", "identity", "g0/lock", "manifest",
+        ]);
+        let mut files = disk::with(victim, |disk| disk.volume.files(Path::new(DATA)));
+        files.retain(|(path, _)| path.to_string_lossy().ends_with(ending));
+        let newest = files.last().map(|(_, file)| *file);
+        let Some((path, file)) = dice::any(files) else { continue };
+        count("files that were lost under a running replica");
+        disk::with(victim, |disk| {
+            if ending == ".state" && chance(0.5) {
+                let offset = dice::one_of([0, disk.volume.bytes(file).len() / 2]);
+                disk.volume.write(file, offset, &[0xff]);
+            } else {
+                disk.volume.remove(&path).expect("we have just seen it");
+            }
+            disk.volume.sync_all();
+        });
+        if ending == ".segment" && Some(file) == newest {
+            time_of_write(victim);
+        } else {
+            time_of(victim, 0, |client| client.passes_probe());
+        }
+        audit::begin(victim);
+    }
+}

@@ -165,6 +165,8 @@ fn play(situation: Situation) {
         Situation::HungLeaderStore => situations::hung_leader_store(),
         Situation::SlowCommits => situations::slow_commits(),
         Situation::DeletedStores => laggards::deleted_stores(),
+        Situation::LostFiles => laggards::lost_files(),
+        Situation::SteadyLoad => situations::steady_load(),
         Situation::CorruptSnapshot => situations::corrupt_snapshot(),
         Situation::ForeignStore => mistakes::swap_stores(),
         Situation::LateRequests => situations::late_requests(),

@@ -10,11 +10,10 @@
 use crate::ledger;
 use crate::logs::{self, Logs, Raft};
 use crate::moments::{self, Moment};
-use crate::os::scheduler::{
-    self, MachineID, ProcessID, Time, check, count, is_alive, machine, now,
-};
+use crate::os::scheduler;
+use crate::os::scheduler::{MachineID, ProcessID, Time, check, count, is_alive, machine, now};
 use crate::replicas::{self, machine_of};
-use crate::scenario::{GroupID, scenario};
+use crate::scenario::{Fault, GroupID, scenario};
 use little_raft::{Body, Index, LogId, Membership, ReplicaID, Snapshot, Term};
 use little_raft_cluster::check::{CheckResult, Reference, Trust};
 use little_raft_cluster::{SnapshotData, Transition};
@@ -290,7 +289,9 @@ impl Evidence {
     ) -> bool {
         let state = logs.state_after(snapshot.last()).unwrap_or_default();
         let found = self.snapshots.get(&(snapshot.data.checksum, state.hash));
-        let is_checkpoint = rule == STORED && snapshot.data.size == 0;
+        // Only a leader on trial may send one.
+        let may_lack_data = rule == STORED || scenario().faults.contains(&Fault::OtherRelease);
+        let is_checkpoint = may_lack_data && snapshot.data.is_checkpoint();
         let is_right = logs.is_committed(snapshot.last()) && (found.is_some() || is_checkpoint);
         demand!(is_right, rule, "{snapshot:?} is not a committed {state:?}");
         found == Some(&true)

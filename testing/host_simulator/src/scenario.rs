@@ -46,6 +46,10 @@ pub enum Situation {
     SlowCommits,
     /// Stores are deleted, and fetched again while their processes keep getting killed.
     DeletedStores,
+    /// Files are deleted or corrupted under running replicas, which write them again.
+    LostFiles,
+    /// Under a steady load, the replicas take their snapshots at different times.
+    SteadyLoad,
     /// The leader's snapshot has a flipped bit, and a new replica joins all the same.
     CorruptSnapshot,
     /// A replica is started with the store of another group, and refuses it.
@@ -212,7 +216,7 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
     // These are cheap, and reach rules that little else does.
-    let drawn = drawn.or(maybe(any([Dispute, RelayedSnapshot, ConflictingLogs]), 0.08));
+    let drawn = drawn.or(maybe(any([Dispute, RelayedSnapshot, ConflictingLogs, LostFiles]), 0.1));
     // The specification knows of no disk that goes back.
     let drawn = drawn.filter(|it| !is_recorded || *it != RolledBackDisk);
     if let Some(situation) = situation.or(drawn) {
@@ -238,7 +242,7 @@ impl Scenario {
         config.heartbeat_interval = heartbeat;
         config.election_timeout_range = (election, 2 * election);
         config.snapshot_bytes = one_of([0, 2 << 10, 2 << 10, 8 << 10, 32 << 10, 1 << 20]);
-        config.catch_up_bytes = one_of([16 << 10, 64 << 10]);
+        config.catch_up_bytes = one_of([8 << 10, 16 << 10, 64 << 10]);
         config.consistency_check_interval = chance(0.7).then(|| election * one_of([1, 4, 20]));
         config.call_timeout = election * one_of([1, 3, 8, 20]);
         config.max_pending_bytes = one_of([256, 4 << 10, 64 << 20, 64 << 20]);
@@ -329,7 +333,7 @@ impl Scenario {
             | Situation::RelayedSnapshot
             | Situation::ConflictingLogs => {
                 self.spares = usize::from(situation == Situation::RelayedSnapshot);
-                self.config.catch_up_bytes = one_of([1, 64 << 10]);
+                self.config.catch_up_bytes = one_of([0, 0, 64 << 10]);
                 // Few other runs begin with a backup.
                 self.has_one_offer = true;
                 self.bootstraps_by_call = true;
@@ -341,7 +345,10 @@ impl Scenario {
                 self.state_bytes = one_of([0, 5000]);
                 self.command_bytes = 2000;
                 self.config.snapshot_bytes = 0;
+                self.config.catch_up_bytes = one_of([0, 64 << 10]);
             }
+            Situation::LostFiles => self.small_limits = one_of([0.0, 0.7]),
+            Situation::SteadyLoad => self.config.snapshot_bytes = 16 << 10,
             Situation::LargeWrites => self.command_bytes = 2 << 20,
             Situation::SnapshotStorm => {
                 self.groups = 17;

@@ -424,3 +424,13 @@ pub(crate) fn slow_commits() {
     trace!("99 % of the writes take at most {p99:?}");
     check!(p99 < 5 * COMMIT_TIME.take(), IN_TIME, "1 % of the writes take {p99:?} or more");
 }
+
+pub(crate) fn steady_load() {
+    let mut taken = BTreeSet::new();
+    for _ in 0..200 {
+        time_of_write(1);
+        logs::with(0, |logs| taken.extend((1..=3).map(|it| (it, logs.persisted[&it].snapshot))));
+    }
+    let indexes = BTreeSet::from_iter(taken.iter().map(|(_, index)| index));
+    check!(5 * indexes.len() > 2 * taken.len(), IN_TIME, "the snapshots coincide: {taken:?}");
+}

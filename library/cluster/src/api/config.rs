@@ -44,14 +44,13 @@ pub struct Config {
     /// hosts spread their groups evenly. Give a distant replica a negative one, so that it only
     /// leads if it has to. Default: 0.
     pub leader_priority: i32,
-    /// The replica takes a snapshot when the log has grown by this many bytes, or by the size of
+    /// The replica takes a snapshot when the log has grown by about this many bytes, or the size of
     /// the previous snapshot if that is more. It keeps about twice as much of the log in memory,
     /// and up to five times as much on disk. For a store that keeps its
     /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 1 MiB.
     pub snapshot_bytes: usize,
-    /// A leader keeps up to this many bytes of compacted entries on its disk while it is sending a
-    /// snapshot, or as many as that snapshot has. With a store that keeps its position, every
-    /// replica does so while some member is down or behind. A member that misses more has to start
+    /// While a member is down or behind, the others keep up to this many bytes of their compacted
+    /// logs on disk, where each write takes at least 512. A member that misses more has to start
     /// over with a new snapshot. Default: 512 MiB.
     pub catch_up_bytes: usize,
     /// How long after a change the replicas check that their states agree, or `None` if they should

@@ -94,6 +94,8 @@ pub struct MemberHealth {
     pub release: Option<ReleaseID>,
     /// How it has fared in the consistency check.
     pub last_check: Option<LastCheck>,
+    /// Some time after the entry at this index, it has verified the files that a start needs.
+    pub files_checked: Index,
 }
 
 /// What a replica is doing.
@@ -150,6 +152,7 @@ impl MemberHealth {
             progress: None,
             release: None,
             last_check: None,
+            files_checked: 0,
         }
     }
 }

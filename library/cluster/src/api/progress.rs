@@ -3,12 +3,16 @@
 
 use super::error::Error;
 use little_raft::ReplicaID;
+use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::mem::replace;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 /// How far a replica has got with a snapshot or a backup; see [`Health`](crate::health::Health).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +24,10 @@ pub struct SnapshotProgress {
     pub bytes: u64,
     /// The total number of bytes, which is unknown while a snapshot or a backup is being written.
     pub total: Option<u64>,
+    /// How long ago it began.
+    pub age: Duration,
+    /// For how long `bytes` has not changed. After 15 election timeouts, the replica warns.
+    pub idle: Duration,
 }
 
 /// What a replica is doing with a snapshot or a backup.
@@ -41,6 +49,19 @@ pub enum SnapshotTask {
     BackingUp,
 }
 
+impl fmt::Display for SnapshotTask {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            SnapshotTask::Writing => "writing a snapshot",
+            SnapshotTask::Sending(_) => "sending a snapshot",
+            SnapshotTask::Receiving => "receiving a snapshot",
+            SnapshotTask::Verifying => "verifying a snapshot",
+            SnapshotTask::Restoring => "restoring a snapshot",
+            SnapshotTask::BackingUp => "writing a backup",
+        })
+    }
+}
+
 /// The meters of one replica. Clones refer to the same ones.
 #[derive(Clone, Default)]
 pub(crate) struct Meters {
@@ -51,6 +72,7 @@ pub(crate) struct Meters {
 /// Counts the bytes of a task, which is over once this is dropped.
 pub(crate) struct Meter {
     reading: Arc<Reading>,
+    max_bytes: u64,
     is_cancelled: Arc<AtomicBool>,
 }
 
@@ -58,27 +80,43 @@ struct Reading {
     task: SnapshotTask,
     bytes: AtomicU64,
     total: Option<u64>,
+    began_at: Instant,
+    /// The bytes when we last looked, and since when there have been that many.
+    seen: Mutex<(u64, Instant)>,
+}
+
+impl Reading {
+    fn progress(&self) -> SnapshotProgress {
+        let (seen, since) = &mut *self.seen.lock();
+        let now = system::now();
+        let bytes = self.bytes.load(Relaxed);
+        if replace(seen, bytes) != bytes {
+            *since = now;
+        }
+        SnapshotProgress {
+            task: self.task,
+            bytes,
+            total: self.total,
+            age: now - self.began_at,
+            idle: now - *since,
+        }
+    }
 }
 
 impl Meters {
     pub(crate) fn start(&self, task: SnapshotTask, total: Option<u64>) -> Meter {
-        let reading = Arc::new(Reading { task, bytes: AtomicU64::new(0), total });
+        let began_at = system::now();
+        let seen = Mutex::new((0, began_at));
+        let reading = Arc::new(Reading { task, bytes: AtomicU64::new(0), total, began_at, seen });
         let mut running = self.running.lock();
         running.retain(|other| other.strong_count() > 0);
         running.push(Arc::downgrade(&reading));
-        Meter { reading, is_cancelled: self.is_cancelled.clone() }
+        Meter { reading, max_bytes: u64::MAX, is_cancelled: self.is_cancelled.clone() }
     }
 
     pub(crate) fn read(&self) -> Vec<SnapshotProgress> {
         let running = self.running.lock();
-        let readings = running.iter().filter_map(Weak::upgrade);
-        readings
-            .map(|it| SnapshotProgress {
-                task: it.task,
-                bytes: it.bytes.load(Relaxed),
-                total: it.total,
-            })
-            .collect()
+        running.iter().filter_map(Weak::upgrade).map(|reading| reading.progress()).collect()
     }
 
     /// From now on, everything that is [`Metered`] fails with [`Error::Stopped`].
@@ -88,6 +126,11 @@ impl Meters {
 }
 
 impl Meter {
+    /// Makes what is [`Metered`] fail with [`Error::TooLarge`] beyond this many bytes.
+    pub(crate) fn up_to(self, max_bytes: u64) -> Meter {
+        Meter { max_bytes, ..self }
+    }
+
     pub(crate) fn set(&self, bytes: u64) {
         self.reading.bytes.store(bytes, Relaxed);
     }
@@ -114,6 +157,8 @@ impl<T> Metered<T> {
     fn transfer(&mut self, call: impl FnOnce(&mut T) -> io::Result<usize>) -> io::Result<usize> {
         let result = if self.meter.is_cancelled.load(Relaxed) {
             Err(io::Error::other(Error::Stopped))
+        } else if self.meter.reading.bytes.load(Relaxed) > self.meter.max_bytes {
+            Err(io::Error::other(Error::TooLarge))
         } else {
             call(&mut self.inner)
         };

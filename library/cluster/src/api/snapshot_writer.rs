@@ -24,6 +24,7 @@ pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 /// ```
 pub struct SnapshotWriter {
     data: Data,
+    pub(crate) size_hint: u64,
 }
 
 type WriteView = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
@@ -57,7 +58,15 @@ impl SnapshotWriter {
     pub fn new(
         write: impl FnOnce(&mut dyn Write) -> StoreResult<()> + Send + 'static,
     ) -> SnapshotWriter {
-        SnapshotWriter { data: Data::Stream(Box::new(write)) }
+        SnapshotWriter { data: Data::Stream(Box::new(write)), size_hint: 0 }
+    }
+
+    /// Says about how many bytes will be written. Without this, we find out whether a follower is
+    /// better off with the log by writing until we have more than that. So it is only worth
+    /// giving if your writer does much work before its first byte.
+    #[must_use]
+    pub fn with_size_hint(self, bytes: u64) -> SnapshotWriter {
+        SnapshotWriter { size_hint: bytes, ..self }
     }
 
     /// For a view that borrows from your database, or cannot move between threads. `write` begins at once on
@@ -99,7 +108,7 @@ impl SnapshotWriter {
     }
 
     pub(crate) fn of_value(state: impl State) -> SnapshotWriter {
-        SnapshotWriter { data: Data::Value(Box::new(state)) }
+        SnapshotWriter { data: Data::Value(Box::new(state)), size_hint: 0 }
     }
 
     /// Writes the data from the current position on.

@@ -225,7 +225,12 @@ fn next_step(
         Change::Accept(release) => return Step::Accept(*release),
         Change::Probe => {
             let Some(probe) = record.probe else { return Step::Probe };
-            let is_done = current.voters.iter().all(|id| has_stored(*id, probe, status, peers));
+            let could_restart =
+                |id| group_health.member(id).is_some_and(|it| it.files_checked >= probe);
+            let is_done = current
+                .voters
+                .iter()
+                .all(|id| has_stored(*id, probe, status, peers) && could_restart(*id));
             return if is_done { Step::Finish(Ok(())) } else { Step::Wait };
         }
         Change::Transfer(address) => {

@@ -78,6 +78,10 @@ impl LocalMember {
         &self.member_meta.addresses
     }
 
+    pub(crate) fn meta(&self) -> &MemberMeta {
+        &self.member_meta
+    }
+
     pub(crate) fn marks(&self) -> &HighWaterMarks {
         self.detector.marks()
     }

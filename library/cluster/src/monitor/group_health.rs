@@ -75,7 +75,10 @@ impl HealthTracker {
         };
         let stored = peer.map_or(status.commit, |peer| peer.matched);
         let is_voter = status.membership.voters.contains(&id);
-        let Some(PeerStats { phase, applied, progress, release, last_check, .. }) = stats else {
+        let Some(PeerStats {
+            phase, applied, progress, release, last_check, files_checked, ..
+        }) = stats
+        else {
             let unknown = MemberHealth::unknown(id, address, is_voter);
             return MemberHealth { phase: Phase::Unreachable, stored, ..unknown };
         };
@@ -97,6 +100,7 @@ impl HealthTracker {
             progress,
             release: Some(release),
             last_check,
+            files_checked,
         }
     }
 }

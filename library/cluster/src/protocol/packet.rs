@@ -51,8 +51,11 @@ impl Packet {
 
 /// Encodes a value in postcard. We measure it first, which is cheaper than letting the buffer grow.
 pub(crate) fn encode_sized(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    let size = postcard::serialize_with_flavor(value, Size::default()).map_err(io::Error::other)?;
-    let mut bytes = vec![0; size];
+    let mut bytes = vec![0; encoded_size(value)?];
     postcard::to_slice(value, &mut bytes).map_err(io::Error::other)?;
     Ok(bytes)
+}
+
+pub(crate) fn encoded_size(value: &impl Serialize) -> io::Result<usize> {
+    postcard::serialize_with_flavor(value, Size::default()).map_err(io::Error::other)
 }

@@ -26,6 +26,10 @@ pub(crate) struct PeerStats {
     pub(crate) last_check: Option<LastCheck>,
     /// Set if its store needs a snapshot although its log does not: the least index that will do.
     pub(crate) wanted_snapshot: Option<Index>,
+    /// Whether it has installed a snapshot, and has not been ready since.
+    pub(crate) has_new_snapshot: bool,
+    /// Some time after this entry, it has had all that it needs to start again.
+    pub(crate) files_checked: Index,
 }
 
 /// How long something took, and how long ago that was. An idle replica cannot see its disk recover,

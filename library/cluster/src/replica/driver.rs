@@ -6,13 +6,15 @@
 
 use super::apply::applier::{Applier, Event};
 use super::apply::batch::QueuedEntry;
-use super::apply::snapshot_policy::SnapshotPolicy;
+use super::apply::snapshot_policy::{SnapshotPolicy, Taken};
 use super::apply::worker::{ApplyWorker, Work};
 use super::leader::Leader;
 use super::lifecycle::{Lifecycle, Stage};
 use super::router::Router;
+use super::scrubber::Scrubber;
 use super::shared::Shared;
 use crate::api::error::Error;
+use crate::api::progress::{SnapshotProgress, SnapshotTask};
 use crate::api::store::{Owner, Position};
 use crate::consistency::replica::{Purpose, Verdict};
 use crate::protocol::check::{Accepted, CheckResult, DigestOutcome, Urgency};
@@ -20,11 +22,12 @@ use crate::protocol::entry::{Transition, contains, entry_size};
 use crate::protocol::message::{Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::SnapshotData;
-use crate::snapshot::archive::Archive;
 use crate::snapshot::sender::{OfferedSnapshot, SnapshotSender};
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
 use crate::storage::snapshot_files::SnapshotFiles;
+use crate::storage::space::check_room;
+use crate::storage::wal::index::Retention;
 use crossbeam_channel::{Receiver, unbounded};
 use little_raft::TransitionAbandonedReason::NotLeader;
 use little_raft::{Cluster, Hint, Index, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
@@ -33,9 +36,12 @@ use little_raft_system as system;
 use little_raft_system::simulator::{Action, Observation, observe, simulator};
 use little_raft_system::thread;
 use std::io;
-use std::mem::{replace, take};
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+/// We warn of a task that has been idle for this many of the longest election timeouts.
+const STALL_IN_ELECTIONS: u32 = 15;
 
 pub(super) struct Driver {
     shared: Arc<Shared>,
@@ -60,8 +66,7 @@ pub(super) struct Driver {
     fallback_at: Option<LogId>,
     applied_file: Option<AppliedFile>,
     router: Router,
-    /// The old entries that we keep in case we are elected. While we lead, `Leader` owns them.
-    archive: Archive,
+    scrubber: Scrubber,
     has_known_a_leader: bool,
 }
 
@@ -91,7 +96,7 @@ impl Driver {
             holds_entries: false,
             fallback_at: None,
             applied_file,
-            archive: Archive::new(files),
+            scrubber: Scrubber::new(shared.clone(), files, router.wal.clone()),
             has_known_a_leader: false,
             router,
             shared,
@@ -156,11 +161,14 @@ impl Driver {
     }
 
     /// Gives each feature its turn. The core's log is durable at this point.
-    fn end_iteration(&mut self, status: Status, now: Instant) {
+    fn end_iteration(&mut self, mut status: Status, now: Instant) {
         // First we find out who we are. We may have been removed, and a fenced replica follows no
         // leader. All later steps depend on who leads.
         self.router.bus.on_status(&status, self.queued.term, now);
         self.track_leader(&status, now);
+        if let Some(leader) = &self.router.leader {
+            leader.mark_paused(&mut status);
+        }
 
         // These are every replica's duties. The applier may report a digest that fences us, and we
         // have to know that before we send anybody our snapshot.
@@ -205,8 +213,8 @@ impl Driver {
         self.forget_leader();
         self.router.leadership = leadership;
         if leader == Some(self.shared.mailbox.id) {
-            let archive = replace(&mut self.archive, Archive::new(None));
-            self.router.leader = Some(Leader::new(&self.shared, status, archive, now));
+            self.router.leader =
+                Some(Leader::new(&self.shared, status, self.router.wal.clone(), now));
         }
     }
 
@@ -214,9 +222,7 @@ impl Driver {
     fn forget_leader(&mut self) {
         self.router.leadership = None;
         self.router.monitor.on_new_leadership();
-        if let Some(leader) = self.router.leader.take() {
-            self.archive = leader.snapshot_sender.archive;
-        }
+        self.router.leader = None;
     }
 
     fn fetch_snapshot(&mut self, status: &Status, now: Instant) {
@@ -236,24 +242,21 @@ impl Driver {
         self.router.flush(output);
     }
 
-    /// Updates our statistics, and frees the archive if it has to go. If we lead, also tells the
+    /// Updates our statistics, and looks after our files. If we lead, also tells the
     /// members how the group is doing, and hands over if another voter would do better.
     fn check_health(&mut self, status: &Status, now: Instant) {
         self.warn_of_stalled_rollout();
+        let is_due = self.router.monitor.check(status, now);
+        if is_due {
+            self.warn_of_stalls();
+            self.check_files(status, now).unwrap_or_else(|error| self.shared.fail(error));
+        }
         let Router { bus, monitor, leader, verifier, .. } = &mut self.router;
-        let is_due = monitor.check(status, now);
         bus.stats = monitor.own;
         if !is_due {
             return;
         }
-        let Some(leader) = leader else {
-            self.archive.clear_unless_room();
-            if !monitor.has_laggard {
-                self.archive.clear();
-            }
-            return;
-        };
-        leader.snapshot_sender.archive.clear_unless_room();
+        let Some(leader) = leader else { return };
         let addresses = bus.local_member.addresses();
         let mut output = Output::default();
         leader.report_health(status, addresses, monitor, now, &mut output);
@@ -275,15 +278,10 @@ impl Driver {
         }
     }
 
-    /// Archives what the core has compacted. If we lead, also sends old entries or a snapshot to
-    /// the followers that are too far behind for the log.
+    /// If we lead, sends old entries or a snapshot to the followers that are far behind.
     fn catch_up_followers(&mut self, status: &Status, now: Instant) {
-        // A store that keeps its own position may be too large to send to a follower that has
-        // merely been restarted, so for such a store, we keep entries before anybody asks for them.
-        let is_durable = self.snapshot_policy.is_durable();
-        let Some(leader) = &mut self.router.leader else {
-            return self.archive_as_follower(is_durable);
-        };
+        let Some(leader) = &mut self.router.leader else { return };
+        let may_take_snapshots = self.router.verifier.snapshot_floor().is_some();
         let mut floor = self.router.verifier.snapshot_floor().unwrap_or_default();
         // A caller asks for a snapshot to be rid of the entries before it, so a new member should
         // not get an older one. But that is no reason to restart a transfer.
@@ -291,28 +289,62 @@ impl Driver {
             floor = floor.max(self.snapshot_policy.requested_at());
         }
         let monitor = &self.router.monitor;
-        if is_durable && self.router.verifier.snapshot_floor().is_none() {
+        if self.snapshot_policy.is_durable() && !may_take_snapshots {
             let messages = leader.let_voters_skip(status, &self.shared.log.lock(), monitor, now);
             messages.into_iter().for_each(|it| self.router.bus.send_message(it));
         }
-        let messages =
-            leader.catch_up(status, &mut self.shared.log.lock(), monitor, floor, is_durable, now);
-        match messages {
+        let supply = self.snapshot_policy.supply(floor, may_take_snapshots);
+        let base = self.shared.log.lock().base().index;
+        match leader.catch_up(status, base, monitor, supply, now) {
             Ok(messages) => messages.into_iter().for_each(|it| self.router.bus.send_message(it)),
             Err(error) => self.shared.mailbox.logger.warn(&format!(
-                "cannot keep old entries, so a follower that is behind needs a snapshot: {error}"
+                "cannot read old entries, so a follower that is behind needs a snapshot: {error}"
             )),
         }
     }
 
-    /// Keeps what we have compacted as a follower, if a member may need it once we lead.
-    fn archive_as_follower(&mut self, is_durable: bool) {
-        let Some(compacted) = self.shared.log.lock().take_compacted() else { return };
-        if is_durable && self.router.monitor.has_laggard {
-            // If this fails, it is the leader's business to warn.
-            let _ = self.archive.append(&compacted, self.shared.config.catch_up_bytes as u64);
-        } else {
-            self.archive.clear();
+    /// Frees the compacted entries that no member needs, and lets the scrubber do its work.
+    /// Followers keep as much as the leader, or each election would make a laggard start over.
+    fn check_files(&mut self, status: &Status, now: Instant) -> io::Result<()> {
+        let Router { bus, monitor, leader, wal, .. } = &mut self.router;
+        let stored_at = |id| bus.local_member.marks().get(&id).map_or(0, |mark| mark.index);
+        let others =
+            status.membership.members().into_iter().filter(|id| *id != self.shared.mailbox.id);
+        let after = others.map(stored_at).min().unwrap_or(status.commit);
+        // Up to the size of a snapshot that is on its way, entries are cheaper than starting over.
+        let offered = leader.as_ref().map_or(0, |leader| leader.snapshot_sender.offered_bytes());
+        let mut max_bytes = self.snapshot_policy.retained_bytes(monitor.has_laggard).max(offered);
+        let is_needed = after < self.shared.log.lock().base().index;
+        if is_needed && self.shared.dir.as_ref().is_some_and(|dir| check_room(dir).is_err()) {
+            max_bytes = 0;
+        }
+        wal.with(|wal| wal.retain(Retention { after, max_bytes })).transpose()?;
+
+        // The core may have yet to store the snapshot that replaces a lost one.
+        if !self.snapshot_policy.is_ahead_of(self.shared.log.lock().snapshot_file()) {
+            self.scrubber.poll(bus, status.commit, self.snapshot_policy.is_durable(), now)?;
+        }
+        monitor.own.files_checked = self.scrubber.files_checked;
+        Ok(())
+    }
+
+    /// Warns of the snapshots and backups that are getting nowhere, and of a log that keeps growing.
+    fn warn_of_stalls(&mut self) {
+        let Shared { config, mailbox, .. } = &*self.shared;
+        let patience = config.longest_election_timeout() * STALL_IN_ELECTIONS;
+        let mut stalled = mailbox.meters.read();
+        stalled.retain(|progress| progress.idle > patience);
+        for SnapshotProgress { task, .. } in &stalled {
+            mailbox.logger.warn(&format!(
+                "has made no progress with {task} for over {patience:?}: check the disk, the network and the store's code"
+            ));
+        }
+        self.snapshot_policy.is_stalled = stalled.iter().any(|it| it.task == SnapshotTask::Writing);
+        if let Some(bytes) = self.snapshot_policy.excess_bytes() {
+            mailbox.logger.warn(&format!(
+                "has over {} MiB of log in memory and on disk, because it has finished no snapshot: see its other warnings",
+                bytes >> 20
+            ));
         }
     }
 
@@ -332,11 +364,19 @@ impl Driver {
             match event {
                 Event::Durable => self.snapshot_policy.on_durable(),
                 Event::Snapshot(taken) => {
+                    if matches!(taken, Taken::Done(_)) {
+                        self.scrubber.on_snapshot();
+                    }
                     if let Some(snapshot) = self.snapshot_policy.on_taken(taken) {
                         self.on_snapshot(snapshot);
                     }
                 }
                 Event::SnapshotForFollower(taken, membership) => {
+                    if matches!(taken, Taken::TooLarge)
+                        && let Some(leader) = &mut self.router.leader
+                    {
+                        leader.snapshot_sender.on_too_large();
+                    }
                     if let Some(snapshot) = self.snapshot_policy.on_taken_for_follower(taken, now)
                         && let Some(leader) = &mut self.router.leader
                     {
@@ -526,11 +566,15 @@ impl Driver {
         }
         let Some(floor) = self.router.verifier.snapshot_floor() else { return };
         let snapshot_sender = self.router.leader.as_ref().map(|leader| &leader.snapshot_sender);
-        if snapshot_sender.is_some_and(SnapshotSender::needs_snapshot)
+        if let Some(sender) = snapshot_sender
+            && sender.needs_snapshot()
             && self.snapshot_policy.begin_for_follower(now)
         {
             let membership = self.shared.log.lock().membership_at(self.queued.index);
-            self.worker.push(Work::SnapshotForFollower(membership));
+            self.worker.push(Work::SnapshotForFollower(membership, sender.useful_size()));
+        }
+        if self.scrubber.needs_snapshot {
+            self.snapshot_policy.on_lost(now);
         }
         let is_catching_up = snapshot_sender.is_some_and(SnapshotSender::has_followers);
         if let Some(encoder) =
@@ -656,7 +700,10 @@ impl StateMachine<Transition, SnapshotData> for Driver {
                 self.router.verifier.on_command();
             }
             // A new leader knows nothing of the round that its predecessor may have begun.
-            Transition::Noop => self.has_changed = true,
+            Transition::Noop => {
+                self.has_changed = true;
+                self.scrubber.on_probe();
+            }
             Transition::ComputeHash { is_requested: false } => self.round = Some(Purpose::Round),
             Transition::ComputeHash { is_requested: true } => self.round = Some(Purpose::Requested),
             Transition::VerifyHash(result) => self.on_check_result(result, system::now()),
@@ -707,6 +754,10 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.round = None;
         self.finished = None;
         self.router.repair = None;
+        self.scrubber.on_snapshot();
+        // The snapshot may have taken the place of a probe.
+        self.scrubber.on_probe();
+        self.router.monitor.own.has_new_snapshot = true;
         // All initial members have had the same initial state anyway.
         if self.queued > ORIGIN {
             self.installing = Some(self.queued.index);

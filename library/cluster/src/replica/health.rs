@@ -171,6 +171,10 @@ impl Shared {
         let is_explained = matches!(phase, Phase::Stuck | Phase::Joining | Phase::Waiting);
         let mut warnings = if is_explained { Vec::new() } else { self.mailbox.logger.recent() };
         warnings.extend(published.snapshot_error.clone());
+        if published.has_lost_snapshot {
+            warnings
+                .push("could not start again: keep it running until it has a new snapshot".into());
+        }
         if let Some(command) = &published.fatal_command
             && published.applied < command.index
         {

@@ -14,9 +14,9 @@ use crate::protocol::check::Urgency;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::Addresses;
-use crate::snapshot::archive::Archive;
 use crate::snapshot::log_cache::LogCache;
-use crate::snapshot::sender::SnapshotSender;
+use crate::snapshot::sender::{SnapshotSender, Supply};
+use crate::storage::log::WalHandle;
 use little_raft::{Index, Message, ReplicaID, Role, Status, Term};
 use std::collections::BTreeMap;
 use std::io;
@@ -42,7 +42,7 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(shared: &Shared, status: &Status, archive: Archive, now: Instant) -> Leader {
+    pub(super) fn new(shared: &Shared, status: &Status, wal: WalHandle, now: Instant) -> Leader {
         let config = &shared.config;
         let id = shared.mailbox.id;
         Leader {
@@ -51,7 +51,7 @@ impl Leader {
             reconfigurer: Reconfigurer::default(),
             batcher: Batcher::default(),
             commit_notifier: CommitNotifier::default(),
-            snapshot_sender: SnapshotSender::new(archive, config),
+            snapshot_sender: SnapshotSender::new(wal, config),
             consistency_check: ConsistencyCheck::new(id, config, now),
             health_tracker: HealthTracker::new(status.commit, now),
             placement: Placement::new(shared.host.clone(), config, now),
@@ -172,28 +172,23 @@ impl Leader {
         Some((successor, reason))
     }
 
-    /// Returns the snapshot announcements and the archived entries that are due. We offer no
-    /// snapshot before the index `floor`.
+    /// Returns the snapshot announcements and the compacted entries that are due.
     ///
     /// # Errors
-    /// If the archive has failed. It is empty then, so followers get a snapshot.
+    /// If those entries cannot be read. The followers then get a snapshot.
     pub(super) fn catch_up(
-        &mut self, status: &Status, log: &mut LogCache, monitor: &Monitor, mut floor: Index,
-        keeps_for_laggards: bool, now: Instant,
+        &mut self, status: &Status, base: Index, monitor: &Monitor, mut supply: Supply,
+        now: Instant,
     ) -> io::Result<Vec<RaftMessage>> {
         let Role::Leader { peers, .. } = &status.role else { return Ok(Vec::new()) };
-        let archived = log.take_compacted().map_or(Ok(()), |compacted| {
-            self.snapshot_sender.on_compacted(&compacted, peers, keeps_for_laggards)
-        });
         let mut to_repair = Vec::new();
         for &id in peers.keys() {
             if let Some(index) = monitor.peers.get(id).and_then(|stats| stats.wanted_snapshot) {
                 to_repair.push(id);
-                floor = floor.max(index.min(status.commit));
+                supply.floor = supply.floor.max(index.min(status.commit));
             }
         }
-        self.snapshot_sender.on_status(peers, log.base().index, floor, &to_repair, now);
-        archived?;
+        self.snapshot_sender.on_status(peers, base, &supply, &to_repair, now);
         let mut bodies = self.snapshot_sender.old_entries(status.commit)?;
         if self.snapshot_sender.awaited().is_some_and(|index| self.may_send(index, status, now)) {
             bodies.extend(self.snapshot_sender.announcements(now));
@@ -202,6 +197,16 @@ impl Leader {
             .into_iter()
             .map(|(to, body)| Message::new(self.id, to, self.term(), body))
             .collect())
+    }
+
+    /// The core does not know of the followers that we have chosen a snapshot for, so we add that.
+    pub(super) fn mark_paused(&self, status: &mut Status) {
+        let Role::Leader { peers, .. } = &mut status.role else { return };
+        for (id, peer) in peers {
+            if self.snapshot_sender.holds_entries_for(*id) {
+                peer.snapshot_sent_at.get_or_insert(peer.active_at);
+            }
+        }
     }
 
     /// The heartbeats for the followers whose callers are waiting for the latest commit.

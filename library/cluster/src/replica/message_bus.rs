@@ -21,6 +21,7 @@ use little_raft::{Body, Hint, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
 use little_raft_system::simulator::{Observation, observe};
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -322,6 +323,10 @@ impl MessageBus {
             self.begin_to_stop(reason);
         }
         !self.shared.has_failed()
+    }
+
+    pub(super) fn restore_missing_files(&self) -> io::Result<()> {
+        self.storage.restore_missing(self.local_member.meta())
     }
 
     /// Stores the metadata while we stop. If that fails, we are no worse off than after a crash.

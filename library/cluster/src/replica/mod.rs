@@ -6,6 +6,7 @@
 //!         ├── ApplyWorker           queues the log, for a thread of its own if need be
 //!         │   └── Applier           calls the user's store
 //!         ├── SnapshotPolicy        decides when to take a snapshot
+//!         ├── Scrubber              looks after the files that the next start needs
 //!         └── Router                gives each message to the part that it is for
 //!             ├── MessageBus        decides which packets we may act on, and whether we are fenced
 //!             ├── SnapshotReceiver  fetches a snapshot from the leader
@@ -29,7 +30,7 @@
 //!
 //! Begin with `driver` and `router`.
 //!
-//! * `driver`, `router`, `message_bus`, `monitor`, `leader`, `apply`: the parts in the tree above.
+//! * `driver`, `router`, `message_bus`, `monitor`, `leader`, `scrubber`, `apply`: the parts above.
 //! * `join`, `bootstrap`: what the thread does until the replica is a member.
 //! * `start`: starts the thread, loads the storage, and puts the parts together.
 //! * `shared`: all that other threads see, with its `status`, `lifecycle`, `state_lock` and
@@ -48,6 +49,7 @@ pub(crate) mod lifecycle;
 mod message_bus;
 mod monitor;
 mod router;
+mod scrubber;
 pub(crate) mod shared;
 mod simulated;
 pub(crate) mod start;

@@ -3,7 +3,7 @@
 
 use super::io_timers::LogWrite;
 use super::shared::Shared;
-use crate::api::health::MemberHealth;
+use crate::api::health::{MemberHealth, Phase};
 use crate::monitor::peer_stats::StatsByPeer;
 use crate::monitor::timeouts::Timeouts;
 use crate::protocol::stats::{GroupHealth, Measurement, PeerStats};
@@ -26,7 +26,7 @@ pub(super) struct Monitor {
     has_written_since_check: bool,
     /// Our [longest round trip](PeerStats::max_rtt), and when we last measured it.
     max_rtt: Option<(Duration, Instant)>,
-    /// Whether some member was not ready in the latest health report, whichever leader sent it.
+    /// Whether some member was catching up in the latest health report, whichever leader sent it.
     pub(super) has_laggard: bool,
     /// A busy replica runs thousands of iterations a second, but only checks its health twice per
     /// heartbeat. `None` if it should do so at once.
@@ -70,7 +70,12 @@ impl Monitor {
 
     /// Publishes a health report from the current leader, which may be us.
     pub(super) fn on_group_health(&mut self, group_health: GroupHealth) {
-        self.has_laggard = !group_health.members.iter().all(MemberHealth::is_ready);
+        let is_catching_up =
+            |it: &MemberHealth| matches!(it.phase, Phase::Joining | Phase::Loading);
+        self.has_laggard = group_health.members.iter().any(is_catching_up);
+        if group_health.member(self.shared.mailbox.id).is_some_and(MemberHealth::is_ready) {
+            self.own.has_new_snapshot = false;
+        }
         self.shared.status.edit(|status| status.group_health = Some(group_health));
     }
 

@@ -13,6 +13,7 @@ use crate::protocol::message::{Change, Forward, Leadership, Output, PeerMessage,
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData};
 use crate::snapshot::receiver::{Arrival, SnapshotReceiver};
+use crate::storage::log::WalHandle;
 use crate::storage::snapshot_files::SnapshotFiles;
 use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Snapshot, Term};
 use little_raft_system as system;
@@ -40,6 +41,7 @@ pub(super) struct Router {
     to_confirm: VecDeque<Unconfirmed>,
     confirming: VecDeque<Unconfirmed>,
     pub(super) snapshot_receiver: SnapshotReceiver,
+    pub(super) wal: WalHandle,
     pub(super) monitor: Monitor,
     pub(super) verifier: DigestVerifier,
     /// What the lifecycle has of the verifier: its verdict, and whether our release is accepted.
@@ -64,7 +66,7 @@ enum Unconfirmed {
 impl Router {
     pub(super) fn new(
         shared: Arc<Shared>, bus: MessageBus, verifier: DigestVerifier,
-        files: Option<SnapshotFiles>,
+        files: Option<SnapshotFiles>, wal: WalHandle,
     ) -> Router {
         let meters = shared.mailbox.meters.clone();
         Router {
@@ -73,6 +75,7 @@ impl Router {
                 meters,
                 shared.config.heartbeat_interval,
             ),
+            wal,
             verifier,
             published: None,
             repair: None,
@@ -178,7 +181,9 @@ impl Router {
             return None;
         }
         if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term() == message.term) {
-            leader.snapshot_sender.on_incoming(&message, system::now());
+            let has_new_snapshot =
+                self.monitor.peers.get(from).is_some_and(|it| it.has_new_snapshot);
+            leader.snapshot_sender.on_incoming(&message, has_new_snapshot, system::now());
         }
         let logger = &self.shared.mailbox.logger;
         let is_after_our_term = self.leader.as_ref().is_some_and(|it| it.term() < message.term);

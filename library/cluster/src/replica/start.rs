@@ -6,6 +6,7 @@ use super::join::{Joined, join_group};
 use super::lifecycle::{Lifecycle, Stage};
 use super::message_bus::MessageBus;
 use super::router::Router;
+use super::scrubber::rewrite_log;
 use super::shared::Shared;
 use super::simulated::Simulated;
 use super::status::ReplicaStatus;
@@ -17,11 +18,12 @@ use crate::consistency::replica::{DigestVerifier, Start};
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::check::{Accepted, CheckMeta, Reference};
-use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks, with_snapshot};
+use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks};
 use crate::protocol::meta::{MemberMeta, ORIGIN, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
+use crate::storage::log::WalHandle;
 use crate::storage::replica_storage::{AnyStorage, OpenLog, ReplicaStorage};
 use crate::transport::sender::PacketSender;
 use crate::util::stack::STACK_BYTES;
@@ -101,11 +103,11 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     };
     // Whatever we have been waiting for is over.
     shared.mailbox.logger.forget_recent();
-    let OpenLog { mut log_storage, files } = log;
+    let OpenLog { mut log_storage, wal, files } = log;
     let stored = log_storage.load()?;
     let last = stored.as_ref().map(last_entry).unwrap_or_default();
     if let Some(stored) = &stored {
-        shared.log.lock().on_update(with_snapshot(stored.clone(), None));
+        shared.log.lock().on_update(stored.clone());
     }
     let dir = files.as_ref().map(|files| &files.dir.path);
     let applied_record = dir.map(|dir| AppliedFile::read(dir)).unwrap_or_default();
@@ -136,14 +138,14 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
         (Some(files), Some(stored)) if verifier.is_on_trial() => files.fallback_in(stored),
         _ => None,
     };
-    let router = Router::new(shared.clone(), bus, verifier, files.clone());
+    let router = Router::new(shared.clone(), bus, verifier, files.clone(), wal.clone());
     let mut driver =
         Driver::new(shared.clone(), router, owner, shown, files, applied_file, crash_marker)?;
     shared.update_calls(|calls, wakers| calls.bootstrap.on_member(wakers));
     if let Some(stored) = &stored {
         driver.replay(stored, resumed, applied_record.applied, fallback);
     }
-    Ok(Some((driver, Preloaded { log_storage, stored, shared: shared.clone() })))
+    Ok(Some((driver, Preloaded { log_storage, wal, stored, shared: shared.clone() })))
 }
 
 fn new_verifier(
@@ -256,9 +258,10 @@ fn run_core(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Resu
 
 /// The storage as the core gets it. We had to load it before the core starts, to check it against
 /// the store and to replay it, so `load` hands over that copy instead of reading the disk again.
-/// `persist` times each write, and copies it to the log cache for followers that are catching up.
+/// `persist` times each write, and copies it to the log cache.
 struct Preloaded {
     log_storage: AnyStorage,
+    wal: WalHandle,
     stored: Option<Stored>,
     shared: Arc<Shared>,
 }
@@ -283,16 +286,22 @@ impl Storage<Transition, SnapshotData> for Preloaded {
 
     fn persist(&mut self, update: Stored) -> io::Result<()> {
         let new_snapshot = snapshot_end(&update);
-        let cached = with_snapshot(update.clone(), None);
+        let cached = update.clone();
         observe(Observation::Writing(&update));
-        self.shared.timers.time_write(|| self.log_storage.persist(update))?;
+        let result = self.shared.timers.time_write(|| self.log_storage.persist(update));
+        self.shared.log.lock().on_update(cached);
+        match result {
+            Err(error) if error.kind() == ErrorKind::NotFound && self.shared.dir.is_some() => {
+                rewrite_log(&self.shared, &self.wal)?;
+            }
+            result => result?,
+        }
         observe(Observation::Written);
         if let Some(observer) = &mut *self.shared.write_observer.lock()
             && let Some(write) = self.shared.timers.latest_write()
         {
             observer(write.time);
         }
-        self.shared.log.lock().on_update(cached);
         self.report_snapshot(new_snapshot);
         Ok(())
     }

@@ -36,6 +36,8 @@ pub(crate) struct ReplicaStatus {
     pub(super) group_health: Option<GroupHealth>,
     /// Why the latest snapshot has failed, if it has.
     pub(super) snapshot_error: Option<String>,
+    /// Whether a start would fail, because the snapshot is missing or corrupt.
+    pub(super) has_lost_snapshot: bool,
     /// The size of the latest snapshot that had any bytes.
     pub(super) snapshot_bytes: u64,
     /// The command in which the previous run died.

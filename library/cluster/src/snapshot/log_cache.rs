@@ -1,9 +1,9 @@
 //! A copy of the core's log. The core keeps its own private, so we follow what it persists. The
 //! entries are shared with the core, so this takes little memory.
 
-use super::archive::Entries;
 use crate::protocol::check::Reference;
-use crate::protocol::entry::{Transition, contains, last_entry};
+use crate::protocol::entry::{Transition, last_entry, with_snapshot};
+use crate::protocol::snapshot::SnapshotData;
 use crate::storage::updates::append;
 use little_raft::{Entry, Index, LogId, LogUpdate, Membership};
 use std::ops::RangeInclusive;
@@ -12,31 +12,23 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(crate) struct LogCache {
     log: Option<LogUpdate<Transition, ()>>,
-    /// What the latest update has dropped from the front of the log, until somebody takes it.
-    compacted: Option<Entries>,
+    snapshot_file: Option<LogId>,
     /// It is about a committed entry, so it is true even if its own entry never gets committed.
     latest_reference: Option<Reference>,
 }
 
 impl LogCache {
     /// Merges in what the storage has just loaded or persisted.
-    pub(crate) fn on_update(&mut self, update: LogUpdate<Transition, ()>) {
-        if let Some(log) = &self.log
-            && update.base.index > log.base.index
-        {
-            let entries = log.entries.iter().take(update.base.index - log.base.index);
-            // If a snapshot has replaced the log, its entries may not even have been committed.
-            self.compacted = Some(match contains(log, update.base) {
-                true => Entries { prev: log.base, entries: entries.cloned().collect() },
-                false => Entries { prev: update.base, entries: Vec::new() },
-            });
+    pub(crate) fn on_update(&mut self, update: LogUpdate<Transition, SnapshotData>) {
+        if let Some(snapshot) = &update.snapshot {
+            self.snapshot_file = snapshot.data.has_bytes().then(|| snapshot.last());
         }
         for transition in update.entries.iter().flat_map(|entry| entry.transitions.iter()) {
             if let Transition::VerifyHash(result) = transition {
                 self.latest_reference = result.reference.or(self.latest_reference);
             }
         }
-        append(&mut self.log, update);
+        append(&mut self.log, with_snapshot(update, None));
     }
 
     pub(crate) fn latest_reference(&self) -> Option<Reference> {
@@ -60,8 +52,14 @@ impl LogCache {
         all.filter(|(index, _)| range.contains(index)).collect()
     }
 
-    pub(crate) fn take_compacted(&mut self) -> Option<Entries> {
-        self.compacted.take()
+    /// The whole log as one update, without its snapshot.
+    pub(crate) fn to_update(&self) -> Option<LogUpdate<Transition, ()>> {
+        self.log.clone()
+    }
+
+    /// The last entry of the snapshot that a start would load. A checkpoint does not count.
+    pub(crate) fn snapshot_file(&self) -> Option<LogId> {
+        self.snapshot_file
     }
 
     /// The last entry that was compacted.

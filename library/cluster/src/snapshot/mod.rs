@@ -1,5 +1,5 @@
 //! Catches up a follower that is too far behind for the log (§7), with old entries if the leader
-//! has kept them, and otherwise with a snapshot.
+//! still has them on its disk, or with a snapshot if that is smaller.
 //!
 //! The core thinks that a snapshot fits into one message. We use that message as a mere
 //! announcement, and the follower holds it back from its own core until it has fetched the bytes:
@@ -17,10 +17,8 @@
 //!
 //! * `sender`: the leader's side.
 //! * `receiver`: the follower's side.
-//! * `archive`: compacted entries that a follower may still need.
-//! * `log_cache`: a copy of the core's log, from which the archive gets those entries.
+//! * `log_cache`: a copy of the core's log.
 
-pub(crate) mod archive;
 pub(crate) mod log_cache;
 pub(crate) mod receiver;
 pub(crate) mod sender;

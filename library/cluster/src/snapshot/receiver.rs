@@ -30,6 +30,9 @@ pub(crate) struct SnapshotReceiver {
     term: Term,
     /// We have no use for a snapshot up to this index. Usually, that is the commit index.
     known_up_to: Index,
+    /// Set from the end of a download until the core has seen it. Announcements queue up behind the
+    /// last chunk, and must not start that download again.
+    has_just_finished: bool,
 }
 
 struct Download {
@@ -64,7 +67,15 @@ impl SnapshotReceiver {
     pub(crate) fn new(
         files: Option<SnapshotFiles>, meters: Meters, probe_interval: Duration,
     ) -> SnapshotReceiver {
-        SnapshotReceiver { files, meters, probe_interval, current: None, term: 0, known_up_to: 0 }
+        SnapshotReceiver {
+            files,
+            meters,
+            probe_interval,
+            current: None,
+            term: 0,
+            known_up_to: 0,
+            has_just_finished: false,
+        }
     }
 
     /// Takes an `InstallSnapshot` from the network.
@@ -81,6 +92,7 @@ impl SnapshotReceiver {
             return Ok(Arrival::Complete(message));
         }
         match &mut self.current {
+            None if self.has_just_finished => {}
             Some(current) if recency(&current.announcement) > recency(&message) => {}
             Some(current) if current.id == id => current.announcement = message,
             _ => {
@@ -138,6 +150,7 @@ impl SnapshotReceiver {
     /// Asks for more, or ends the download if we have everything.
     fn advance(&mut self, output: &mut Output) -> io::Result<Arrival> {
         if let Some(download) = self.current.take_if(|it| it.received.size == it.size) {
+            self.has_just_finished = true;
             return download.finish(output);
         }
         if let Some(download) = &mut self.current {
@@ -150,6 +163,7 @@ impl SnapshotReceiver {
         &mut self, term: Term, known_up_to: Index, now: Instant, output: &mut Output,
     ) {
         self.term = term;
+        self.has_just_finished = false;
         self.known_up_to = known_up_to;
         // We keep its file, in case the next leader offers the same snapshot.
         self.current.take_if(|it| it.announcement.term < term || it.id.last.index <= known_up_to);

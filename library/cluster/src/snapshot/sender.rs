@@ -1,20 +1,22 @@
 //! The leader's side. It takes over each follower that the core wants to send a snapshot, until the
-//! core's own log reaches back far enough. Such a follower gets entries from the archive if that
-//! has them, and otherwise the one snapshot that we have on *offer*.
+//! core's own log reaches back far enough. Such a follower gets entries from the write-ahead log if
+//! that still has them, and otherwise the one snapshot that we have on *offer*. We also take over a
+//! follower that the log could serve, if a snapshot would be smaller.
 //!
 //! The core always picks its latest snapshot. But that may be a checkpoint without bytes, and a
 //! long transfer would never end if each new snapshot restarted it. So we keep an offer for as long
 //! as we have the entries that follow it, and only take a new snapshot when we have no offer.
 
-use super::archive::{Archive, Entries};
 use super::log_cache::LogCache;
 use crate::api::config::Config;
 use crate::api::progress::{Meter, Meters, SnapshotTask};
 use crate::protocol::entry::snapshot_at;
 use crate::protocol::message::{RaftBody, RaftMessage};
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
+use crate::storage::log::WalHandle;
 use little_raft::{Body, Index, Membership, Progress, ReplicaID, Snapshot};
-use std::collections::BTreeMap;
+use little_raft_system::Limit;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,6 +31,14 @@ const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// An offer takes up disk space. This is long enough for a follower to restart in mid-transfer.
 const OFFER_LIFETIME: Duration = Duration::from_secs(60);
 
+/// Up to this size, we send the log even if a snapshot is smaller, because a snapshot leaves the
+/// outcomes of the follower's calls unknown.
+const SHORT_LOG_BYTES: Limit = Limit::new("bytes of a short log", 4 << 20, 256);
+/// We only take a new snapshot if that may save more than this fraction of the bytes.
+const SAVING_FRACTION: u64 = 8;
+/// How long a follower waits for a snapshot that it could do without.
+const MAX_OPTIONAL_WAIT: Duration = Duration::from_secs(20);
+
 /// A snapshot with all that a follower needs to install it.
 #[derive(Clone)]
 pub(crate) struct OfferedSnapshot {
@@ -42,33 +52,58 @@ pub(crate) struct SnapshotSender {
     /// corrupt.
     latest: Option<OfferedSnapshot>,
     corrupt: Option<SnapshotID>,
-    pub(crate) archive: Archive,
+    wal: WalHandle,
+    /// We have all entries after this index.
+    start: Index,
+    /// The followers that have begun to fetch our offer, and have not installed it yet.
+    fetchers: BTreeSet<ReplicaID>,
     /// The last entry that the core has compacted.
     base: Index,
     followers: BTreeMap<ReplicaID, Follower>,
     /// The timestamp of the core's latest message, which ours have to carry too.
     sent_at: Duration,
     announce_interval: Duration,
-    /// Up to the size of our largest snapshot, entries are cheaper than starting over.
-    max_archive_bytes: u64,
     /// When we last had a follower to look after.
     needed_at: Option<Instant>,
 }
 
 /// A follower that has rejected a message, or has asked for a snapshot.
 struct Follower {
-    /// Whether the core has given up on it. Until then, we only keep track of its responses.
+    /// Whether it is up to us to catch it up. Until then, we only keep track of its responses.
     is_ours: bool,
     /// Its log matches ours up to here. That is at least its commit index (§5.4).
     matched: Index,
     heard_at: Instant,
     /// Whether it has asked for a snapshot, however far its log goes.
     needs_repair: bool,
+    route: Route,
     /// The old entries that are on their way to it.
     batch: Option<Batch>,
     /// When we repeat the announcement of our snapshot.
     announce_at: Instant,
     meter: Option<Meter>,
+}
+
+/// What a follower gets, provided that we have the entries that it lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Route {
+    /// It is not far behind, so it gets the log for now.
+    Undecided,
+    /// We hold its entries back, unless the transfer has not begun by then.
+    Snapshot {
+        until: Instant,
+    },
+    Log,
+}
+
+/// Which snapshots we may offer.
+pub(crate) struct Supply {
+    /// None before this index will do.
+    pub(crate) floor: Index,
+    /// Whether we can expect to get a new one.
+    pub(crate) can_take_one: bool,
+    /// About how large that would be, or 0 if we have to try.
+    pub(crate) expected_bytes: u64,
 }
 
 struct Batch {
@@ -84,37 +119,46 @@ pub(crate) struct Reply {
 }
 
 impl SnapshotSender {
-    pub(crate) fn new(archive: Archive, config: &Config) -> SnapshotSender {
+    pub(crate) fn new(wal: WalHandle, config: &Config) -> SnapshotSender {
         SnapshotSender {
             offer: None,
             latest: None,
             corrupt: None,
-            archive,
+            wal,
+            start: 0,
+            fetchers: BTreeSet::new(),
             base: 0,
             followers: BTreeMap::new(),
             sent_at: Duration::ZERO,
             announce_interval: config.heartbeat_interval,
-            max_archive_bytes: config.catch_up_bytes as u64,
             needed_at: None,
         }
     }
 
-    /// Intercepts an `InstallSnapshot` that the core sends, and passes any other message through.
-    pub(crate) fn on_outgoing(&mut self, message: RaftMessage) -> Option<RaftMessage> {
+    /// Intercepts an `InstallSnapshot` that the core sends, and the entries that we hold back.
+    pub(crate) fn on_outgoing(&mut self, mut message: RaftMessage) -> Option<RaftMessage> {
         match message.body {
             Body::InstallSnapshot { snapshot, membership, sent_at } => {
                 self.sent_at = sent_at;
                 self.on_snapshot(OfferedSnapshot { snapshot, membership });
                 return None;
             }
-            Body::Append { sent_at, .. } => self.sent_at = sent_at,
+            Body::Append { sent_at, ref mut entries, .. } => {
+                self.sent_at = sent_at;
+                if self.holds_entries_for(message.to_id) {
+                    entries.clear();
+                }
+            }
             _ => {}
         }
         Some(message)
     }
 
     /// Tracks a follower's progress from a message of our term, before the core gets it.
-    pub(crate) fn on_incoming(&mut self, message: &RaftMessage, now: Instant) {
+    /// One that `has_new_snapshot` gets no other if we can help it, or it might never catch up.
+    pub(crate) fn on_incoming(
+        &mut self, message: &RaftMessage, has_new_snapshot: bool, now: Instant,
+    ) {
         let Body::AppendResponse { success, last, commit, sent_at } = message.body else { return };
         if !success {
             self.followers.entry(message.from_id).or_insert_with(|| Follower::new(now));
@@ -122,6 +166,14 @@ impl SnapshotSender {
         let Some(follower) = self.followers.get_mut(&message.from_id) else { return };
         follower.matched = commit;
         follower.heard_at = now;
+        if has_new_snapshot {
+            follower.route = Route::Log;
+        } else if !success
+            && follower.route == Route::Undecided
+            && is_far_behind(&self.wal, last.index)
+        {
+            follower.route = Route::Snapshot { until: now + MAX_OPTIONAL_WAIT };
+        }
         // Messages arrive in order, so the rejection of a later one shows that the batch was lost.
         // A follower whose store is behind neither takes it nor rejects anything, and gets no more.
         let is_over = |batch: &mut Batch| {
@@ -139,7 +191,6 @@ impl SnapshotSender {
     /// Offers the snapshot that a follower [needs](Self::needs_snapshot).
     pub(crate) fn on_snapshot_for_follower(&mut self, offer: OfferedSnapshot, now: Instant) {
         self.needed_at = Some(now);
-        self.max_archive_bytes = self.max_archive_bytes.max(offer.snapshot.data.size);
         self.offer.get_or_insert(offer);
     }
 
@@ -151,48 +202,73 @@ impl SnapshotSender {
         }
     }
 
-    /// Takes the entries that the core has dropped. With `keeps_for_laggards`, we also keep them
-    /// for a follower that has not asked for them yet, because it is slow or down.
-    pub(crate) fn on_compacted(
-        &mut self, compacted: &Entries, peers: &BTreeMap<ReplicaID, Progress>,
-        keeps_for_laggards: bool,
-    ) -> io::Result<()> {
-        let base = compacted.prev.index + compacted.entries.len();
-        let has_laggard = peers.values().any(|peer| peer.matched < base);
-        if !(self.has_followers() || keeps_for_laggards && has_laggard) {
-            self.archive.clear();
-            return Ok(());
+    /// The size beyond which a new snapshot is of no use, because the log is smaller.
+    pub(crate) fn useful_size(&self) -> u64 {
+        let limit = |id| match &self.followers[&id] {
+            it if it.needs_repair || self.is_out_of_reach(id) => u64::MAX,
+            it => self.wal.bytes_after(it.matched),
+        };
+        self.needing_snapshot().map(limit).max().unwrap_or(0)
+    }
+
+    /// A new snapshot has exceeded its [useful size](Self::useful_size).
+    pub(crate) fn on_too_large(&mut self) {
+        for follower in self.followers.values_mut().filter(|it| it.prefers_snapshot()) {
+            follower.route = Route::Log;
         }
-        self.archive.append(compacted, self.max_archive_bytes)
+    }
+
+    pub(crate) fn holds_entries_for(&self, id: ReplicaID) -> bool {
+        self.followers.get(&id).is_some_and(Follower::prefers_snapshot)
+    }
+
+    pub(crate) fn offered_bytes(&self) -> u64 {
+        self.offer.as_ref().map_or(0, OfferedSnapshot::size)
     }
 
     /// Updates which followers we look after, and which snapshot we offer. The core's log begins
-    /// after `base`. No snapshot before `floor` will do, and the followers in `to_repair` need one
-    /// in any case.
+    /// after `base`. The followers in `to_repair` need a snapshot in any case.
     pub(crate) fn on_status(
-        &mut self, peers: &BTreeMap<ReplicaID, Progress>, base: Index, floor: Index,
+        &mut self, peers: &BTreeMap<ReplicaID, Progress>, base: Index, supply: &Supply,
         to_repair: &[ReplicaID], now: Instant,
     ) {
         self.base = base;
-        let is_paused = |id| peers.get(&id).is_some_and(|peer| peer.snapshot_sent_at.is_some());
-        self.followers.retain(|id, it| {
-            to_repair.contains(id) || (is_paused(*id) && now - it.heard_at < MAX_SILENCE)
-        });
+        self.start = self.wal.with(|wal| wal.start()).flatten().unwrap_or(base).min(base);
+        self.update_followers(peers, to_repair, now);
+        self.update_offer(peers, supply, now);
+        self.choose_routes(supply, now);
+    }
+
+    fn update_followers(
+        &mut self, peers: &BTreeMap<ReplicaID, Progress>, to_repair: &[ReplicaID], now: Instant,
+    ) {
+        self.followers.retain(|id, it| peers.contains_key(id) && now - it.heard_at < MAX_SILENCE);
         for id in to_repair {
             self.followers.entry(*id).or_insert_with(|| Follower::new(now));
         }
         for (id, follower) in &mut self.followers {
-            follower.is_ours = true;
             follower.needs_repair = to_repair.contains(id);
+            follower.is_ours = follower.needs_repair || peers[id].snapshot_sent_at.is_some();
             follower.matched = follower.matched.max(peers[id].matched);
+            if !follower.is_ours {
+                follower.meter = None;
+                follower.batch = None;
+            }
         }
-        let start = self.start().max(floor);
-        self.offer.take_if(|offer| offer.snapshot.last_included_index < start);
-        if self.needs_snapshot()
-            && let Some(latest) = &self.latest
-            && latest.snapshot.last_included_index >= start
-        {
-            self.on_snapshot_for_follower(latest.clone(), now);
+        self.followers.retain(|_, it| it.is_ours || is_far_behind(&self.wal, it.matched));
+    }
+
+    fn update_offer(
+        &mut self, peers: &BTreeMap<ReplicaID, Progress>, supply: &Supply, now: Instant,
+    ) {
+        let start = self.start.max(supply.floor);
+        let offered = self.offer.as_ref().map_or(0, OfferedSnapshot::index);
+        self.fetchers.retain(|id| peers.get(id).is_some_and(|peer| peer.matched < offered));
+        let is_stale = |it: &OfferedSnapshot| supply.can_take_one && it.is_stale(&self.wal);
+        let is_in_use = self.has_followers() || !self.fetchers.is_empty();
+        self.offer.take_if(|offer| offer.index() < start || (!is_in_use && is_stale(offer)));
+        if self.needs_snapshot() {
+            self.offer = self.latest.clone().filter(|it| it.index() >= start && !is_stale(it));
         }
         if self.has_followers() {
             self.needed_at = Some(now);
@@ -201,9 +277,19 @@ impl SnapshotSender {
         }
     }
 
-    /// We have all entries after this index.
-    fn start(&self) -> Index {
-        self.archive.start().unwrap_or(self.base)
+    /// Lets the followers have the log after all, if a snapshot is larger or does not come.
+    fn choose_routes(&mut self, supply: &Supply, now: Instant) {
+        for (id, follower) in &mut self.followers {
+            let Route::Snapshot { until } = follower.route else { continue };
+            let log_bytes = self.wal.bytes_after(follower.matched);
+            let is_smaller = match &self.offer {
+                Some(offer) => offer.size() + self.wal.bytes_after(offer.index()) < log_bytes,
+                None => supply.can_take_one && supply.expected_bytes < log_bytes,
+            };
+            if !is_smaller || (now >= until && !self.fetchers.contains(id)) {
+                follower.route = Route::Log;
+            }
+        }
     }
 
     pub(crate) fn has_followers(&self) -> bool {
@@ -212,13 +298,15 @@ impl SnapshotSender {
 
     /// Whether we no longer have the entries that this follower needs.
     pub(crate) fn is_out_of_reach(&self, id: ReplicaID) -> bool {
-        self.followers.get(&id).is_some_and(|it| it.is_ours && it.matched < self.start())
+        self.followers.get(&id).is_some_and(|it| it.is_ours && it.matched < self.start)
     }
 
     fn needing_snapshot(&self) -> impl Iterator<Item = ReplicaID> {
         let followers = self.followers.iter();
         followers
-            .filter(|(id, it)| it.needs_repair || self.is_out_of_reach(**id))
+            .filter(|(id, it)| {
+                it.needs_repair || it.prefers_snapshot() || self.is_out_of_reach(**id)
+            })
             .map(|(id, _)| *id)
     }
 
@@ -258,13 +346,17 @@ impl SnapshotSender {
 
     /// Returns the next batch of old entries for each follower that is ready for one.
     pub(crate) fn old_entries(&mut self, commit: Index) -> io::Result<Vec<(ReplicaID, RaftBody)>> {
-        let archived = self.start()..self.base;
+        let compacted = self.start..self.base;
         let sent_at = self.sent_at;
         let mut messages = Vec::new();
         for (id, follower) in &mut self.followers {
-            if follower.is_ours && follower.batch.is_none() && archived.contains(&follower.matched)
+            if follower.is_ours
+                && follower.batch.is_none()
+                && !follower.prefers_snapshot()
+                && compacted.contains(&follower.matched)
+                && let Some(read) = self.wal.with(|wal| wal.read_after(follower.matched))
             {
-                let Entries { prev, entries } = self.archive.read_after(follower.matched)?;
+                let (prev, entries) = read?;
                 follower.batch = Some(Batch { last: prev.index + entries.len(), sent_at });
                 follower.meter = None;
                 messages.push((*id, Body::Append { prev, entries, commit, sent_at }));
@@ -285,6 +377,7 @@ impl SnapshotSender {
             self.on_corrupt(fetch.snapshot);
             return None;
         }
+        self.fetchers.insert(from);
         let size = snapshot.data.size;
         let length = size.checked_sub(fetch.offset)?.min(fetch.length).min(MAX_CHUNK_BYTES);
         if let Some(Follower { meter, heard_at, .. }) = self.followers.get_mut(&from) {
@@ -298,11 +391,36 @@ impl SnapshotSender {
     }
 }
 
+fn is_far_behind(wal: &WalHandle, index: Index) -> bool {
+    wal.bytes_after(index) > SHORT_LOG_BYTES.get() as u64
+}
+
+impl OfferedSnapshot {
+    fn index(&self) -> Index {
+        self.snapshot.last_included_index
+    }
+
+    fn size(&self) -> u64 {
+        self.snapshot.data.size
+    }
+
+    /// Whether so much has been written since that a new snapshot is worth its cost.
+    fn is_stale(&self, wal: &WalHandle) -> bool {
+        let since = wal.bytes_after(self.index());
+        since > self.size() / SAVING_FRACTION && self.size() + since > SHORT_LOG_BYTES.get() as u64
+    }
+}
+
 impl Follower {
+    fn prefers_snapshot(&self) -> bool {
+        matches!(self.route, Route::Snapshot { .. })
+    }
+
     fn new(now: Instant) -> Follower {
         Follower {
             is_ours: false,
             needs_repair: false,
+            route: Route::Undecided,
             matched: 0,
             heard_at: now,
             batch: None,
@@ -316,29 +434,80 @@ impl Follower {
 mod tests {
     use super::*;
     use crate::protocol::entry::snapshot_at;
-    use crate::snapshot::archive::tests::archive;
-    use little_raft::{LogId, Message};
+    use crate::storage::group_dir::LogDir;
+    use crate::storage::log::GroupStorage;
+    use crate::storage::snapshot_files::SnapshotFiles;
+    use crate::storage::{DiskStorage, Identity};
+    use little_raft::{Entry, LogId, LogUpdate, Message, Storage};
+    use std::path::Path;
 
-    /// The last entry in the archive.
+    /// The last entry that is compacted.
     const BASE: LogId = LogId { term: 1, index: 3 };
 
     /// Replica 2, whose log is empty, rejects the message that we sent at `sent_at`.
     fn reject(sender: &mut SnapshotSender, sent_at: Duration, now: Instant) {
         let last = LogId::default();
         let body = Body::AppendResponse { success: false, last, commit: 0, sent_at };
-        sender.on_incoming(&Message::new(2, 1, 1, body), now);
+        sender.on_incoming(&Message::new(2, 1, 1, body), false, now);
         end_iteration(sender, now);
     }
 
     fn end_iteration(sender: &mut SnapshotSender, now: Instant) {
         let mut peer = Progress::default();
         peer.snapshot_sent_at = Some(Duration::ZERO);
-        sender.on_status(&[(2, peer)].into(), BASE.index, 0, &[], now);
+        sender.on_status(
+            &[(2, peer)].into(),
+            BASE.index,
+            &Supply { floor: 0, can_take_one: true, expected_bytes: 0 },
+            &[],
+            now,
+        );
+    }
+
+    fn compacted_log(dir: &Path) -> GroupStorage {
+        let identity = Identity { cluster: 1.into(), replica: 1 };
+        DiskStorage::create(dir, identity).unwrap();
+        let files = SnapshotFiles { dir: LogDir { path: dir.into(), identity } };
+        let mut storage = GroupStorage::open(files, 0).unwrap();
+        storage.load().unwrap();
+        for (base, first) in [(LogId::default(), 1), (BASE, 5)] {
+            let entries = vec![Entry { term: 1, transitions: Arc::default(), membership: None }; 4];
+            let membership = Arc::default();
+            storage
+                .persist(LogUpdate {
+                    term: 1,
+                    voted_for: None,
+                    base,
+                    membership,
+                    first,
+                    entries,
+                    snapshot: None,
+                })
+                .unwrap();
+        }
+        storage
+    }
+
+    #[test]
+    fn a_damaged_segment_gives_no_entries_and_a_snapshot_takes_their_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = compacted_log(dir.path());
+        let segment = dir.path().join("000000000001.segment");
+        let mut bytes = std::fs::read(&segment).unwrap();
+        bytes[40] ^= 2;
+        std::fs::write(segment, bytes).unwrap();
+        let mut sender = SnapshotSender::new(storage.wal(), &Config::for_tests(2));
+        reject(&mut sender, Duration::ZERO, Instant::now());
+        sender.old_entries(BASE.index).unwrap_err();
+        end_iteration(&mut sender, Instant::now());
+        assert!(sender.needs_snapshot());
     }
 
     #[test]
     fn old_entries_are_sent_again_once_a_later_message_is_rejected() {
-        let mut sender = SnapshotSender::new(archive(), &Config::for_tests(2));
+        let dir = tempfile::tempdir().unwrap();
+        let storage = compacted_log(dir.path());
+        let mut sender = SnapshotSender::new(storage.wal(), &Config::for_tests(2));
         for (sent_at, batches) in [(0, 1), (0, 0), (1, 1)] {
             reject(&mut sender, Duration::from_secs(sent_at), Instant::now());
             assert_eq!(sender.old_entries(BASE.index).unwrap().len(), batches);
@@ -348,7 +517,7 @@ mod tests {
     #[test]
     fn a_follower_that_dies_is_forgotten_and_its_snapshot_is_dropped() {
         let now = Instant::now();
-        let mut sender = SnapshotSender::new(Archive::new(None), &Config::for_tests(2));
+        let mut sender = SnapshotSender::new(WalHandle::default(), &Config::for_tests(2));
         reject(&mut sender, Duration::ZERO, now);
         assert!(sender.needs_snapshot());
         let snapshot = snapshot_at(BASE, SnapshotData::in_memory(vec![1]));
@@ -360,17 +529,5 @@ mod tests {
         assert!(!sender.has_followers() && sender.offer.is_some());
         end_iteration(&mut sender, now + OFFER_LIFETIME);
         assert!(sender.offer.is_none());
-    }
-
-    #[test]
-    fn the_archive_is_dropped_once_no_member_needs_it() {
-        let mut sender = SnapshotSender::new(archive(), &Config::for_tests(2));
-        let compacted = Entries { prev: BASE, entries: Vec::new() };
-        let mut peer = Progress::default();
-        for (matched, start) in [(1, Some(0)), (BASE.index, None)] {
-            peer.matched = matched;
-            sender.on_compacted(&compacted, &[(2, peer.clone())].into(), true).unwrap();
-            assert_eq!(sender.archive.start(), start);
-        }
     }
 }

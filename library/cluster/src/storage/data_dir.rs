@@ -1,6 +1,6 @@
 //! The top of a data directory. Its *manifest* has what must outlive a group's own directory.
 
-use super::files::{Lock, create_dir, lock_dir, sync_dir};
+use super::files::{Lock, create_dir, is_missing, lock_dir, sync_dir};
 use super::format::{read_value, write_value};
 use super::wal::identity::create_empty;
 use crate::protocol::meta::GroupID;
@@ -80,6 +80,15 @@ impl DataDir {
             *manifest = edited;
         }
         Ok(())
+    }
+
+    /// Writes the manifest again if it was deleted.
+    pub(crate) fn restore_manifest(&self) -> io::Result<()> {
+        let path = self.path.join(MANIFEST);
+        if !is_missing(&path) {
+            return Ok(());
+        }
+        self.write(|| write_value(&path, MAGIC, &*self.manifest.lock()))
     }
 
     /// Runs `write`, unless somebody has replaced the directory since we opened it. That would make

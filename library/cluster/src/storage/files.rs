@@ -238,6 +238,17 @@ pub(crate) fn other_version(path: &Path, found: impl Display, ours: impl Display
     io::Error::new(ErrorKind::InvalidData, message)
 }
 
+/// Deletes a file, unless somebody else has done that already.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    match files().remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(explain(error, "delete", path)),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn is_missing(path: &Path) -> bool {
+    files().metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+}
 #[cfg(test)]
 mod tests {
     use super::{lock_dir, write_atomically};

@@ -5,7 +5,7 @@
 //! out of it: to join, we create the log first, and to erase, we delete it afterwards.
 
 use super::data_dir::{DataDir, Reservation, settle};
-use super::files::{explain, list_dir, sync_dir};
+use super::files::{is_missing, list_dir, remove, sync_dir};
 use super::format::{read_value, write_value};
 use super::wal::create_beside;
 use crate::api::error::FenceReason;
@@ -106,6 +106,13 @@ impl GroupDir {
         })
     }
 
+    pub(crate) fn restore_missing(&self, member_meta: &MemberMeta) -> io::Result<()> {
+        if is_missing(&self.path.join(META)) {
+            self.store(&ReplicaMeta::Initialized(member_meta.clone()))?;
+        }
+        self.reservation.data_dir.restore_manifest()
+    }
+
     /// Creates an empty log. Fails if the stored metadata is already initialized.
     pub(crate) fn create_log(&self, member_meta: &MemberMeta) -> io::Result<()> {
         if let Some(ReplicaMeta::Initialized(_)) = read_meta(&self.path, &self.reservation.name)? {
@@ -146,8 +153,7 @@ impl GroupDir {
 
     fn delete_log(&self) -> io::Result<()> {
         for name in list_dir(&self.path)?.iter().filter(|name| belongs_to_log(name)) {
-            let path = self.path.join(name);
-            files().remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
+            remove(&self.path.join(name))?;
         }
         sync_dir(&self.path)
     }

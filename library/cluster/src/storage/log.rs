@@ -1,12 +1,15 @@
 //! The [`Storage`] of one group: a write-ahead log, and snapshots in files beside it.
 
 use super::snapshot_files::SnapshotFiles;
+use super::wal::index::Retention;
 use super::wal::log::Wal;
 use crate::protocol::entry::{Transition, with_snapshot};
 use crate::protocol::snapshot::SnapshotData;
-use little_raft::{LogUpdate, Snapshot, Storage};
+use little_raft::{Index, LogUpdate, Snapshot, Storage};
 use little_raft_system::Limit;
+use little_raft_system::sync::Mutex;
 use std::io;
+use std::sync::{Arc, Weak};
 
 /// Space is freed a segment at a time, so we make a segment as large as the log between two
 /// snapshots, within these limits. Each new segment costs an fsync of the directory, and is read
@@ -14,9 +17,28 @@ use std::io;
 const MIN_SEGMENT_BYTES: Limit = Limit::new("smallest segment", 64 << 10, 512);
 const MAX_SEGMENT_BYTES: Limit = Limit::new("largest segment", 64 << 20, 2048);
 
+/// It never gets a snapshot, so its type for their data is `()`.
+type GroupWal = Wal<Transition, ()>;
+
+/// Lets the replica's thread use the write-ahead log, although that belongs to the core. For a
+/// replica in memory, it refers to nothing, and has no entries.
+#[derive(Clone, Default)]
+pub(crate) struct WalHandle(Weak<Mutex<GroupWal>>);
+
+impl WalHandle {
+    pub(crate) fn with<R>(&self, use_it: impl FnOnce(&mut GroupWal) -> R) -> Option<R> {
+        let WalHandle(wal) = self;
+        wal.upgrade().map(|wal| use_it(&mut wal.lock()))
+    }
+
+    /// About how many bytes it takes to send the entries after an index.
+    pub(crate) fn bytes_after(&self, index: Index) -> u64 {
+        self.with(|wal| wal.bytes_after(index)).unwrap_or(0)
+    }
+}
+
 pub(crate) struct GroupStorage {
-    /// It never gets a snapshot, so its type for their data is `()`.
-    wal: Wal<Transition, ()>,
+    wal: Arc<Mutex<GroupWal>>,
     snapshots: SnapshotFiles,
     /// As in `Config`.
     snapshot_bytes: usize,
@@ -26,20 +48,26 @@ impl GroupStorage {
     pub(crate) fn open(
         snapshots: SnapshotFiles, snapshot_bytes: usize,
     ) -> io::Result<GroupStorage> {
-        let wal = Wal::open(&snapshots.dir.path, snapshots.dir.identity)?;
-        Ok(GroupStorage { wal, snapshots, snapshot_bytes })
+        let mut wal = Wal::open(&snapshots.dir.path, snapshots.dir.identity)?;
+        // We don't know yet what the other members need.
+        wal.retain(Retention { after: 0, max_bytes: u64::MAX })?;
+        Ok(GroupStorage { wal: Arc::new(Mutex::new(wal)), snapshots, snapshot_bytes })
+    }
+
+    pub(crate) fn wal(&self) -> WalHandle {
+        WalHandle(Arc::downgrade(&self.wal))
     }
 
     fn size_segments(&mut self, snapshot: Option<&Snapshot<SnapshotData>>) {
         let interval = snapshot.map_or(0, |one| one.data.size).max(self.snapshot_bytes as u64);
         let size = interval.max(MIN_SEGMENT_BYTES.get() as u64).min(MAX_SEGMENT_BYTES.get() as u64);
-        self.wal.set_segment_size(size);
+        self.wal.lock().set_segment_size(size);
     }
 }
 
 impl Storage<Transition, SnapshotData> for GroupStorage {
     fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
-        let log = self.wal.load()?;
+        let log = self.wal.lock().load()?;
         let snapshot = match &log {
             Some(log) => self.snapshots.newest_in(log)?,
             None => None,
@@ -51,10 +79,10 @@ impl Storage<Transition, SnapshotData> for GroupStorage {
 
     fn persist(&mut self, mut update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
         let Some(snapshot) = update.snapshot.take() else {
-            return self.wal.persist(with_snapshot(update, None));
+            return self.wal.lock().persist(with_snapshot(update, None));
         };
         // Whoever has written or fetched the snapshot has made its file durable.
-        self.wal.persist(with_snapshot(update, None))?;
+        self.wal.lock().persist(with_snapshot(update, None))?;
         self.size_segments(Some(&snapshot));
         self.snapshots.delete_before(snapshot.last())
     }

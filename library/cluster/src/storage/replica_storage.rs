@@ -1,7 +1,7 @@
 //! Where a replica keeps its metadata and its log: in a directory or, for tests, in memory.
 
 use super::group_dir::GroupDir;
-use super::log::GroupStorage;
+use super::log::{GroupStorage, WalHandle};
 use super::snapshot_files::SnapshotFiles;
 use crate::api::address::Address;
 use crate::api::dyn_store::DynStore;
@@ -32,6 +32,7 @@ pub(crate) enum ReplicaStorage {
 
 pub(crate) struct OpenLog {
     pub(crate) log_storage: AnyStorage,
+    pub(crate) wal: WalHandle,
     /// The storage's snapshot files, if it is on disk.
     pub(crate) files: Option<SnapshotFiles>,
 }
@@ -82,6 +83,12 @@ impl ReplicaStorage {
         Ok(())
     }
 
+    /// Writes the metadata and the manifest again if they were deleted.
+    pub(crate) fn restore_missing(&self, member_meta: &MemberMeta) -> io::Result<()> {
+        let ReplicaStorage::Disk(group_dir) = self else { return Ok(()) };
+        group_dir.restore_missing(member_meta)
+    }
+
     pub(crate) fn create_log(&self, member_meta: &MemberMeta) -> io::Result<()> {
         match self {
             ReplicaStorage::Disk(group_dir) => group_dir.create_log(member_meta),
@@ -96,10 +103,11 @@ impl ReplicaStorage {
             ReplicaStorage::Disk(group_dir) => {
                 let files = SnapshotFiles { dir: group_dir.log_dir(member_meta) };
                 let log_storage = Box::new(GroupStorage::open(files.clone(), snapshot_bytes)?);
-                Ok(OpenLog { log_storage, files: Some(files) })
+                Ok(OpenLog { wal: log_storage.wal(), log_storage, files: Some(files) })
             }
             ReplicaStorage::Memory { log_storage, .. } => Ok(OpenLog {
                 log_storage: log_storage.take().expect("a log is opened once"),
+                wal: WalHandle::default(),
                 files: None,
             }),
         }

@@ -5,13 +5,14 @@
 //! the newest whose last entry is in the log. Any that are newer came from a leader, just before a
 //! crash. A checkpoint has no file, so if there is none, the store itself has to be recent enough.
 
-use super::files::{explain, list_dir, open_patiently, rename_open, sync_dir, write_atomically};
+use super::files::write_atomically;
+use super::files::{explain, list_dir, open_patiently, remove, rename_open, sync_dir};
 use super::format::{corrupt, read_header, strip_format_line};
 use super::group_dir::LogDir;
 use super::paced::{BeforeStep, Paced, STEP};
 use super::space::check_room;
 use super::wal::identity::check_owner;
-use crate::api::progress::Meter;
+use crate::api::progress::{Meter, Meters};
 use crate::api::snapshot_writer::{Encoder, Loss, SnapshotWriter};
 use crate::protocol::entry::{Transition, contains, snapshot_at};
 use crate::protocol::snapshot::{SnapshotData, hash, write_to_file};
@@ -91,7 +92,7 @@ impl SnapshotFiles {
     }
 
     /// Creates a file without a name, so its space is free again once nobody has it open.
-    pub(crate) fn scratch_file(&self) -> io::Result<File> {
+    fn scratch_file(&self) -> io::Result<File> {
         let path = self.dir.path.join(format!("{:016x}.scratch", system::random()));
         let file = files().open(&path, Access::Create);
         let file = file.map_err(|error| explain(error, "create", &path))?;
@@ -147,6 +148,22 @@ impl SnapshotFiles {
         })
     }
 
+    /// Reads a snapshot as a start would.
+    pub(crate) fn verify(&self, last: LogId) -> io::Result<()> {
+        self.open(&self.path(last), last)?.restore(&Meters::default(), "", |_| Ok(()))
+    }
+
+    /// A start opens the snapshot even if the store has no need for it.
+    pub(crate) fn delete_if_malformed(&self, last: LogId) -> io::Result<()> {
+        match self.open(&self.path(last), last) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                remove(&self.path(last))?;
+                sync_dir(&self.dir.path)
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn open(&self, path: &Path, last: LogId) -> io::Result<SnapshotData> {
         let file = open_patiently(|| files().open(path, Access::Read));
         let mut file = file.map_err(|error| explain(error, "open", path))?;
@@ -185,7 +202,7 @@ impl SnapshotFiles {
         Ok(())
     }
 
-    fn path(&self, LogId { term, index }: LogId) -> PathBuf {
+    pub(crate) fn path(&self, LogId { term, index }: LogId) -> PathBuf {
         self.dir.path.join(format!("{index:012}-{term}.state"))
     }
 
@@ -238,10 +255,6 @@ impl PartialFile {
             explain(error, "write", &self.path)
         })
     }
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    files().remove_file(path).map_err(|error| explain(error, "delete", path))
 }
 
 /// The last entry of the snapshot in a file of this name.

@@ -1,6 +1,6 @@
 //! Keeps a host from running out of disk space and of file descriptors.
 //!
-//! A replica stops if its log cannot grow. Snapshots for followers, backups and archived entries
+//! A replica stops if its log cannot grow. Snapshots for followers, backups and compacted entries
 //! can all be done without, or done again later, so they must never be what fills the disk. They
 //! fail once the free space is down to a *reserve*. A replica's own snapshots may use that, because
 //! it cannot compact its log without them.
@@ -16,7 +16,7 @@ use std::path::Path;
 const MIN_RESERVE_BYTES: u64 = 2 * STEP;
 const MAX_RESERVE_BYTES: u64 = 64 << 20;
 
-/// A group keeps four files open, and needs up to twice as many while it takes a snapshot or keeps
+/// A group keeps four files open, and needs up to twice as many while it takes a snapshot or reads
 /// old entries.
 const DESCRIPTORS_PER_GROUP: u64 = 8;
 /// What we leave for connections, and for the rest of the program. The value is arbitrary.

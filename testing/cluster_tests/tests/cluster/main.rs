@@ -17,6 +17,7 @@ mod health;
 mod identity;
 mod joining;
 mod lifecycle;
+mod lost_files;
 mod members;
 mod moves;
 mod notes;

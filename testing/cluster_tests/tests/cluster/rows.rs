@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 type Table = BTreeMap<usize, String>;
 
-/// Each command adds a row, so one that is applied twice shows.
+/// Each command adds a row, so one that is applied twice shows. Only a comment, which begins
+/// with `#`, leaves nothing behind.
 pub(crate) struct Rows {
     pub(crate) table: Table,
     position: Option<Position>,
@@ -87,7 +88,9 @@ impl Store for Rows {
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let commit = batch.for_each(|text, _| {
-            self.table.insert(self.len(), text);
+            if !text.starts_with('#') {
+                self.table.insert(self.len(), text);
+            }
             self.machine.apply.pass()?;
             Ok(self.len())
         })?;

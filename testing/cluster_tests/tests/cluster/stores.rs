@@ -610,3 +610,40 @@ fn a_position_survives_as_bytes() {
     assert_eq!(Position::from_bytes(&bytes).ok(), position);
     assert_eq!(Position::from_bytes(&bytes[1..]).unwrap_err().kind(), ErrorKind::InvalidData);
 }
+
+#[test]
+fn a_slow_restore_is_not_followed_by_another() {
+    let mut group = Group::new(1, 1, false);
+    group.disks.config.catch_up_bytes = 64 << 20;
+    let [first] = group.bootstrap();
+    write_and_compact(&first);
+    let restore = &group.machine(2).restore;
+    let gate = restore.gate.lock();
+    let second = group.start(2);
+    first.add_learner(second.address()).wait().unwrap();
+    wait_until("the restore", || restore.calls() > 0);
+    for _ in 0..32 {
+        first.submit("#".repeat(1 << 20)).wait().unwrap();
+    }
+    write_and_compact(&first);
+    drop(gate);
+    assert_eq!((rows_at(&second), restore.calls()), (4, 1));
+}
+
+#[test]
+fn a_snapshot_that_hangs_is_reported_along_with_the_growing_log_and_holds_up_no_stop() {
+    let mut group = Group::new(1, 0, false);
+    group.disks.config.election_timeout_range = Config::for_tests(1).election_timeout_range;
+    let [replica] = group.bootstrap();
+    let gate = group.machine(1).snapshot.gate.lock();
+    for _ in 0..18 {
+        replica.submit("#".repeat(4 << 20)).wait().unwrap();
+    }
+    for text in ["no progress with writing a snapshot", "over 64 MiB of log"] {
+        wait_until(text, || replica.health().warnings.iter().any(|it| it.contains(text)));
+    }
+    let progress = replica.health().progress[0];
+    assert!(progress.age >= progress.idle && !progress.idle.is_zero());
+    replica.stop().unwrap();
+    drop(gate);
+}

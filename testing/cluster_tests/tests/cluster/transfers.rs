@@ -34,6 +34,13 @@ impl Setup {
             leader.submit("x".repeat(MIB)).wait().unwrap();
         }
         write_and_compact(&leader);
+        Setup::with(group, leader, harm)
+    }
+
+    fn with(
+        group: Group, leader: Handle<Rows>,
+        harm: impl Fn(usize, &mut Vec<u8>) + Send + Sync + 'static,
+    ) -> Setup {
         let sent = Arc::new(AtomicUsize::new(0));
         let counter = sent.clone();
         let filter =
@@ -116,4 +123,56 @@ fn a_transfer_shows_its_progress_and_goes_on_after_a_restart_of_the_follower() {
         || (setup.leader.health().progress, follower.health().progress),
         (vec![], vec![]),
     );
+}
+
+/// A follower misses some MiB of writes that leave nothing behind, while the store has `data` MiB.
+/// Returns how many bytes it is then sent, and how many snapshots it restores.
+fn cost_of_absence(
+    keeps_position: bool, snapshot_bytes: usize, data: usize, missed: usize,
+) -> (usize, usize) {
+    let mut group = Group::new(1, 1, keeps_position);
+    group.disks.config.snapshot_bytes = snapshot_bytes;
+    group.disks.config.catch_up_bytes = 64 * MIB;
+    let [leader] = group.bootstrap();
+    let mut setup = Setup::with(group, leader, |_, _| ());
+    let write = |text: &str, count| {
+        (0..count).for_each(|_| _ = setup.leader.submit(text.repeat(MIB)).wait().unwrap())
+    };
+    let follower = setup.start_follower();
+    insist(|| setup.leader.add_learner(&setup.proxy).wait());
+    write("x", data);
+    assert_eq!(rows_at(&follower), data);
+    drop(follower);
+    write("#", missed);
+    // What the leader keeps for the follower also survives a restart.
+    drop(setup.leader);
+    setup.leader = setup.group.start(1);
+    assert_eq!(rows_at(&setup.leader), data);
+
+    setup.sent.store(0, SeqCst);
+    let restore = &setup.group.machine(2).restore;
+    let usual_restores = restore.calls() + usize::from(!keeps_position);
+    assert_eq!(rows_at(&setup.start_follower()), data);
+    (setup.sent.load(SeqCst), restore.calls() - usual_restores)
+}
+
+#[test]
+fn catching_up_costs_the_smaller_of_the_log_and_a_snapshot() {
+    for (keeps_position, snapshot_bytes) in [(true, MIB), (true, 64 * MIB), (false, MIB)] {
+        for (data, missed) in [(3, 8), (8, 5)] {
+            let (sent, _) = cost_of_absence(keeps_position, snapshot_bytes, data, missed);
+            assert!(
+                sent < data.min(missed) * MIB / 4 * 5,
+                "{sent} bytes for {data} or {missed} MiB, {keeps_position}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_follower_that_is_a_few_megabytes_behind_gets_the_log() {
+    for keeps_position in [false, true] {
+        let (_, restores) = cost_of_absence(keeps_position, 0, 0, 3);
+        assert_eq!(restores, 0);
+    }
 }

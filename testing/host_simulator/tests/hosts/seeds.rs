@@ -251,3 +251,13 @@ fn snapshots_do_not_hold_up_the_reads_of_another_group() {
 fn a_minute_after_a_rolling_restart_the_hosts_lead_equally_many_groups() {
     survive(Situation::RollingRestart, 2);
 }
+
+#[test]
+fn files_that_are_lost_under_a_running_replica_are_written_again() {
+    survive(Situation::LostFiles, 6);
+}
+
+#[test]
+fn replicas_take_their_snapshots_at_different_times() {
+    survive(Situation::SteadyLoad, 2);
+}

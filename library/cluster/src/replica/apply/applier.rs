@@ -435,7 +435,7 @@ impl Applier {
 
     /// Takes a snapshot for a follower. We must be between two entries, where `membership` is in
     /// effect.
-    pub(crate) fn snapshot_for_follower(&mut self, membership: Arc<Membership>) {
+    pub(crate) fn snapshot_for_follower(&mut self, membership: Arc<Membership>, max_bytes: u64) {
         let last = self.applied;
         if !self.is_applying() {
             return self.send(Event::SnapshotForFollower(Taken::Skipped, membership));
@@ -446,15 +446,22 @@ impl Applier {
             "raft catch-up",
             |store| store.snapshot(),
             move |shared, writer| {
-                let meter = shared.mailbox.meters.start(SnapshotTask::Writing, None);
+                if writer.size_hint > max_bytes {
+                    return Ok(Taken::TooLarge);
+                }
+                let meter =
+                    shared.mailbox.meters.start(SnapshotTask::Writing, None).up_to(max_bytes);
                 let written = match files {
                     Some(files) => files.create_scratch(writer, meter),
                     None => write_to_memory(writer, Encoder::Buffered, meter),
                 };
-                Ok(written.map_or_else(
-                    |error| failure(shared, error),
-                    |(data, _)| Taken::Done(snapshot_at(last, data)),
-                ))
+                Ok(match written {
+                    Ok((data, _)) => Taken::Done(snapshot_at(last, data)),
+                    Err(error) if Error::inside(&error) == Some(&Error::TooLarge) => {
+                        Taken::TooLarge
+                    }
+                    Err(error) => failure(shared, error),
+                })
             },
             move |result| {
                 Event::SnapshotForFollower(result.unwrap_or_else(Taken::Failed), membership.clone())

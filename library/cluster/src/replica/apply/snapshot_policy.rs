@@ -14,15 +14,22 @@ use crate::protocol::entry::ENTRY_BYTES;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::lifecycle::Stage;
 use crate::replica::shared::Shared;
+use crate::snapshot::sender::Supply;
 use little_raft::{Index, LogId, Snapshot};
+use little_raft_system as system;
 use std::io::{self, ErrorKind};
 use std::mem::take;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Instant;
 
 /// The least interval between snapshots while a follower catches up. It has to reach the start of
 /// the log before that moves on, so this covers a round trip of 100 ms at 40 MB/s.
 const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
+/// For a member that is down, we keep at least this much log, however small a snapshot would be.
+const MIN_RETAINED_BYTES: usize = 8 << 20;
+/// A log that is shorter than this is not worth a warning.
+const LONG_LOG_BYTES: usize = 64 << 20;
 /// Each attempt at a snapshot for a follower may fill the disk that the log needs too, so we double
 /// the pause after a failure, up to this many times.
 const MAX_DOUBLINGS: u32 = 6;
@@ -37,6 +44,16 @@ pub(crate) struct SnapshotPolicy {
     is_at_base: bool,
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
+    /// The same since the last one that has succeeded.
+    uncompacted_bytes: usize,
+    /// Each replica draws at how many percent of the interval it takes its next snapshot, so that
+    /// they don't all pause at once.
+    due_percent: usize,
+    /// Whether the next snapshot is due at once, and when a lost one may make it so again.
+    is_urgent: bool,
+    urgent_again_at: Option<Instant>,
+    /// Whether a snapshot has not made any progress for a long time.
+    pub(crate) is_stalled: bool,
     is_durable: bool,
     /// The index of the last snapshot that we have begun, whatever has become of it.
     begun_at: Index,
@@ -56,6 +73,8 @@ pub(crate) enum Taken {
     Done(Snapshot<SnapshotData>),
     /// The store is of no use at the moment.
     Skipped,
+    /// The follower that it was for is better off with the log.
+    TooLarge,
     Failed(io::Error),
 }
 
@@ -67,6 +86,11 @@ impl SnapshotPolicy {
             latest_size: 0,
             is_at_base: false,
             log_bytes: 0,
+            uncompacted_bytes: 0,
+            due_percent: draw(50..=100),
+            is_urgent: false,
+            urgent_again_at: None,
+            is_stalled: false,
             is_durable: false,
             begun_at: 0,
             requested_at: 0,
@@ -80,6 +104,7 @@ impl SnapshotPolicy {
 
     pub(crate) fn count_bytes(&mut self, bytes: usize) {
         self.log_bytes = self.log_bytes.saturating_add(bytes);
+        self.uncompacted_bytes = self.uncompacted_bytes.saturating_add(bytes);
     }
 
     pub(crate) fn count_entry(&mut self) {
@@ -104,6 +129,7 @@ impl SnapshotPolicy {
     fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
         self.record_success(snapshot);
         self.latest = snapshot.last();
+        self.uncompacted_bytes = 0;
         self.latest_size = snapshot.data.size.try_into().unwrap_or(usize::MAX);
     }
 
@@ -135,12 +161,15 @@ impl SnapshotPolicy {
             }
             calls.snapshots.has_goal_after(self.latest.index)
         });
-        let is_due = self.log_bytes >= self.interval(is_catching_up) && queued > self.latest;
+        let due_at = (self.interval(is_catching_up) / 100).saturating_mul(self.due_percent);
+        let is_due =
+            take(&mut self.is_urgent) || (self.log_bytes >= due_at && queued > self.latest);
         let is_for_release = self.latest.index.max(self.begun_at) < floor && floor <= queued.index;
         if !is_due && !is_wanted && !is_for_release {
             return None;
         }
         self.begun_at = queued.index;
+        self.due_percent = draw(88..=112);
         if is_wanted {
             self.requested_at = queued.index;
         }
@@ -150,6 +179,45 @@ impl SnapshotPolicy {
         }
         self.is_taking = true;
         Some(self.encoder)
+    }
+
+    /// Our snapshot has to be written again, even if nothing has changed since.
+    pub(crate) fn on_lost(&mut self, now: Instant) {
+        if !self.is_taking && self.urgent_again_at.is_none_or(|at| now >= at) {
+            self.is_urgent = true;
+            self.urgent_again_at = Some(now + self.shared.config.longest_election_timeout() * 4);
+        }
+    }
+
+    /// Whether we have a later snapshot than the one in this file.
+    pub(crate) fn is_ahead_of(&self, file: Option<LogId>) -> bool {
+        file.is_some_and(|last| last < self.latest)
+    }
+
+    pub(crate) fn supply(&self, floor: Index, may_take_snapshots: bool) -> Supply {
+        let has_failed = self.retry_at.is_some_and(|at| system::now() < at);
+        let is_working =
+            !has_failed && !self.is_stalled && self.shared.status.stage().is_applying();
+        Supply {
+            floor,
+            can_take_one: may_take_snapshots && is_working,
+            expected_bytes: self.latest_size as u64,
+        }
+    }
+
+    /// How much of the compacted log may be of use to another member.
+    pub(crate) fn retained_bytes(&self, is_catching_up: bool) -> u64 {
+        let mut bytes = self.shared.config.catch_up_bytes;
+        if !self.is_durable && !is_catching_up {
+            bytes = bytes.min(self.latest_size.max(MIN_RETAINED_BYTES));
+        }
+        bytes as u64
+    }
+
+    /// The size of a log that is far too long, rounded down to a power of two.
+    pub(crate) fn excess_bytes(&self) -> Option<usize> {
+        let limit = self.interval(false).saturating_mul(4).max(LONG_LOG_BYTES);
+        (self.uncompacted_bytes > limit).then(|| 1 << self.uncompacted_bytes.ilog2())
     }
 
     pub(crate) fn requested_at(&self) -> Index {
@@ -168,7 +236,10 @@ impl SnapshotPolicy {
         if !self.is_durable {
             interval = interval.max(self.latest_size);
         }
-        if is_catching_up {
+        // Without a disk, we cannot keep any entries that we compact.
+        if is_catching_up && self.shared.dir.is_none() {
+            interval = interval.max(LONG_LOG_BYTES);
+        } else if is_catching_up {
             interval = interval.max(CATCH_UP_INTERVAL_BYTES.min(config.catch_up_bytes));
         }
         interval
@@ -182,11 +253,10 @@ impl SnapshotPolicy {
                 self.set_latest(&snapshot);
                 return Some(snapshot);
             }
-            Taken::Done(_) | Taken::Skipped => {}
+            Taken::Done(_) | Taken::Skipped | Taken::TooLarge => {}
             Taken::Failed(error) if self.needs_buffered_encoder(&error) => {
                 self.encoder = Encoder::Buffered;
-                // This makes the next attempt due at once.
-                self.log_bytes = usize::MAX;
+                self.is_urgent = true;
             }
             // The log is intact, so all we lose is the space that it takes.
             Taken::Failed(error) => {
@@ -232,7 +302,7 @@ impl SnapshotPolicy {
                 self.record_success(&snapshot);
                 return Some(snapshot);
             }
-            Taken::Skipped => {}
+            Taken::Skipped | Taken::TooLarge => {}
             Taken::Failed(error) => {
                 self.record_failure(format!("cannot take a snapshot for a follower: {error}"));
                 let pause = self.shared.config.longest_election_timeout() * (1 << self.failures);
@@ -242,4 +312,8 @@ impl SnapshotPolicy {
         }
         None
     }
+}
+
+fn draw(range: RangeInclusive<usize>) -> usize {
+    range.start() + system::random() as usize % (range.end() - range.start() + 1)
 }

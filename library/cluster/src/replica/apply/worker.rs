@@ -71,7 +71,8 @@ pub(crate) enum Work {
     UseFallback,
     Digest(Purpose),
     Snapshot(Encoder),
-    SnapshotForFollower(Arc<Membership>),
+    /// It is given up beyond this many bytes.
+    SnapshotForFollower(Arc<Membership>, u64),
 }
 
 impl ApplyWorker {
@@ -198,7 +199,9 @@ impl Work {
             Work::UseFallback => applier.use_fallback(),
             Work::Digest(purpose) => applier.compute_digest(purpose),
             Work::Snapshot(encoder) => applier.snapshot(encoder),
-            Work::SnapshotForFollower(membership) => applier.snapshot_for_follower(membership),
+            Work::SnapshotForFollower(membership, max_bytes) => {
+                applier.snapshot_for_follower(membership, max_bytes)
+            }
         }
     }
 
@@ -209,7 +212,7 @@ impl Work {
             | Work::UseFallback
             | Work::Digest(_)
             | Work::Snapshot(_)
-            | Work::SnapshotForFollower(_) => 0,
+            | Work::SnapshotForFollower(..) => 0,
             Work::Entry(entry) => entry.size,
             // Otherwise a slow store could pile up snapshots, each of which keeps its file.
             Work::Restore(_) => MAX_QUEUED_BYTES.get(),

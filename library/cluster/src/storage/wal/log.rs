@@ -1,19 +1,20 @@
 //! The write-ahead log itself: a sequence of records in segment files, and the latest snapshot.
 
-use super::identity::{check_owner, read_identity};
+use super::identity::{check_owner, read_identity, write_identity};
+use super::index::{EntryIndex, Place, Retention};
 use super::record::{RecordOwner, SECTOR, read_record, write_record};
 use super::segment::Segment;
 use crate::protocol::identity::Identity;
-use crate::protocol::packet::encode_sized;
-use crate::storage::files::{Lock, corrupt, explain, lock_dir, lock_for_reading, numbered_files};
-use crate::storage::files::{open_patiently, sync_dir};
-use little_raft::{Entry, Index, LogUpdate, Snapshot, Storage};
+use crate::protocol::packet::{BATCH_BYTES, encode_sized, encoded_size};
+use crate::storage::files::{Lock, corrupt, explain, is_missing, lock_dir, lock_for_reading};
+use crate::storage::files::{numbered_files, open_patiently, remove, sync_dir};
+use little_raft::{Entry, Index, LogId, LogUpdate, Snapshot, Storage};
 use little_raft_system::files;
 use little_raft_system::files::Access;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, BufWriter, ErrorKind};
+use std::io::{self, BufWriter, ErrorKind, Read, Seek, SeekFrom};
 use std::marker::PhantomData;
 use std::mem::{replace, take};
 use std::path::{Path, PathBuf, absolute};
@@ -25,6 +26,8 @@ const SEGMENT_SIZE: u64 = 64 << 20;
 /// A new segment's file grows to its full size in about this many steps, which is 1 MiB at a time
 /// by default. The value is arbitrary. Larger steps would mean fewer slow fsyncs, but longer ones.
 const GROWTH_STEPS: u64 = 64;
+/// A segment ends with a whole record. If that has made it this much too long, we don't reuse it.
+const SPARE_EXCESS: u64 = 2 << 20;
 
 /// The log behind [`DiskStorage`](crate::storage::DiskStorage), and behind each group of a host. It
 /// writes `T` and `D` in postcard, which knows fields only by their position and has no limit on
@@ -32,12 +35,15 @@ const GROWTH_STEPS: u64 = 64;
 #[derive(Debug)]
 pub struct Wal<T, D = Vec<u8>> {
     dir: PathBuf,
+    identity: Identity,
     owner: RecordOwner,
     /// Held while the directory is in use.
     lock: Option<Lock>,
     segment_size: u64,
     /// The segments, oldest first. We append to the last one.
     segments: VecDeque<Segment>,
+    index: EntryIndex,
+    retention: Retention,
     /// The number of the next record.
     next_record: u64,
     /// The number of the record that came with the latest snapshot, which also names its file.
@@ -58,6 +64,13 @@ struct Payload<T, D> {
     update: LogUpdate<T, D>,
 }
 
+/// While we read the records, their entries accumulate, and all else comes from the latest.
+struct Replay<T, D> {
+    latest: Option<Payload<T, D>>,
+    entries: BTreeMap<Index, Entry<T>>,
+    last: Index,
+}
+
 impl<T, D> Wal<T, D> {
     /// See [`DiskStorage::open`](crate::storage::DiskStorage::open).
     pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<Wal<T, D>> {
@@ -73,38 +86,68 @@ impl<T, D> Wal<T, D> {
         self.segment_size = bytes.max(1);
     }
 
-    /// Fails if the directory has been moved, deleted or mounted over. Every write checks that too.
-    pub fn check_not_replaced(&self) -> io::Result<()> {
-        self.lock.as_ref().map_or(Ok(()), |lock| lock.check_not_replaced(&self.dir))
+    /// Fails if the directory has been moved, deleted or mounted over. If only its lock or its
+    /// identity is missing, we put that back.
+    pub(crate) fn check_dir(&mut self) -> io::Result<()> {
+        let is_ours = |segment: &Segment| segment.is_lost().is_ok_and(|is_lost| !is_lost);
+        if is_missing(&self.dir.join("lock")) && self.segments.back().is_some_and(is_ours) {
+            self.lock = Some(lock_dir(&self.dir)?);
+        }
+        self.lock.as_ref().map_or(Ok(()), |lock| lock.check_not_replaced(&self.dir))?;
+        if is_missing(&self.dir.join(super::identity::NAME)) {
+            write_identity(&self.dir, self.identity)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a start would miss one.
+    pub(crate) fn has_lost_a_segment(&self) -> io::Result<bool> {
+        for segment in self.segments.range(self.compacted_segments()..) {
+            if segment.is_lost()? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn lost_segment(&self) -> io::Error {
+        let dir = self.dir.display();
+        let message =
+            format!("a segment in {dir} was deleted while it was in use: replace this replica");
+        io::Error::new(ErrorKind::NotFound, message)
+    }
+
+    /// From now on, keeps these compacted entries, and frees the others.
+    pub(crate) fn retain(&mut self, retention: Retention) -> io::Result<()> {
+        self.retention = retention;
+        self.free_segments()
+    }
+
+    /// We can read all entries after this index.
+    pub(crate) fn start(&self) -> Option<Index> {
+        if self.retention.has_room() { self.index.start() } else { None }
+    }
+
+    pub(crate) fn bytes_after(&self, index: Index) -> u64 {
+        self.index.bytes_after(index)
     }
 
     fn new(dir: PathBuf, identity: Identity, lock: Option<Lock>) -> Wal<T, D> {
         Wal {
             lock,
             dir,
+            identity,
             owner: RecordOwner::of(identity),
             segment_size: SEGMENT_SIZE,
             segments: VecDeque::new(),
+            index: EntryIndex::default(),
+            retention: Retention::default(),
             next_record: 1,
             snapshot: None,
             base: 0,
             is_ready: false,
             data: PhantomData,
         }
-    }
-
-    /// Opens the next segment and reads its records. Fails unless it starts where the last one
-    /// ended.
-    fn read_segment(&mut self, number: u64, access: Access) -> io::Result<(Segment, Vec<Vec<u8>>)> {
-        if let Some(previous) = self.segments.back()
-            && number != self.next_record
-        {
-            return Err(corrupt(&previous.path, previous.end as usize));
-        }
-        let mut segment = Segment::open(&self.dir, number, access)?;
-        let records = segment.read(self.owner)?;
-        self.next_record = number + records.len() as u64;
-        Ok((segment, records))
     }
 
     /// Cleans up whatever a crash left behind, so that we can append the next record.
@@ -116,25 +159,71 @@ impl<T, D> Wal<T, D> {
         if let Some(segment) = self.segments.back_mut() {
             segment.resume().map_err(|error| explain(error, "write", &segment.path))?;
         }
+        for number in numbered_files(&self.dir, "segment")? {
+            if self.segments.front().is_some_and(|oldest| number < oldest.first_record) {
+                let path = Segment::path(&self.dir, number);
+                log::warn!(
+                    "{} is damaged, or comes before a gap. It is no longer needed, so we delete it",
+                    path.display()
+                );
+                remove(&path)?;
+            }
+        }
         self.delete_old_snapshots()
     }
 
-    /// Starts the next segment, reusing the file of a fully compacted one if possible.
-    fn begin_segment(&mut self) -> io::Result<()> {
-        let mut unused: Option<Segment> = None;
-        // Of the fully compacted segments at the front, we reuse the last and delete the others. We
-        // always keep the newest segment, because it holds the latest term and vote.
-        while self.segments.len() > 1 && self.segments[0].max_index <= self.base {
-            if let Some(older) = unused.take() {
-                older.delete(&self.dir)?;
-            }
-            unused = self.segments.pop_front();
+    /// How many segments at the front a start can do without. That never includes the one with the
+    /// latest record, because it holds the term and the vote.
+    fn compacted_segments(&self) -> usize {
+        let pairs = self.segments.iter().zip(self.segments.iter().skip(1));
+        pairs.take_while(|(segment, next)| segment.max_index <= self.base && next.end > 0).count()
+    }
+
+    /// How many of those we need not keep for other members either.
+    fn unused_segments(&self) -> usize {
+        let is_kept =
+            |it: &Segment| self.retention.has_room() && self.index.needs_segment(it.first_record);
+        self.segments.range(..self.compacted_segments()).take_while(|it| !is_kept(it)).count()
+    }
+
+    fn pop_segment(&mut self) -> Option<Segment> {
+        let segment = self.segments.pop_front()?;
+        self.index.forget_segment(segment.first_record);
+        Some(segment)
+    }
+
+    fn push_segment(&mut self, segment: Segment) {
+        if let Some(previous) = self.segments.back_mut() {
+            previous.close();
         }
-        let segment = match unused {
-            Some(unused) => unused.reuse(&self.dir, self.next_record)?,
-            None => Segment::open(&self.dir, self.next_record, Access::Create)?,
-        };
         self.segments.push_back(segment);
+    }
+
+    /// Deletes the unused segments, except for one of the usual size, which we are going to reuse.
+    /// This needs no fsync, because it does no harm if a power cut brings some of them back.
+    fn free_segments(&mut self) -> io::Result<()> {
+        self.index.trim(self.retention);
+        for remaining in (0..self.unused_segments()).rev() {
+            let is_spare = remaining == 0
+                && self.segments[0].end <= self.segment_size.saturating_add(SPARE_EXCESS);
+            if !is_spare && let Some(segment) = self.pop_segment() {
+                self.check_dir()?;
+                remove(&segment.path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the next segment, reusing the file of an unused one if possible.
+    fn begin_segment(&mut self) -> io::Result<()> {
+        let unused = if self.unused_segments() > 0 { self.pop_segment() } else { None };
+        let segment = match unused {
+            Some(unused) if !is_missing(&unused.path) => {
+                unused.reuse(&self.dir, self.next_record)?
+            }
+            _ => Segment::open(&self.dir, self.next_record, Access::Create)?,
+        };
+        self.push_segment(segment);
         sync_dir(&self.dir)
     }
 
@@ -172,8 +261,7 @@ impl<T, D> Wal<T, D> {
     fn delete_old_snapshots(&self) -> io::Result<()> {
         for number in numbered_files(&self.dir, "snapshot")? {
             if Some(number) != self.snapshot {
-                let path = self.snapshot_path(number);
-                files().remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
+                remove(&self.snapshot_path(number))?;
             }
         }
         Ok(())
@@ -200,16 +288,21 @@ where
             let message = format!("{dir} was not loaded, or a write has failed: open it again");
             return Err(io::Error::other(message));
         }
-        self.check_not_replaced()?;
         let last = last_index(&update)?;
         let snapshot = update.snapshot.take();
+        let is_full = self.segments.back().is_none_or(|segment| segment.end >= self.segment_size);
+        if is_full || snapshot.is_some() {
+            self.check_dir()?;
+        }
         if let Some(snapshot) = &snapshot {
             self.write_snapshot(&encode_sized(snapshot)?)?;
         }
-        let base = update.base.index;
         let payload = Payload { snapshot: self.snapshot, update };
         let record = encode_sized(&payload)?;
-        if self.segments.back().is_none_or(|segment| segment.end >= self.segment_size) {
+        if is_full {
+            if self.has_lost_a_segment()? {
+                return Err(self.lost_segment());
+            }
             self.begin_segment()?;
         }
         let Some(segment) = self.segments.back_mut() else {
@@ -217,10 +310,24 @@ where
         };
         // A file that ends within a sector would look like a torn write.
         let growth = (self.segment_size / GROWTH_STEPS) / SECTOR as u64 * SECTOR as u64;
+        let start = segment.end;
         segment.append(self.owner, self.next_record, &record, growth)?;
         segment.max_index = segment.max_index.max(last);
+        let place = Place {
+            segment: segment.first_record,
+            record: self.next_record,
+            bytes: start..segment.end,
+        };
         self.next_record += 1;
-        self.base = base;
+        // An open file keeps working without its name, but the next start would not find it.
+        if segment.is_lost()? {
+            self.check_dir()?;
+            return Err(self.lost_segment());
+        }
+        self.add_to_index(&payload.update, place)?;
+        if replace(&mut self.base, payload.update.base.index) != self.base {
+            self.free_segments()?;
+        }
         if snapshot.is_some() {
             self.delete_old_snapshots()?;
         }
@@ -229,7 +336,72 @@ where
     }
 }
 
-impl<T: DeserializeOwned, D: DeserializeOwned> Wal<T, D> {
+impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D> {
+    /// Writes the whole log into a new segment, because one of the others is lost.
+    pub(crate) fn rewrite(&mut self, log: LogUpdate<T, D>) -> io::Result<()> {
+        self.check_dir()?;
+        let old = take(&mut self.segments);
+        self.index = EntryIndex::default();
+        // The newest segment may be empty, and then has the name of the next record.
+        self.next_record += 1;
+        self.is_ready = true;
+        self.persist(log)?;
+        old.iter().try_for_each(|segment| remove(&segment.path))
+    }
+
+    /// Reads about a batch of the compacted entries after an index, which must be at least our
+    /// [`start`](Self::start). Also returns the ID of the entry at that index.
+    pub(crate) fn read_after(&mut self, index: Index) -> io::Result<(LogId, Vec<Entry<T>>)> {
+        self.try_read_after(index).inspect_err(|_| self.index.forget_compacted())
+    }
+
+    fn try_read_after(&self, after: Index) -> io::Result<(LogId, Vec<Entry<T>>)> {
+        let mut prev = self.index.origin();
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for extent in self.index.extents_from(after) {
+            if bytes >= BATCH_BYTES.get() || extent.entries.start > self.base {
+                break;
+            }
+            for (index, entry) in extent.entries.clone().zip(self.read_entries(&extent.place)?) {
+                if index == after {
+                    prev = LogId { term: entry.term, index };
+                } else if index > after && index <= self.base {
+                    // Even a tiny entry may cost us a sector to read.
+                    bytes += encoded_size(&entry)?.max(SECTOR / 4);
+                    entries.push(entry);
+                }
+            }
+        }
+        Ok((prev, entries))
+    }
+
+    fn read_entries(&self, place: &Place) -> io::Result<Vec<Entry<T>>> {
+        let path = Segment::path(&self.dir, place.segment);
+        let mut bytes = vec![0; (place.bytes.end - place.bytes.start) as usize];
+        let mut file = files().open(&path, Access::Read)?;
+        file.seek(SeekFrom::Start(place.bytes.start))?;
+        file.read_exact(&mut bytes)?;
+        let mut entries = Vec::new();
+        let mut number = place.record;
+        let mut offset = 0;
+        while offset < bytes.len() {
+            let Ok(Some(record)) = read_record(&bytes, offset, self.owner, number) else {
+                return Err(io::Error::other(format!("{} is corrupt", path.display())));
+            };
+            entries.extend(decode::<Payload<T, D>>(&record.content, &path)?.update.entries);
+            offset = record.end;
+            number += 1;
+        }
+        Ok(entries)
+    }
+
+    fn add_to_index(&mut self, update: &LogUpdate<T, D>, place: Place) -> io::Result<()> {
+        let entries = update.first..update.first + update.entries.len();
+        self.index.on_record(update.base, entries, place, encoded_size(&update.entries)? as u64);
+        Ok(())
+    }
+
     /// See [`DiskStorage::read`](crate::storage::DiskStorage::read).
     pub fn read(dir: impl AsRef<Path>) -> io::Result<Option<LogUpdate<T, D>>> {
         let dir = dir.as_ref();
@@ -238,27 +410,62 @@ impl<T: DeserializeOwned, D: DeserializeOwned> Wal<T, D> {
         Wal::new(dir.to_path_buf(), identity, lock).read_all(Access::Read)
     }
 
-    /// Replays all records in order, and merges them into one update. The entries accumulate, and
-    /// everything else comes from the latest record.
+    /// Reads the segments after the last one that is damaged or missing. If they have all entries,
+    /// we had no need for the others.
     fn read_all(&mut self, access: Access) -> io::Result<Option<LogUpdate<T, D>>> {
-        let mut latest: Option<Payload<T, D>> = None;
-        let mut entries = BTreeMap::new();
-        let mut last = 0;
-        self.segments.clear();
+        let mut replay = self.begin_replay();
+        let mut damage = None;
         for number in numbered_files(&self.dir, "segment")? {
-            let (mut segment, records) = self.read_segment(number, access)?;
-            for record in records {
-                let mut payload: Payload<T, D> = decode(&record, &segment.path)?;
-                last = last_index(&payload.update)?;
-                segment.max_index = segment.max_index.max(last);
-                // An update replaces all entries from `first` on, so drop those before we add its
-                // own.
-                entries.split_off(&payload.update.first);
-                entries.extend((payload.update.first..).zip(take(&mut payload.update.entries)));
-                latest = Some(payload);
+            if let Some(previous) = self.segments.back()
+                && number != self.next_record
+            {
+                damage = Some(corrupt(&previous.path, previous.end as usize));
+                replay = self.begin_replay();
             }
-            self.segments.push_back(segment);
+            match self.replay_segment(number, access, &mut replay) {
+                Err(error) if error.kind() == ErrorKind::InvalidData => {
+                    damage = Some(error);
+                    replay = self.begin_replay();
+                }
+                result => result?,
+            }
         }
+        self.finish_replay(replay).map_err(|error| damage.unwrap_or(error))
+    }
+
+    fn begin_replay(&mut self) -> Replay<T, D> {
+        self.segments.clear();
+        self.index = EntryIndex::default();
+        Replay { latest: None, entries: BTreeMap::new(), last: 0 }
+    }
+
+    fn replay_segment(
+        &mut self, number: u64, access: Access, replay: &mut Replay<T, D>,
+    ) -> io::Result<()> {
+        let mut segment = Segment::open(&self.dir, number, access)?;
+        self.next_record = number;
+        let mut start = 0;
+        for record in segment.read(self.owner)? {
+            let mut payload: Payload<T, D> = decode(&record.content, &segment.path)?;
+            let update = &mut payload.update;
+            replay.last = last_index(update)?;
+            segment.max_index = segment.max_index.max(replay.last);
+            let bytes = start..record.end as u64;
+            start = bytes.end;
+            self.add_to_index(update, Place { segment: number, record: self.next_record, bytes })?;
+            self.next_record += 1;
+            // An update replaces all entries from `first` on, and drops those up to its base.
+            replay.entries.split_off(&update.first);
+            replay.entries.extract_if(..=update.base.index, |_, _| true).for_each(drop);
+            replay.entries.extend((update.first..).zip(take(&mut update.entries)));
+            replay.latest = Some(payload);
+        }
+        self.push_segment(segment);
+        Ok(())
+    }
+
+    fn finish_replay(&mut self, replay: Replay<T, D>) -> io::Result<Option<LogUpdate<T, D>>> {
+        let Replay { latest, entries, last } = replay;
         // A snapshot is written just before its record, so a crash can leave it one record ahead of
         // the log. If it is further ahead, the records in between are lost.
         let snapshot = numbered_files(&self.dir, "snapshot")?.pop();

@@ -10,16 +10,18 @@
 //! snapshot that came with record N, and we only keep the latest.
 //!
 //! A torn write at the end of the log is discarded with a warning. That is safe because the write
-//! was interrupted by a crash, and so was never acknowledged. A corrupt record is an error. We
+//! was interrupted by a crash, and so was never acknowledged. A corrupt record is an error, unless
+//! the later segments have all that we need. We
 //! cannot detect that a log has lost its latest records, since it just looks like a shorter log.
 //! `docs/wal.md` in the repository has the details, and `docs/formats.md` describes every byte.
 //!
 //! # Modules
 //!
 //! `record` is the format of a record, `segment` is one file of records, and `log` is the sequence
-//! of segments. `identity` reads and writes the file of that name.
+//! of segments, in which `index` finds old entries. `identity` reads and writes the file of that name.
 
 pub(crate) mod identity;
+pub(crate) mod index;
 pub(crate) mod log;
 mod record;
 mod segment;

@@ -1,10 +1,11 @@
 //! A segment is one file of the log. It holds consecutive records, and is named after the first.
 
-use super::record::{RecordOwner, SECTOR, latest_record, read_record, record_length, write_record};
-use crate::storage::files::{corrupt, explain, open_patiently, sync_dir};
+use super::record::write_record;
+use super::record::{Record, RecordOwner, SECTOR, latest_record, read_record, record_length};
+use crate::storage::files::{corrupt, explain, open_patiently};
 use little_raft::Index;
 use little_raft_system::files;
-use little_raft_system::files::{Access, File};
+use little_raft_system::files::{Access, File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
@@ -17,7 +18,10 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) path: PathBuf,
-    file: File,
+    /// Only the newest segment is open.
+    file: Option<File>,
+    /// Identifies that file, whatever becomes of its name.
+    id: u128,
     /// The number of the segment's first record.
     pub(crate) first_record: u64,
     /// The highest log index that any of its records reaches. Once the log is compacted up to
@@ -41,8 +45,35 @@ impl Segment {
         let path = Segment::path(dir, first_record);
         let file = open_patiently(|| files().open(&path, access))
             .map_err(|error| explain(error, "open", &path))?;
-        let length = file.metadata()?.len;
-        Ok(Segment { path, file, first_record, max_index: 0, last_record_at: 0, end: 0, length })
+        let Metadata { len: length, id } = file.metadata()?;
+        let file = Some(file);
+        Ok(Segment {
+            path,
+            file,
+            id,
+            first_record,
+            max_index: 0,
+            last_record_at: 0,
+            end: 0,
+            length,
+        })
+    }
+
+    pub(crate) fn close(&mut self) {
+        self.file = None;
+    }
+
+    fn file(&mut self) -> io::Result<&mut File> {
+        self.file.as_mut().ok_or_else(|| io::Error::other("this segment is full"))
+    }
+
+    /// Whether somebody has deleted, replaced or shortened the file.
+    pub(crate) fn is_lost(&self) -> io::Result<bool> {
+        match files().metadata(&self.path) {
+            Ok(found) => Ok(found.id != self.id || found.len < self.length),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+            Err(error) => Err(explain(error, "find", &self.path)),
+        }
     }
 
     /// Renames a segment that we no longer need, so that new records can overwrite it. Its old
@@ -70,7 +101,7 @@ impl Segment {
     }
 
     /// Reads all records. Only the last one may be torn.
-    pub(crate) fn read(&mut self, owner: RecordOwner) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn read(&mut self, owner: RecordOwner) -> io::Result<Vec<Record>> {
         let bytes = files().read(&self.path).map_err(|error| explain(error, "read", &self.path))?;
         let mut records = Vec::new();
         let mut number = self.first_record;
@@ -79,9 +110,9 @@ impl Segment {
             let record = read_record(&bytes, end, owner, number);
             let record = record.map_err(|sector| sector.in_file(&self.path))?;
             let Some(record) = record else { break };
-            records.push(record.content);
             self.last_record_at = end as u64;
             end = record.end;
+            records.push(record);
             number += 1;
         }
         // Record `number` is missing or incomplete, and the rest of the file tells us why. We only
@@ -105,30 +136,26 @@ impl Segment {
     /// Prepares a segment that we have just read for appending.
     pub(crate) fn resume(&mut self) -> io::Result<()> {
         // Cut off any torn write. The next record gets the same number, so their sectors could mix.
-        self.file.set_len(self.end)?;
+        let Segment { end, last_record_at, .. } = *self;
+        self.file()?.set_len(end)?;
         self.length = self.end;
         // Write the last record again, because it may only exist in the page cache. If the previous
         // run's fsync failed, the kernel considers those pages clean, and another fsync would skip
         // them.
         let mut record = vec![0; (self.end - self.last_record_at) as usize];
-        self.file.seek(SeekFrom::Start(self.last_record_at))?;
-        self.file.read_exact(&mut record)?;
+        self.file()?.seek(SeekFrom::Start(last_record_at))?;
+        self.file()?.read_exact(&mut record)?;
         self.write(self.last_record_at, &record, 0)?;
-        self.file.sync_all()
+        self.file()?.sync_all()
     }
 
     /// Writes `bytes` at `offset`, followed by `zeros` zero bytes, and fsyncs the file.
     fn write(&mut self, offset: u64, bytes: &[u8], zeros: u64) -> io::Result<()> {
-        self.file.seek(SeekFrom::Start(offset))?;
-        self.file.write_all(bytes)?;
+        self.file()?.seek(SeekFrom::Start(offset))?;
+        self.file()?.write_all(bytes)?;
         for written in (0..zeros as usize).step_by(ZEROS.len()) {
-            self.file.write_all(&ZEROS[..ZEROS.len().min(zeros as usize - written)])?;
+            self.file()?.write_all(&ZEROS[..ZEROS.len().min(zeros as usize - written)])?;
         }
-        self.file.sync_data()
-    }
-
-    pub(crate) fn delete(self, dir: &Path) -> io::Result<()> {
-        files().remove_file(&self.path).map_err(|error| explain(error, "delete", &self.path))?;
-        sync_dir(dir)
+        self.file()?.sync_data()
     }
 }

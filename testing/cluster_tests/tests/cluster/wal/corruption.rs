@@ -27,6 +27,11 @@ fn one_wrong_bit_in_a_record_is_an_error_with_its_offset() {
             corrupt.get_mut(name).expect("a file")[offset] ^= 1 << (offset % 8);
             write_files(dir.path(), &corrupt);
             let loaded = load(dir.path());
+            // All entries of this segment are compacted.
+            if name == "000000000001.segment" {
+                assert_eq!(loaded.expect("loaded"), persisted_after(9));
+                continue;
+            }
             let Err(error) = loaded else { panic!("byte {offset} of {name} is wrong: {loaded:?}") };
             let error = error.to_string();
             let sector = offset / SECTOR * SECTOR;

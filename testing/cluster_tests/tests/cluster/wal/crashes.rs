@@ -45,19 +45,24 @@ impl CrashStates {
         }
     }
 
-    /// Then old segments are deleted, and the last one of them becomes the next segment.
+    /// Then the next segment is begun, in the file of the oldest if that is no longer needed. Any
+    /// others are only deleted after the record.
     fn change_segments(&mut self, after: &Files) {
-        let mut unused = Vec::new();
-        for (name, content) in self.files.clone() {
-            if name.ends_with(".segment") && !after.contains_key(&name) {
-                self.states.push(self.files.clone());
-                self.files.remove(&name);
-                unused = content;
-                self.reuses_segment = true;
-            }
-        }
+        self.states.push(self.files.clone());
         let (name, _) = last_segment(after);
-        self.files.entry(name.to_owned()).or_insert(unused);
+        if self.files.contains_key(name) {
+            return;
+        }
+        let oldest = self.files.keys().find(|it| it.ends_with(".segment")).expect("a segment");
+        let mut without_it = self.files.clone();
+        let content = without_it.remove(oldest).expect("a file");
+        let dir = new_dir();
+        write_files(dir.path(), &without_it);
+        self.reuses_segment = !after.contains_key(oldest) && load(dir.path()).is_ok();
+        if self.reuses_segment {
+            self.files = without_it;
+        }
+        self.files.insert(name.to_owned(), if self.reuses_segment { content } else { Vec::new() });
         self.states.push(self.files.clone());
     }
 

@@ -1,0 +1,150 @@
+//! Remembers where the entries are in the segments, so that we can read them after a compaction.
+
+use little_raft::{Index, LogId};
+use std::collections::VecDeque;
+use std::ops::Range;
+
+/// Small records share an [`Extent`] up to this size, which keeps the index at 2 % of the log.
+const EXTENT_BYTES: u64 = 4 << 10;
+
+/// Its extents are in order, have no gaps between them, and end with the log.
+#[derive(Debug, Default)]
+pub(super) struct EntryIndex {
+    extents: VecDeque<Extent>,
+    /// The last entry that the log has dropped.
+    base: LogId,
+    /// The base with which the log has begun, or that a leader's snapshot has given it.
+    origin: LogId,
+    /// The sizes of all records that we have been told of.
+    total: Sizes,
+}
+
+/// Consecutive records of one segment.
+#[derive(Clone, Debug)]
+pub(super) struct Extent {
+    /// Those of their entries that no later record has replaced. There is at least one.
+    pub(super) entries: Range<Index>,
+    pub(super) place: Place,
+    before: Sizes,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Place {
+    /// The numbers of the segment, and of the first record.
+    pub(super) segment: u64,
+    pub(super) record: u64,
+    pub(super) bytes: Range<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Sizes {
+    on_disk: u64,
+    on_wire: u64,
+}
+
+/// Which compacted entries a log keeps. By default, none.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Retention {
+    /// Every member has the log up to here.
+    pub(crate) after: Index,
+    pub(crate) max_bytes: u64,
+}
+
+impl Retention {
+    /// We cannot keep less than an extent.
+    pub(super) fn has_room(self) -> bool {
+        self.max_bytes >= EXTENT_BYTES
+    }
+}
+
+impl EntryIndex {
+    /// Adds a record. Its entries would take `on_wire` bytes in a message.
+    pub(super) fn on_record(
+        &mut self, base: LogId, entries: Range<Index>, place: Place, on_wire: u64,
+    ) {
+        // If a snapshot has replaced the log, our earlier entries may not even have been committed.
+        if base != self.base && entries.start == base.index + 1 {
+            self.extents.clear();
+            self.origin = base;
+        }
+        self.base = base;
+        let continues = self.extents.back().is_some_and(|it| it.is_followed_by(&entries, &place));
+        self.extents.truncate(self.extents.partition_point(|it| it.entries.start < entries.start));
+        let before = self.total;
+        self.total.on_disk += place.bytes.end - place.bytes.start;
+        self.total.on_wire += on_wire;
+        if let Some(last) = self.extents.back_mut() {
+            if continues {
+                last.entries.end = entries.end;
+                last.place.bytes.end = place.bytes.end;
+                return;
+            }
+            last.entries.end = last.entries.end.min(entries.start);
+        }
+        if !entries.is_empty() {
+            self.extents.push_back(Extent { entries, place, before });
+        }
+    }
+
+    /// Forgets the compacted entries that nobody needs, or that take too much space.
+    pub(super) fn trim(&mut self, retention: Retention) {
+        while let Some(oldest) = self.extents.front()
+            && oldest.entries.end <= self.base.index
+            && (oldest.entries.end <= retention.after
+                || self.compacted_bytes() > retention.max_bytes)
+        {
+            self.extents.pop_front();
+        }
+    }
+
+    /// Forgets all compacted entries, because some could not be read.
+    pub(super) fn forget_compacted(&mut self) {
+        self.extents.retain(|extent| extent.entries.start > self.base.index);
+    }
+
+    pub(super) fn forget_segment(&mut self, number: u64) {
+        while self.needs_segment(number) {
+            self.extents.pop_front();
+        }
+    }
+
+    fn compacted_bytes(&self) -> u64 {
+        self.sizes_before(self.base.index).on_disk - self.sizes_before(0).on_disk
+    }
+
+    fn sizes_before(&self, index: Index) -> Sizes {
+        self.extents_from(index).next().map_or(self.total, |extent| extent.before)
+    }
+
+    /// About how many bytes it takes to send the entries after an index.
+    pub(super) fn bytes_after(&self, index: Index) -> u64 {
+        self.total.on_wire - self.sizes_before(index.saturating_add(1)).on_wire
+    }
+
+    /// The extent with this entry, and all later ones.
+    pub(super) fn extents_from(&self, index: Index) -> impl Iterator<Item = &Extent> {
+        self.extents.range(self.extents.partition_point(|it| it.entries.end <= index)..)
+    }
+
+    /// We know the term of the entry at this index, and have all entries after it.
+    pub(super) fn start(&self) -> Option<Index> {
+        let first = self.extents.front()?.entries.start;
+        Some(if first == self.origin.index + 1 { self.origin.index } else { first })
+    }
+
+    pub(super) fn origin(&self) -> LogId {
+        self.origin
+    }
+
+    pub(super) fn needs_segment(&self, number: u64) -> bool {
+        self.extents.front().is_some_and(|oldest| oldest.place.segment <= number)
+    }
+}
+
+impl Extent {
+    fn is_followed_by(&self, entries: &Range<Index>, place: &Place) -> bool {
+        self.entries.end == entries.start
+            && (self.place.segment, self.place.bytes.end) == (place.segment, place.bytes.start)
+            && place.bytes.end - self.place.bytes.start <= EXTENT_BYTES
+    }
+}
