@@ -18,7 +18,7 @@ use crate::os::{self, disk, network};
 use crate::program::{CLUSTER, group_dir};
 use crate::replicas::{self, ReplicaDir};
 use crate::rules::{self, QUORUM_RECOVERY, demand};
-use crate::scenario::{DATA, GroupID, STRANGER, group_name, scenario};
+use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use little_raft::LogId;
 use little_raft_cluster::backup::Recovery;
 use little_raft_cluster::error::NotMemberReason;
@@ -78,6 +78,7 @@ pub(crate) fn begin_recovery_from(machines: Vec<MachineID>, group: GroupID) {
     let committed = logs::with(group, |logs| logs.last_committed());
     let (volume, dirs) = gather(&machines, group, Volume::after_power_cut);
     let applied = history::with(group, |history| history.applied);
+    let must_succeed = are_healthy_quorum(&machines, group);
     run_on_spare(move || {
         disk::with(machine(), |disk| disk.volume = volume);
         match for_release!(true, recover(&dirs, group, Recovery::from_quorum())) {
@@ -90,10 +91,20 @@ pub(crate) fn begin_recovery_from(machines: Vec<MachineID>, group: GroupID) {
                 let is_too_few =
                     matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound);
                 let may_lack_stores = logs::with(group, |logs| logs.has_lost_a_store);
-                check!(is_too_few || may_lack_stores, DURABLE, "{error}");
+                check!((is_too_few && !must_succeed) || may_lack_stores, DURABLE, "{error}");
             }
         }
     });
+}
+
+fn are_healthy_quorum(machines: &[MachineID], group: GroupID) -> bool {
+    let dirs = Vec::from_iter(machines.iter().map(|machine| replicas::dir(group, *machine)));
+    let is_given = |id| dirs.iter().any(|dir| dir.id == Some(id));
+    let memberships = logs::with(group, |logs| logs.possible_memberships());
+    !is_stormy()
+        && dirs.iter().all(|dir| dir.is_initialized && !dir.is_rotten && !dir.is_rolled_back)
+        && !memberships.is_empty()
+        && memberships.iter().all(|membership| membership.reached_by_quorum(is_given))
 }
 
 /// Recovers the first group from copies of all disks. `None` unless they name a fatal command.
@@ -134,6 +145,9 @@ fn recover<S: Release>(
     dirs: &[String], group: GroupID, recovery: Recovery,
 ) -> io::Result<(Summary, LogId)> {
     let recovered = S::recover(dirs, group, recovery, true)?;
+    let is_from_trial =
+        recovered.state.is_rotten() && scenario().situation == Some(Situation::BadRelease);
+    check!(!is_from_trial, FOLLOWS_LOG, "we recover what a rejected release has computed");
     Ok((recovered.state.summary(), recovered.last))
 }
 

@@ -57,6 +57,7 @@ pub(crate) trait AnyClient {
     fn read_one(&self) -> bool;
 
     fn read_locally(&self);
+    fn is_rotten(&self) -> bool;
 
     fn take_snapshot(&self);
 
@@ -406,6 +407,10 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn read_locally(&self) {
         let _ = self.read_stale(0);
+    }
+
+    fn is_rotten(&self) -> bool {
+        self.handle.read_stale(S::is_rotten) == Ok(true)
     }
 
     fn take_snapshot(&self) {

@@ -1,7 +1,7 @@
 //! The ledger as a [`Store`]. It does all that the trait allows: it takes its time, fails halfway,
 //! becomes durable when it likes, and leaves nonsense on its disk while it loads a snapshot.
 
-use crate::history::{self, FOLLOWS_LOG, Summary};
+use crate::history::{self, CommandID, FOLLOWS_LOG, Summary};
 use crate::ledger::{Item, Ledger, New, NewCommand, Release, dawdle};
 use crate::logs;
 use crate::moments::{self, Moment};
@@ -40,6 +40,8 @@ macro_rules! for_release {
 pub(crate) use for_release;
 
 thread_local! {
+    /// The old release cannot read the commands before this one.
+    pub(crate) static RETIRED_BEFORE: Cell<Option<CommandID>> = const { Cell::new(None) };
     /// How long each commit takes, apart from its fsyncs.
     pub(crate) static COMMIT_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
@@ -107,6 +109,12 @@ impl Database {
         if !self.is_new && !matches!(command, NewCommand::Add { bonus: 0, .. }) {
             return Err(outdated("it has a bonus"));
         }
+        let (NewCommand::Add { item, .. } | NewCommand::Reward { item }) = &command;
+        let is_retired = !self.is_new && Some(item.id) < RETIRED_BEFORE.get();
+        if is_retired && scenario().machines().contains(&machine()) {
+            count("retired commands");
+            return Err(outdated("it is retired"));
+        }
         self.fail_if_doomed()?;
         Ok(State::apply(&mut self.state, command))
     }
@@ -173,6 +181,7 @@ impl Store for Database {
     }
 
     fn digest(&self) -> StoreResult<Option<u64>> {
+        dawdle();
         Ok(Some(mix(self.state.summary().hash, self.state.rotten_on().unwrap_or(0) as u64)))
     }
 }
@@ -196,6 +205,10 @@ impl Release for Database {
 
     fn summary(&self) -> Summary {
         self.state.summary()
+    }
+
+    fn is_rotten(&self) -> bool {
+        self.state.is_rotten()
     }
 
     fn read_backup(file: &str, group: GroupID, is_new: bool) -> io::Result<Database> {

@@ -3,26 +3,27 @@
 
 use crate::database::store_dir;
 use crate::history::MISTAKES;
+use crate::ledger::SLOW_ON;
+use crate::members::Change;
 use crate::os::dice::{self, chance};
 use crate::os::disk::{self, Call};
 use crate::os::network;
 use crate::os::scheduler::{self, MachineID, Time, check, count, now};
 use crate::scenario::{DATA, scenario};
 use crate::service::{expect, expect_repair, expect_service};
-use crate::situations::{
-    SPARE, add_spare, any_follower, keep_writing, leader_of, make_leader_of_all,
-};
-use crate::situations::{millis, seconds, throttle_links_to_spare, time_of, time_of_write};
+use crate::situations::time_of_write;
+use crate::situations::{SPARE, add_spare, any_follower, keep_writing, leader_of};
+use crate::situations::{make_leader_of_all, millis, seconds, throttle_links_to_spare, time_of};
 use crate::stories::{expect_fenced, rot, switch_off, switch_on};
-use crate::{audit, logs, program, replicas, rules};
+use crate::{audit, logs, os, program, replicas, rules};
 use little_raft_cluster::error::FenceReason;
-use little_raft_testkit::engine::faults::trap;
+use little_raft_testkit::engine::faults::{trap, trap_anywhere};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 /// A log reaches back to the snapshot before the latest, so this takes two.
-fn compact(machines: &[MachineID]) {
+pub(crate) fn compact(machines: &[MachineID]) {
     for &machine in machines.iter().chain(machines) {
         time_of_write(machine);
         program::ask(machine, 0, |client| client.take_snapshot());
@@ -42,12 +43,25 @@ fn cut(from: MachineID, to: MachineID, until: Time) {
     });
 }
 
+/// In some runs, connections with packets in flight keep breaking for the next few seconds.
+pub(crate) fn lose_packets_now_and_then() {
+    if chance(0.4) {
+        network::with(|wires| wires.latency = millis(15));
+        scheduler::spawn("nemesis", || {
+            for _ in 0..60 {
+                scheduler::sleep(millis(dice::within(20..200)));
+                network::with(|wires| wires.reset_some(dice::within(1..=3)));
+            }
+        });
+    }
+}
+
 fn begin_write(machine: MachineID) {
     program::call(machine, 0, "client", |client| _ = client.write_one());
     scheduler::sleep(millis(10));
 }
 
-fn wait_until_caught_up(machine: MachineID) {
+pub(crate) fn wait_until_caught_up(machine: MachineID) {
     time_of(machine, 0, |client| client.read_one());
 }
 
@@ -93,6 +107,8 @@ pub(crate) fn dispute() {
 /// The leader diverges, and a new member needs its snapshot before any routine check.
 pub(crate) fn diverged_leader() {
     make_leader_of_all(1);
+    // It may have passed an earlier round.
+    scheduler::sleep(seconds(dice::one_of([0, 6])));
     rot(1);
     compact(&[1]);
     add_spare(0);
@@ -251,5 +267,86 @@ pub(crate) fn lost_files() {
             time_of(victim, 0, |client| client.passes_probe());
         }
         audit::begin(victim);
+    }
+}
+
+pub(crate) fn diverged_follower() {
+    compact(&[leader_of(0)]);
+    time_of_write(1);
+    let victim = dice::one_of([SPARE, any_follower()]);
+    if victim == SPARE {
+        add_spare(0);
+    } else if chance(0.5) {
+        switch_off(victim);
+        switch_on(victim);
+    }
+    lose_packets_now_and_then();
+    SLOW_ON.set(dice::maybe(Some(victim), 0.5));
+    rot(victim);
+    if chance(0.3) {
+        make_leader_of_all(dice::any((1..=3).filter(|it| *it != victim)).expect("two are left"));
+    }
+    expect_fenced(&[victim].into(), FenceReason::Diverged);
+}
+
+/// The leader stays in office, so no election can hide that a catch-up is stuck.
+pub(crate) fn troubled_catch_ups() {
+    throttle_links_to_spare(Duration::ZERO, millis(50));
+    add_spare(0);
+    wait_until_caught_up(SPARE);
+    for _ in 0..3 {
+        switch_off(SPARE);
+        let leader = leader_of(0);
+        time_of_write(leader);
+        if chance(0.4) {
+            // This leaves entries in its segments that were never committed.
+            let follower = any_follower();
+            let end = now() + seconds(3);
+            scenario().machines().for_each(|other| cut(leader, other, end));
+            (0..3).for_each(|_| begin_write(leader));
+            time_of_write(follower);
+            scheduler::sleep_until(end);
+            make_leader_of_all(leader);
+        }
+        compact(&[leader]);
+        if chance(0.2) {
+            switch_off(leader);
+            switch_on(leader);
+            wait_until_caught_up(leader);
+            make_leader_of_all(leader);
+        }
+        switch_on(SPARE);
+        disturb_catch_up(leader);
+        wait_until_caught_up(SPARE);
+    }
+}
+
+fn disturb_catch_up(leader: MachineID) {
+    let trouble = dice::within(0..4);
+    for _ in 0..dice::within(4..12) {
+        match trouble {
+            0 => disk::with(leader, |disk| disk.low_until = now() + millis(200)),
+            1 => compact(&[leader]),
+            2 if chance(0.3) => trap_anywhere(SPARE, || os::cut_power(SPARE)),
+            _ if chance(0.5) => network::with(|wires| wires.reset_some(SPARE)),
+            _ => {}
+        }
+        scheduler::sleep(millis(dice::within(50..400)));
+    }
+}
+
+/// Machine 4 replaces machine 1, and then only machines 3 and 4 get the latest writes.
+pub(crate) fn changed_quorum() {
+    make_leader_of_all(3);
+    compact(&dice::sample(1..=3, 0.3));
+    program::ask(3, 0, |client| client.change(&Change::Add(SPARE)));
+    switch_off(1);
+    program::ask(3, 0, |client| client.change(&Change::Remove(1)));
+    wait_until_caught_up(2);
+    switch_off(2);
+    time_of_write(3);
+    compact(&dice::sample([3, SPARE], 0.3));
+    for machines in [vec![1, 2], vec![2], vec![SPARE, 2], vec![1, 2, 3], vec![3, SPARE]] {
+        audit::begin_recovery_from(machines, 0);
     }
 }

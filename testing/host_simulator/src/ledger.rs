@@ -20,6 +20,8 @@ thread_local! {
     pub(crate) static ROTS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which commands hang, until this is reset.
     pub(crate) static HANGS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// The machine on which every command, clone and digest takes a while.
+    pub(crate) static SLOW_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// This command and all later ones kill the process that applies them.
     pub(crate) static FATAL_FROM: Cell<Option<CommandID>> = const { Cell::new(None) };
 }
@@ -37,6 +39,8 @@ pub(crate) trait Release: little_raft_cluster::Store<Outcome = Summary> + Sized 
     fn command(item: Item, bonus: u64) -> Self::Command;
 
     fn summary(&self) -> Summary;
+
+    fn is_rotten(&self) -> bool;
 
     fn read_backup(file: &str, group: GroupID, is_new: bool) -> io::Result<Self>;
 
@@ -97,6 +101,9 @@ fn is_zero(number: &u64) -> bool {
 
 /// Now and then, takes longer than a time slice or even an election timeout.
 pub(crate) fn dawdle() {
+    if SLOW_ON.get() == Some(machine()) {
+        scheduler::sleep(scenario().config.heartbeat_interval / 2);
+    }
     if dice::chance(scenario().slow_code) && is_stormy() {
         count("slow applies, reads and clones");
         scheduler::sleep(dice::up_to(dice::up_to(8 * scenario().election_timeout())));
@@ -225,6 +232,10 @@ impl Release for Old {
         self.ledger.summary(0)
     }
 
+    fn is_rotten(&self) -> bool {
+        self.ledger.rotten_on.is_some()
+    }
+
     fn read_backup(file: &str, _: GroupID, _: bool) -> io::Result<Old> {
         backup::read(file)
     }
@@ -271,6 +282,10 @@ impl Release for New {
 
     fn summary(&self) -> Summary {
         self.ledger.summary(self.bonuses)
+    }
+
+    fn is_rotten(&self) -> bool {
+        self.rotten_on().is_some()
     }
 
     fn read_backup(file: &str, _: GroupID, _: bool) -> io::Result<New> {

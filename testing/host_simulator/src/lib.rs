@@ -46,7 +46,7 @@
 // 4. `replica_loop` looks at the cores, and `traffic` records their messages.
 // 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, often at the `moments` that hurt most.
 //    `service` demands a recovery,
-//    `stories`, `situations` and `laggards` make more trouble, and `phases` directs them all.
+//    `stories`, `situations`, `laggards` and `rollouts` make more, and `phases` directs them all.
 // 6. `services` stand apart from all that, and only use the testkit's public API.
 mod audit;
 mod bootstrap;
@@ -65,6 +65,7 @@ mod phases;
 mod program;
 mod replica_loop;
 mod replicas;
+mod rollouts;
 mod rules;
 mod scenario;
 mod service;

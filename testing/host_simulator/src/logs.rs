@@ -35,7 +35,7 @@ pub(crate) struct Logs {
     pub(crate) persisted: BTreeMap<MachineID, Persisted>,
     /// How many commands each machine's store had when it was opened, if it keeps its position.
     pub(crate) in_store: BTreeMap<MachineID, usize>,
-    /// Whether we have deleted a store, and with it what its checkpoint promised.
+    /// Whether a store was deleted, spoilt by a trial, or left behind by its log.
     pub(crate) has_lost_a_store: bool,
     /// How many snapshots each machine has got from a leader.
     pub(crate) installs: BTreeMap<MachineID, usize>,

@@ -6,18 +6,14 @@
 //!    So some runs go on with a minority that stays faulty for good. Others end with one of the
 //!    `stories`, or skip the faults and play one of the `situations`.
 
-use crate::members;
 use crate::nemesis::{self, inject};
 use crate::os::dice::{self, chance, one_of};
 use crate::os::scheduler::{self, NEVER, count, trace};
 use crate::os::{self, disk, network};
-use crate::scenario::Situation;
-use crate::scenario::{Fault, scenario};
+use crate::scenario::{Fault, Situation, scenario};
 use crate::service::{expect_repair, expect_service, is_lost};
-use crate::{
-    audit, bootstrap, laggards, logs, mistakes, moments, operator, program, replicas, situations,
-    stories,
-};
+use crate::{audit, bootstrap, laggards, logs, members, mistakes, moments, operator, program};
+use crate::{replicas, rollouts, situations, stories};
 use little_raft_cluster::config::Joining;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -179,6 +175,12 @@ fn play(situation: Situation) {
         Situation::SnapshotStorm => situations::snapshot_storm(),
         Situation::RollingRestart | Situation::LargeRollingRestart => situations::rolling_restart(),
         Situation::DivergedLeader => laggards::diverged_leader(),
+        Situation::DivergedFollower => laggards::diverged_follower(),
+        Situation::TroubledCatchUps => laggards::troubled_catch_ups(),
+        Situation::ChangedQuorum => laggards::changed_quorum(),
+        Situation::LaggardOnTrial => rollouts::laggard_on_trial(),
+        Situation::BadRelease => rollouts::bad_release(),
+        Situation::RetiredCommands => rollouts::retired_commands(),
         Situation::Dispute => laggards::dispute(),
         Situation::UnwitnessedDivergence => laggards::unwitnessed_divergence(),
         Situation::RelayedSnapshot => laggards::relayed_snapshot(),

@@ -13,9 +13,10 @@ use crate::moments::{self, Moment};
 use crate::os::scheduler;
 use crate::os::scheduler::{MachineID, ProcessID, Time, check, count, is_alive, machine, now};
 use crate::replicas::{self, machine_of};
-use crate::scenario::{Fault, GroupID, scenario};
+use crate::scenario::{GroupID, scenario};
 use little_raft::{Body, Index, LogId, Membership, ReplicaID, Snapshot, Term};
 use little_raft_cluster::check::{CheckResult, Reference, Trust};
+use little_raft_cluster::health::ReleaseID;
 use little_raft_cluster::{SnapshotData, Transition};
 use little_raft_codec::structure::mix_bytes;
 use little_raft_system::simulator::{Action, Observation, RequestID};
@@ -78,6 +79,7 @@ pub(crate) struct Evidence {
     /// Where any log on a disk has ever ended.
     log_ends: BTreeSet<LogId>,
     reads: BTreeSet<RequestID>,
+    rejected: BTreeSet<ReleaseID>,
     /// For each replica, when the newest of its read requests that were granted reached the leader.
     granted: BTreeMap<ReplicaID, Time>,
     /// The digests that were computed after each index.
@@ -193,6 +195,9 @@ impl Evidence {
             let previous = self.own().snapshot;
             self.own().snapshot = previous.max(snapshot.last());
             if snapshot.last() == update.base && previous.index > 0 {
+                if snapshot.data.is_checkpoint() {
+                    logs::with(self.group, |logs| logs.has_lost_a_store = true);
+                }
                 moments::report(Moment::SnapshotReplacesLog, self.group);
             }
         }
@@ -290,7 +295,7 @@ impl Evidence {
         let state = logs.state_after(snapshot.last()).unwrap_or_default();
         let found = self.snapshots.get(&(snapshot.data.checksum, state.hash));
         // Only a leader on trial may send one.
-        let may_lack_data = rule == STORED || scenario().faults.contains(&Fault::OtherRelease);
+        let may_lack_data = rule == STORED || scenario().has_rollouts();
         let is_checkpoint = may_lack_data && snapshot.data.is_checkpoint();
         let is_right = logs.is_committed(snapshot.last()) && (found.is_some() || is_checkpoint);
         demand!(is_right, rule, "{snapshot:?} is not a committed {state:?}");
@@ -333,7 +338,10 @@ impl Evidence {
     fn check_result(&mut self, logs: &Logs, id: LogId, result: &CheckResult) {
         let reports = &*self.reports.entry(result.round).or_default();
         let differ = reports.iter().any(|(_, one)| reports.iter().any(|(_, other)| one != other));
-        if result.is_disputed || !result.rejected.is_empty() {
+        // A release stays rejected after the replica that has differed is gone.
+        let is_newly_rejected = result.rejected.iter().any(|it| !self.rejected.contains(it));
+        self.rejected.extend(&result.rejected);
+        if result.is_disputed || is_newly_rejected {
             demand!(differ, DISPUTE, "nobody has differed in {result:?}");
         }
         if let Some(Reference { digest, trust: Trust::Confirmed, .. }) = result.reference {

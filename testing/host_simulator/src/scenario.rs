@@ -81,6 +81,18 @@ pub enum Situation {
     UnwitnessedDivergence,
     /// A leader that has diverged is outvoted before a new member gets its snapshot.
     DivergedLeader,
+    /// A follower diverges, and is fenced even if it is new, slow or has just restarted.
+    DivergedFollower,
+    /// A learner catches up again and again, and something goes wrong each time.
+    TroubledCatchUps,
+    /// The quorum needs a voter that only a leader on trial could send a snapshot to.
+    LaggardOnTrial,
+    /// A release on trial changes some states. Neither `recover` nor a rollback keeps that.
+    BadRelease,
+    /// A release cannot read the commands in the log, and is rolled out all the same.
+    RetiredCommands,
+    /// The voters change, and `recover` knows which directories are a quorum now.
+    ChangedQuorum,
     /// A voter installs a snapshot, is elected, and serves another replica that is behind.
     RelayedSnapshot,
     /// A deposed leader has the longest log. `recover` passes it over, and a snapshot replaces it.
@@ -216,7 +228,22 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
     // These are cheap, and reach rules that little else does.
-    let drawn = drawn.or(maybe(any([Dispute, RelayedSnapshot, ConflictingLogs, LostFiles]), 0.1));
+    let cheap = [
+        Dispute,
+        DivergedLeader,
+        DivergedFollower,
+        RelayedSnapshot,
+        TroubledCatchUps,
+        ConflictingLogs,
+        ChangedQuorum,
+        LostFiles,
+        DeletedStores,
+        LaggardOnTrial,
+        BadRelease,
+        RetiredCommands,
+        FatalCommand,
+    ];
+    let drawn = drawn.or(maybe(any(cheap), if is_recorded { 0.1 } else { 0.4 }));
     // The specification knows of no disk that goes back.
     let drawn = drawn.filter(|it| !is_recorded || *it != RolledBackDisk);
     if let Some(situation) = situation.or(drawn) {
@@ -359,7 +386,23 @@ impl Scenario {
             Situation::HungLeaderStore => {
                 self.kind = one_of([Kind::PlainStore, Kind::DurableStore])
             }
-            Situation::CorruptSnapshot | Situation::DivergedLeader => self.spares = 1,
+            Situation::CorruptSnapshot
+            | Situation::DivergedLeader
+            | Situation::DivergedFollower
+            | Situation::ChangedQuorum => self.spares = 1,
+            Situation::TroubledCatchUps => {
+                self.spares = 1;
+                self.small_limits = one_of([0.0, 0.5]);
+                self.state_bytes = one_of([700, 3000]);
+                self.command_bytes = one_of([0, 300]);
+                self.config.catch_up_bytes = one_of([0, 1 << 20]);
+            }
+            Situation::LaggardOnTrial => {
+                self.kind = Kind::DurableStore;
+                self.config.catch_up_bytes = 0;
+            }
+            Situation::BadRelease => self.kind = one_of([self.kind, Kind::DurableStore]),
+            Situation::RetiredCommands => self.kind = Kind::PlainStore,
             Situation::SlowCommits | Situation::DeletedStores => self.kind = Kind::DurableStore,
             Situation::ForeignStore => {
                 self.kind = Kind::DurableStore;
@@ -370,6 +413,11 @@ impl Scenario {
             Situation::LargeRollingRestart => self.groups = 100,
             _ => {}
         }
+    }
+
+    pub(crate) fn has_rollouts(&self) -> bool {
+        self.faults.contains(&Fault::OtherRelease)
+            || self.situation == Some(Situation::LaggardOnTrial)
     }
 
     pub(crate) fn machines(&self) -> RangeInclusive<MachineID> {

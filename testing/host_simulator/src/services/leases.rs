@@ -7,13 +7,13 @@
 use super::choice;
 use crate::os::machines::BEGINNING;
 use crate::os::scheduler::{Report, count};
-use little_raft_methods::yield_to_writes;
-use little_raft_methods::{
-    Call, CallError, Replicated, StoreResult, now, replicated, term, version,
-};
-use little_raft_testkit::{elapsed, outside, random, simulate_methods, unique_id};
+use little_raft_methods::{Call, CallError, Replicated, StoreResult, now, replicated, term};
+use little_raft_methods::{version, yield_to_writes};
+use little_raft_testkit::engine::settings::settings;
+use little_raft_testkit::{elapsed, outside, random, simulate_methods, sleep, unique_id};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::replace;
 use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -39,7 +39,10 @@ struct Leases {
 
 impl Leases {
     fn on_write(&mut self) {
-        assert!(self.latest_time <= Some(now()), "the time has gone back");
+        if self.latest_time > Some(now()) {
+            assert!(outside(|it: &mut Callers| it.has_asked_for_reset), "the time has gone back");
+            self.ends.clear();
+        }
         assert!(self.latest_term <= term(), "the term has gone back");
         self.latest_time = Some(now());
         self.latest_term = term();
@@ -122,6 +125,12 @@ impl New {
         Grant { number: self.leases.granted.len(), at: now() }
     }
 
+    /// Returns the time at which it has run.
+    pub fn touch(&mut self, _argument: u64) -> SystemTime {
+        self.leases.on_write();
+        now()
+    }
+
     pub fn forget_review(&mut self) {
         assert_eq!(version(), 2, "a new method has run before its migration");
         self.reviewed_at = None;
@@ -153,7 +162,13 @@ impl New {
 
     fn migrate(&mut self, _version: u32) -> StoreResult<()> {
         count("migrations");
+        self.leases.on_write();
         self.leases.fees *= 100;
+        // The first run is always a trial.
+        let is_first = !outside(|it: &mut Callers| replace(&mut it.has_seen_migration, true));
+        if is_first && self.leases.granted.len() % 2 == 1 {
+            return Err("the first attempt fails".into());
+        }
         Ok(())
     }
 }
@@ -165,6 +180,9 @@ struct Callers {
     keyed: BTreeMap<u64, Option<Grant>>,
     refused: Vec<u64>,
     highest: usize,
+    has_seen_migration: bool,
+    has_asked_for_reset: bool,
+    has_checked_reset: bool,
 }
 
 /// The calls that both releases have.
@@ -253,6 +271,43 @@ fn call_new_methods(node: &Replicated<New>) {
     }
 }
 
+/// Repeats a call at about the time when its key expires, perhaps with another argument.
+fn use_short_key(node: &Replicated<New>) {
+    const LIFETIME: Duration = Duration::from_secs(2);
+    let client = node.client().with_key(&unique_id().to_string(), LIFETIME);
+    let Ok(first) = client.touch(0).wait() else { return };
+    sleep(Duration::from_millis(random(0..3000)));
+    let Ok(before) = node.client().touch(0).wait() else { return };
+    let argument = random(0..2);
+    let second = client.touch(argument).wait();
+    if outside(|it: &mut Callers| it.has_asked_for_reset) {
+        return;
+    }
+    match second {
+        Ok(second) if second == first => {
+            assert!(argument == 0 && before < first + LIFETIME, "a key has lasted too long")
+        }
+        Ok(second) => assert!(second >= first + LIFETIME, "a key was forgotten early"),
+        Err(error) => assert!(error != CallError::KeyInUse || argument == 1),
+    }
+}
+
+/// Once all clocks are right again, sets the time back. That must not cost any key.
+fn reset_time(node: &Replicated<New>) -> Result<(), CallError> {
+    if elapsed() < settings().faults_end + Duration::from_secs(6) {
+        return Ok(());
+    }
+    let client = node.client().with_key(&unique_id().to_string(), Duration::from_secs(30));
+    let first = client.touch(0).wait()?;
+    outside(|it: &mut Callers| it.has_asked_for_reset = true);
+    node.reset_time().wait()?;
+    let time = node.client().touch(0).wait()?;
+    assert!(time < true_time() + Duration::from_secs(10), "the time was not set back");
+    assert_eq!(client.touch(0).wait()?, first, "a reset of the time has cost a key");
+    outside(|it: &mut Callers| it.has_checked_reset = true);
+    Ok(())
+}
+
 /// The seed also chooses the clocks, the size of the group, and whether there is an upgrade.
 pub(super) fn run(seed: u64, is_traced: bool) -> Report {
     let voters = [1, 3, 3, 3, 3, 5][choice(seed, "voters", 6)];
@@ -264,6 +319,7 @@ pub(super) fn run(seed: u64, is_traced: bool) -> Report {
     let mut simulation = simulate_methods::<New>()
         .client(move |node| call(node, wrong_clocks))
         .client(call_new_methods)
+        .client(use_short_key)
         .invariant(|state| state.leases.check())
         .eventually(|state| assert!(state.leases.ends.is_empty(), "a lease does not end"));
     if choice(seed, "upgrade", 2) == 0 {
@@ -271,6 +327,10 @@ pub(super) fn run(seed: u64, is_traced: bool) -> Report {
             .client(move |node| call(node, wrong_clocks))
             .invariant(|state| state.leases.check())
             .upgrade_to(simulation);
+    } else if wrong_clocks == WrongClocks::All {
+        simulation = simulation
+            .task(|node| _ = reset_time(node))
+            .eventually(|_| assert!(outside(|it: &mut Callers| it.has_checked_reset)));
     }
     let learners = usize::from(choice(seed, "learners", 5) == 0);
     simulation.voters(voters).learners(learners).wrong_clocks(wrong_count).report(seed, is_traced)

@@ -261,3 +261,25 @@ fn files_that_are_lost_under_a_running_replica_are_written_again() {
 fn replicas_take_their_snapshots_at_different_times() {
     survive(Situation::SteadyLoad, 2);
 }
+
+#[test]
+fn a_member_catches_up_whatever_goes_wrong_on_the_way() {
+    survive(Situation::TroubledCatchUps, 3);
+}
+
+#[test]
+fn a_follower_that_diverges_is_fenced_even_if_it_is_new_or_slow() {
+    survive(Situation::DivergedFollower, 3);
+}
+
+#[test]
+fn a_trial_spreads_nothing_and_leaves_nobody_stuck() {
+    survive(Situation::LaggardOnTrial, 2);
+    survive(Situation::BadRelease, 2);
+    assert!(survive(Situation::RetiredCommands, 2).contains("retired commands"));
+}
+
+#[test]
+fn recover_goes_by_the_latest_voters() {
+    survive(Situation::ChangedQuorum, 2);
+}
