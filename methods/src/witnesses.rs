@@ -21,7 +21,7 @@ pub(crate) struct Testimony {
     timers: BTreeMap<u32, Count>,
 }
 
-/// How often a timer has fired in the first so many commands.
+/// How many commands a node has applied, and how often a timer has fired during them.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Count {
     commands: u64,

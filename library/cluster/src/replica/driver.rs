@@ -542,8 +542,9 @@ impl Driver {
         verifier.on_stop(logged, || self.worker.finish().close());
         bus.local_member.set_check(verifier.meta());
         bus.try_store_meta();
-        let may_replay_commands = !self.snapshot_policy.is_durable()
-            && verifier.changed_at() > self.shared.log.lock().base().index;
+        let snapshot = self.shared.log.lock().snapshot_file().unwrap_or_default();
+        let may_replay_commands =
+            !self.snapshot_policy.is_durable() && verifier.changed_at() > snapshot.index;
         let has_trials = self.shared.config.consistency_check_interval.is_some();
         if may_replay_commands && has_trials && verifier.snapshot_floor().is_some() {
             self.worker.finish().write_fallback();

@@ -133,7 +133,9 @@ impl CommandSource for LogBatch<'_> {
     }
 
     fn finish(&mut self) -> StoreResult<Commit> {
-        if let Some(marker) = self.crash_marker.as_mut().filter(|_| self.outcomes.len() > 1) {
+        if let Some(marker) = &mut self.crash_marker
+            && self.outcomes.len() > 1
+        {
             marker.begin_commit(self.position.last.index);
         }
         self.committing_since = Some(system::now());

@@ -342,8 +342,10 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         self.check_dir()?;
         let old = take(&mut self.segments);
         self.index = EntryIndex::default();
-        // The newest segment may be empty, and then has the name of the next record.
-        self.next_record += 1;
+        // An empty segment has the name of the next record.
+        if old.back().is_some_and(|newest| newest.first_record == self.next_record) {
+            self.next_record += 1;
+        }
         self.is_ready = true;
         self.persist(log)?;
         old.iter().try_for_each(|segment| remove(&segment.path))

@@ -70,7 +70,10 @@ impl Segment {
     /// Whether somebody has deleted, replaced or shortened the file.
     pub(crate) fn is_lost(&self) -> io::Result<bool> {
         match files().metadata(&self.path) {
-            Ok(found) => Ok(found.id != self.id || found.len < self.length),
+            // Some file systems only keep the ID of a file while it is open.
+            Ok(found) => {
+                Ok((self.file.is_some() && found.id != self.id) || found.len < self.length)
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
             Err(error) => Err(explain(error, "find", &self.path)),
         }
