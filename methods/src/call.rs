@@ -9,7 +9,7 @@ use crate::service::Service;
 use crate::service_store::{ServiceStore, failed_in};
 use crate::shared::{Shared, Summary};
 use crate::views;
-use little_raft_cluster::{Error, Handle, Index, Pending, STACK_BYTES};
+use little_raft_cluster::{Bookmark, Error, Handle, Pending, STACK_BYTES};
 use little_raft_system as system;
 use little_raft_system::thread;
 use std::fmt;
@@ -37,8 +37,8 @@ pub enum Consistency {
     /// It has every write that has returned anywhere before the read began. This needs a quorum.
     #[default]
     Linearizable,
-    /// It has the log up to this [index](Handle::applied_index).
-    AtLeast(Index),
+    /// It has the log up to this [bookmark](Handle::bookmark).
+    AtLeast(Bookmark),
     /// It is whatever this node has, which is never older than what that has shown before.
     Stale,
 }
@@ -187,12 +187,15 @@ impl<S: Service> Node<S> {
         if let Some(permission) = permission {
             permission.await?;
         }
-        let index = if let Consistency::AtLeast(index) = consistency { index } else { 0 };
+        let bookmark = match consistency {
+            Consistency::AtLeast(bookmark) => bookmark,
+            _ => Bookmark::default(),
+        };
         let mut min_time = self.min_time(consistency);
         let mut is_blocking = false;
         loop {
             let Summary { header: before, changes, .. } = self.shared.summary.lock().clone();
-            let run = match self.run_once(&query, index, min_time).await {
+            let run = match self.run_once(&query, bookmark, min_time).await {
                 // A blocking query outlasts the loading of a snapshot, or a long migration.
                 Err(Error::Timeout | Error::NotCurrent) if is_blocking => Run::Pending,
                 run => run?,
@@ -240,12 +243,12 @@ impl<S: Service> Node<S> {
 
     /// Runs a query on the state and, if it yields, on a view.
     async fn run_once<R: Send + 'static>(
-        &self, query: &Arc<Query<S, R>>, index: Index, min_time: u64,
+        &self, query: &Arc<Query<S, R>>, bookmark: Bookmark, min_time: u64,
     ) -> Result<Run<R>, Error> {
         let on_state = |store: &ServiceStore<S>| {
             store.show(|state, header| query.run_on(state, header, &self.shared, min_time, || true))
         };
-        let run = self.handle.read_at(index, on_state).await?;
+        let run = self.handle.read_at(bookmark, on_state).await?;
         if !matches!(run, Run::Yielded) {
             return Ok(run);
         }

@@ -20,12 +20,8 @@ pub(crate) struct Header {
     pub(crate) era: u64,
     /// The term of the latest stamp, unless its leader did not know the time.
     pub(crate) stamped_in: Option<Term>,
-    /// What `term()` returns, which is Raft's term plus `term_base`.
+    /// What `term()` returns, which is the term of the latest command.
     pub(crate) term: Term,
-    /// Each new or restored group begins at term 1, but its fencing tokens must exceed all that its
-    /// predecessors have used, even after their last backup. So its first `Enable` adds the time in
-    /// milliseconds, which grows faster than terms do.
-    pub(crate) term_base: Term,
     /// That of the backup from which the group was bootstrapped, or 0. Initial members have to
     /// notice if their backups differ, even if only in the idempotency keys.
     pub(crate) checksum_of_backup: u32,
@@ -77,7 +73,6 @@ impl Header {
             era: 0,
             stamped_in: None,
             term: 0,
-            term_base: 0,
             checksum_of_backup: 0,
             commands: 0,
             firings: Arc::default(),
@@ -95,18 +90,10 @@ impl Header {
     pub(crate) fn restored(&self, checksum_of_backup: u32) -> Header {
         Header {
             time: self.time,
-            term: self.term,
-            // The terms are only ahead of the time if that has been set back.
-            term_base: self.term.saturating_sub(self.time_in_terms()),
             checksum_of_backup,
             checksum: self.checksum,
             ..Header::new(self.version)
         }
-    }
-
-    /// The time in milliseconds. If a term only has 32 bits, we have to do without it.
-    pub(crate) fn time_in_terms(&self) -> Term {
-        Term::try_from(self.time / 1000).unwrap_or(0)
     }
 
     /// What nodes compare beside the user's data. The rest only depends on the log.

@@ -197,9 +197,8 @@ impl<S: Service> Replicated<S> {
 impl<S: Service> Node<S> {
     fn leading_term(&self) -> Option<Term> {
         let status = self.handle.status().filter(|it| it.leader == Some(self.handle.id()))?;
-        let header = self.shared.header();
-        // Until the state is loaded, we don't know its base.
-        header.enabled.is_some().then(|| header.term_base.saturating_add(status.term))
+        // A leader's work has to wait until methods can be called.
+        self.shared.header().enabled.is_some().then_some(status.term)
     }
 }
 

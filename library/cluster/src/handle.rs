@@ -1,6 +1,7 @@
 //! What your threads and tasks call. Each call is queued, and the replica's thread does the rest.
 
 use crate::api::address::Address;
+use crate::api::bookmark::Bookmark;
 use crate::api::command::Encode;
 use crate::api::error::{Error, to_io};
 use crate::api::health::{Health, Note};
@@ -137,23 +138,29 @@ impl<S: Store> Handle<S> {
         *self.shared.stamp.lock() = Some(Box::new(move || stamp().encode().ok()));
     }
 
-    /// Reads the local state once that has got as far as `index`, without asking anybody. If a
-    /// client remembers the [`applied_index`](Self::applied_index) after each of its calls, it
+    /// Reads the local state once that has got as far as `bookmark`, without asking anybody. If a
+    /// client remembers the [`bookmark`](Self::bookmark) after each of its calls, it
     /// always sees its own writes and never an older state, whichever replica it turns to.
     ///
     /// # Errors
-    /// As for [`read`](Self::read).
-    pub fn read_at<R, F: FnOnce(&S) -> R>(&self, index: Index, read: F) -> PendingRead<S, F> {
+    /// As for [`read`](Self::read), or [`Error::ForeignBookmark`].
+    pub fn read_at<R, F: FnOnce(&S) -> R>(&self, bookmark: Bookmark, read: F) -> PendingRead<S, F> {
         PendingRead {
             shared: self.shared.clone(),
             store: PhantomData,
-            stage: ReadStage::Permission(self.shared.barrier_at(index)),
+            stage: ReadStage::Permission(self.shared.barrier_at(bookmark)),
             read: Some(read),
         }
     }
 
-    /// An index of the log that covers all that this replica has returned so far, from writes and
-    /// from reads. It only means something within this group, and not in one that was restored.
+    /// A place in the log that covers all that this replica has returned so far, from writes and
+    /// from reads.
+    pub fn bookmark(&self) -> Bookmark {
+        let index = self.applied_index();
+        Bookmark { group: self.group_id().unwrap_or_default(), index }
+    }
+
+    /// The index of the [`bookmark`](Self::bookmark). It only means something within this group.
     pub fn applied_index(&self) -> Index {
         self.shared.state.shown()
     }
@@ -462,9 +469,13 @@ impl Shared {
         })
     }
 
-    fn barrier_at(&self, index: Index) -> Pending<()> {
+    fn barrier_at(&self, Bookmark { group, index }: Bookmark) -> Pending<()> {
         let pending = self.update_calls(|calls, wakers| {
             self.lifecycle().admit_store_call()?;
+            let own_group = self.status.read(|status| status.group_id);
+            if index > 0 && own_group.ok_or(Error::NotCurrent)? != group {
+                return Err(Error::ForeignBookmark);
+            }
             calls.reads.begin_at(index, self.config.deadline(), wakers)
         });
         pending.unwrap_or_else(Pending::failed)

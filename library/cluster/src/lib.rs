@@ -35,6 +35,7 @@ mod api;
 // Small tools.
 mod util;
 
+pub use api::bookmark::Bookmark;
 pub use api::config::Config;
 pub use api::error::{Error, StoreError, StoreResult};
 pub use api::pending::Pending;

@@ -303,7 +303,7 @@ impl<S: Service> Inner<S> {
 
     fn apply(&mut self, action: Action<'_>, term: Term) -> StoreResult<Outcome> {
         let header = &mut self.own.header;
-        header.term = header.term.max(header.term_base.saturating_add(term));
+        header.term = term;
         header.commands = header.commands.saturating_add(1);
         if let Action::Stamp(stamp) = action {
             let stamp = stamp.filter(|stamp| stamp.era == header.era);
@@ -315,14 +315,12 @@ impl<S: Service> Inner<S> {
         let knows_time = header.stamped_in == Some(term);
         let outcome = match action {
             // An operator is waiting for this one, and it needs no time.
-            Action::Upgrade { after, step: Step::Reset } => {
-                self.upgrade(after, Step::Reset, term)?
-            }
+            Action::Upgrade { after, step: Step::Reset } => self.upgrade(after, Step::Reset)?,
             _ if !knows_time => return Ok(Outcome::TooEarly),
             Action::Stamp(_) | Action::Tick => Outcome::Applied,
             Action::Call { method, arguments, key } => self.call_once(method, arguments, key)?,
             Action::ResetTime(to) => self.reset_time(to),
-            Action::Upgrade { after, step } => self.upgrade(after, step, term)?,
+            Action::Upgrade { after, step } => self.upgrade(after, step)?,
         };
         // The command may have made a timer due, and the next one must not overtake that.
         self.call_timers()?;
@@ -426,7 +424,7 @@ impl<S: Service> Inner<S> {
         Outcome::Applied
     }
 
-    fn upgrade(&mut self, after: u64, step: Step, term: Term) -> StoreResult<Outcome> {
+    fn upgrade(&mut self, after: u64, step: Step) -> StoreResult<Outcome> {
         let header = &mut self.own.header;
         if after != header.steps {
             return Ok(Outcome::Applied);
@@ -436,7 +434,7 @@ impl<S: Service> Inner<S> {
             Step::Prepare { runner } => {
                 header.trial = Some(Trial { runner, time: header.time, term: header.term });
             }
-            Step::Enable(program) => self.enable(program, term)?,
+            Step::Enable(program) => self.enable(program)?,
             Step::Fail(error) => {
                 header.trial = None;
                 header.migration_error = Some(error);
@@ -450,7 +448,7 @@ impl<S: Service> Inner<S> {
         Ok(Outcome::Applied)
     }
 
-    fn enable(&mut self, program: Program, term: Term) -> StoreResult<()> {
+    fn enable(&mut self, program: Program) -> StoreResult<()> {
         check_version::<S>(program.version, program.checksum)?;
         if program.version > self.own.header.version {
             self.migrate_to(program.version).map_err(|error| {
@@ -463,10 +461,6 @@ impl<S: Service> Inner<S> {
             log::info!("the cluster version is {} from now on", program.version);
         }
         let header = &mut self.own.header;
-        if header.enabled.is_none() {
-            header.term_base = header.term_base.saturating_add(header.time_in_terms());
-            header.term = header.term.max(header.term_base.saturating_add(term));
-        }
         header.checksum = program.checksum;
         header.enabled = Some(Arc::new(program));
         self.enables += 1;

@@ -244,16 +244,12 @@ fn a_release_with_other_migrations_can_neither_follow_the_cluster_nor_restore_it
 }
 
 #[test]
-fn a_restore_forgets_a_failed_migration_but_not_the_terms_from_before_a_reset_of_the_time() {
+fn a_restore_forgets_a_failed_migration() {
     let mut log = Log::<Diary>::new();
     log.step(Step::Fail("no".into())).unwrap();
-    log.apply(&Action::ResetTime(Stamp { time: SECOND, era: 0 })).unwrap();
     let mut restored = Log::<Diary>::new();
     restored.store.restore_backup(&mut &log.snapshot()[..]).unwrap();
     assert_eq!(restored.header().migration_error, None);
-    restored.stamp(2, 0);
-    restored.step(Step::Enable(Program::of::<Diary>())).unwrap();
-    assert!(restored.header().term > log.header().term);
 }
 
 #[test]

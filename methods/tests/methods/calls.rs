@@ -132,7 +132,7 @@ fn a_node_without_a_quorum_answers_only_stale_reads() {
     wait_for("the write", || once.add("line").wait().ok());
     drop(other);
     assert_eq!(node.client().count().wait(), Err(CallError::Replica(Error::Timeout)));
-    for consistency in [Consistency::Stale, Consistency::AtLeast(node.handle().applied_index())] {
+    for consistency in [Consistency::Stale, Consistency::AtLeast(node.handle().bookmark())] {
         assert_eq!(node.client().with_consistency(consistency).count().wait(), Ok(1));
     }
 }

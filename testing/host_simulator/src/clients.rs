@@ -194,14 +194,14 @@ impl<S: Release> Client<S> {
     }
 
     fn set_bookmark(&self, commands: usize) {
-        let bookmark = (commands, self.handle.applied_index());
+        let bookmark = (commands, self.handle.bookmark());
         history::with(self.group, |history| history.bookmark = history.bookmark.max(bookmark));
     }
 
     /// Acts as a client that comes from another replica.
     fn read_at_bookmark(&self) {
-        let (seen, index) = history::with(self.group, |history| history.bookmark);
-        let result = self.handle.read_at(index, S::summary).wait();
+        let (seen, bookmark) = history::with(self.group, |history| history.bookmark);
+        let result = self.handle.read_at(bookmark, S::summary).wait();
         if let Some(Ok(state)) = self.accept(result, "reads at an index") {
             let is_recent = state.count >= seen;
             check!(is_recent, "local reads never go back", "{seen} were seen, and now {state:?}");

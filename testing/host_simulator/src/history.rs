@@ -5,7 +5,7 @@
 
 use crate::os::scheduler::{MachineID, check, machine};
 use crate::scenario::GroupID;
-use little_raft::Index;
+use little_raft_cluster::Bookmark;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub(crate) struct History {
     pub(crate) applied: usize,
     pub(crate) floors: BTreeMap<MachineID, Floors>,
     /// The most commands that any caller has seen, and the index that its replica gave for them.
-    pub(crate) bookmark: (usize, Index),
+    pub(crate) bookmark: (usize, Bookmark),
 }
 
 struct Command {
@@ -79,7 +79,7 @@ pub(crate) fn with<R>(group: GroupID, use_it: impl FnOnce(&mut History) -> R) ->
         commands: Vec::new(),
         applied: 0,
         floors: BTreeMap::new(),
-        bookmark: (0, 0),
+        bookmark: (0, Bookmark::default()),
     };
     HISTORIES.with_borrow_mut(|all| use_it(all.entry(group).or_insert_with(new)))
 }

@@ -35,6 +35,9 @@ pub enum Error {
     /// This replica is restoring a snapshot, or has just started and its state may still be older
     /// than what readers saw before the restart.
     NotCurrent,
+    /// The [`Bookmark`](crate::Bookmark) comes from another group, such as the one from before a
+    /// restore. This group may lack what the client has seen there.
+    ForeignBookmark,
     /// The log has a command or a snapshot that this version of the program cannot read, for this
     /// reason. See [`State`](crate::State#changing-your-types).
     Outdated(little_raft_codec::CodecError),
@@ -189,6 +192,10 @@ impl fmt::Display for Error {
             Error::CannotBootstrap(reason) => return reason.fmt(f),
             Error::NotCurrent => {
                 "this replica is still catching up: try again soon, or ask another one"
+            }
+            Error::ForeignBookmark => {
+                "the bookmark comes from another group, or from before a restore, so its writes \
+                 may be missing here: drop it, and read without one"
             }
             Error::Outdated(reason) => {
                 return write!(

@@ -181,6 +181,9 @@ pub struct Update {
     pub leader: Option<ReplicaID>,
     /// The replica's current term. It reveals that a leader was deposed and then elected again, and
     /// it can fence a leader's commands; see [`Batch::for_each`](crate::Batch::for_each).
+    ///
+    /// A group counts its terms from the time of its bootstrap, in milliseconds. So they also grow
+    /// across a restore, if the clocks are about right and `usize` has 64 bits.
     pub term: Term,
     /// The index up to which the log has been applied here. It grows whenever the state changes,
     /// and is 0 while [`Handle::read_stale`](crate::Handle::read_stale) has nothing to show.

@@ -5,7 +5,7 @@ use super::check::CheckMeta;
 use crate::api::address::Address;
 use crate::api::error::FenceReason;
 use crate::api::store::Owner;
-use little_raft::{Index, LogId, ReplicaID};
+use little_raft::{Index, LogId, ReplicaID, Term};
 use little_raft_system as system;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -61,17 +61,35 @@ pub(crate) struct CommittedMembership {
     /// An index at which it was in effect.
     pub(crate) index: Index,
     /// The term of that entry, or of an earlier one.
-    pub(crate) term: little_raft::Term,
+    pub(crate) term: Term,
     /// The voters and the learners.
     pub(crate) members: Addresses,
 }
 
+pub(crate) fn unix_millis() -> u64 {
+    system::unix_time().as_millis() as u64
+}
+
 impl GroupID {
+    /// The 42 bits above these hold the time, which is enough until the year 2109.
+    const TIME_SHIFT: u32 = 22;
+
     pub(crate) fn draw() -> GroupID {
-        /// The other 42 bits hold the time, which is enough until the year 2109.
-        const RANDOM_BITS: u32 = 22;
-        let time = (system::unix_time().as_millis() as u64) << RANDOM_BITS;
-        GroupID((time | system::random() >> (u64::BITS - RANDOM_BITS)).max(1))
+        let random = system::random() >> (u64::BITS - Self::TIME_SHIFT);
+        GroupID((unix_millis() << Self::TIME_SHIFT | random).max(1))
+    }
+
+    /// In milliseconds since 1970.
+    pub(crate) fn created_at(self) -> u64 {
+        let GroupID(bits) = self;
+        bits >> Self::TIME_SHIFT
+    }
+
+    /// The term before the group's first election. Terms serve as fencing tokens, so they must
+    /// exceed all that a predecessor has used, even after its last backup. The time does, because
+    /// no group holds an election every millisecond. It does not fit into 32 bits, though.
+    pub(crate) fn initial_term(self) -> Term {
+        if Term::BITS < u64::BITS { 0 } else { self.created_at() as Term }
     }
 }
 

@@ -257,7 +257,7 @@ impl Join<'_> {
     fn begin_log(&mut self, member_meta: &MemberMeta) -> io::Result<Option<OpenLog>> {
         let shared = self.shared;
         let mut log = self.open_log(member_meta)?;
-        let result = begin_log(&mut log.log_storage, &member_meta.joined_in, || {
+        let result = begin_log(&mut log.log_storage, member_meta, || {
             let writer = shared.state.inspect(|store| store.snapshot())?;
             let files = log.files.clone();
             let write = || write_snapshot(shared, files, ORIGIN, writer, Encoder::Buffered);

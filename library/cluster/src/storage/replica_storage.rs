@@ -120,17 +120,17 @@ pub(crate) fn cannot_store(error: io::Error) -> io::Error {
 
 /// Gives an empty log the initial state as its first snapshot, with the initial members as voters.
 pub(crate) fn begin_log(
-    log_storage: &mut AnyStorage, initial_members: &CommittedMembership,
+    log_storage: &mut AnyStorage, member_meta: &MemberMeta,
     write_snapshot: impl FnOnce() -> io::Result<SnapshotData>,
 ) -> io::Result<()> {
     if log_storage.load()?.is_some() {
         return Ok(());
     }
     let mut membership = Membership::default();
-    membership.voters.extend(initial_members.members.keys());
+    membership.voters.extend(member_meta.joined_in.members.keys());
     let snapshot = snapshot_at(ORIGIN, write_snapshot()?);
     log_storage.persist(LogUpdate {
-        term: ORIGIN.term,
+        term: member_meta.group.initial_term(),
         voted_for: None,
         base: ORIGIN,
         membership: Arc::new(membership),
@@ -152,13 +152,14 @@ pub(crate) fn meta_for_test(
     }
     let mut members = Addresses::new();
     members.extend(initial_members.iter().filter_map(|it| Some((it.as_id()?, it.clone()))));
-    let initial = CommittedMembership::initial(members);
-    begin_log(log_storage, &initial, || {
+    let member_meta =
+        MemberMeta::new(GroupID(1), id, address, CommittedMembership::initial(members));
+    begin_log(log_storage, &member_meta, || {
         let meter = Meters::default().start(SnapshotTask::Writing, None);
         let written =
             with_large_stack(|| write_to_memory(state.snapshot()?, Encoder::Buffered, meter));
         let (data, _) = written?.map_err(cannot_store)?;
         Ok(data)
     })?;
-    Ok(ReplicaMeta::Initialized(MemberMeta::new(GroupID(1), id, address, initial)))
+    Ok(ReplicaMeta::Initialized(member_meta))
 }

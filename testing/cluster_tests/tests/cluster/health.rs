@@ -159,13 +159,13 @@ fn a_read_at_an_index_waits_for_that_write_and_needs_no_leader() {
     let cluster = TestCluster::start(config, Numbers::default());
     let [one, two] = [1, 2].map(|id| cluster.replica(id));
     write(two, 0..1);
-    let earlier = two.applied_index();
+    let earlier = two.bookmark();
     cluster.partition([2]);
     write(one, 1..2);
     assert_eq!(two.read_at(earlier, Numbers::clone).wait(), Ok(numbers(0..1)));
-    assert_eq!(two.read_at(one.applied_index(), Numbers::clone).wait(), Err(Error::Timeout));
+    assert_eq!(two.read_at(one.bookmark(), Numbers::clone).wait(), Err(Error::Timeout));
     cluster.heal();
-    assert_eq!(insist(|| two.read_at(one.applied_index(), Numbers::clone).wait()), numbers(0..2));
+    assert_eq!(insist(|| two.read_at(one.bookmark(), Numbers::clone).wait()), numbers(0..2));
 }
 
 /// Runs an ignored test in a process of its own, at the end of a shell's command.

@@ -161,6 +161,22 @@ fn a_renamed_quorum_is_recovered_and_restored() {
 }
 
 #[test]
+fn terms_grow_across_a_restore_and_earlier_bookmarks_are_refused() {
+    let disks = Disks::new(2, 1);
+    let old: [Replica; 2] = disks.bootstrap();
+    let bookmark = old[0].bookmark();
+    old.iter().cycle().take(6).for_each(make_leader);
+    let term = old[1].health().term;
+    drop(old);
+
+    let [restored] = disks.restore([3], &recover_from(&[disks.dir(1), disks.dir(2)]).unwrap());
+    write(&restored, 0..5);
+    assert!(wait_for_status(&restored, |status| status.leader.is_some()).term > term);
+    assert_eq!(restored.read_at(bookmark, |_| ()).wait(), Err(Error::ForeignBookmark));
+    assert_eq!(restored.read_at(restored.bookmark(), |_| ()).wait(), Ok(()));
+}
+
+#[test]
 fn recovery_takes_the_newest_log_of_any_quorum_and_changes_nothing() {
     let disks = with_a_laggard(0);
     let images = || [1, 2, 3].map(|id| Image::of(&disks.dir(id)));
