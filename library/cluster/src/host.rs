@@ -71,7 +71,7 @@ impl Host {
     /// `address` is the `host:port` at which the others reach this process, and it is part of its
     /// replicas' identity. A DNS name is best, because the IP behind it may change. Case and a
     /// final dot make no difference. Port 0 stands for a free port, so it gives you a new address
-    /// each time.
+    /// each time. If the name does not resolve to this machine yet, we wait for up to five minutes.
     ///
     /// # Errors
     /// If the directory is in use, has other files or belongs to another cluster, or if the address

@@ -82,6 +82,11 @@ impl LocalMember {
         &self.member_meta
     }
 
+    /// `None` also for the member that we are replacing, because we would only dial ourselves.
+    pub(crate) fn address_of_peer(&self, id: ReplicaID) -> Option<&Address> {
+        self.addresses().get(&id).filter(|address| **address != self.member_meta.address)
+    }
+
     pub(crate) fn marks(&self) -> &HighWaterMarks {
         self.detector.marks()
     }
@@ -198,8 +203,8 @@ impl LocalMember {
         &self, has_leader: bool,
     ) -> BTreeMap<Address, Option<ReplicaID>> {
         if has_leader {
-            let restarted = self.locate(self.detector.unverified());
-            return restarted.into_iter().map(|(id, address)| (address, Some(id))).collect();
+            let target = |id| Some((self.address_of_peer(id)?.clone(), Some(id)));
+            return self.detector.unverified().filter_map(target).collect();
         }
         let mut targets = BTreeMap::from_iter(self.seeds.iter().map(|seed| (seed.clone(), None)));
         let members = self.locate(self.membership.members());

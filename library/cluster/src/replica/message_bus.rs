@@ -100,7 +100,7 @@ impl MessageBus {
         let group_id = self.group_id();
         let MessageBus { shared, sender, local_member, stats, .. } = self;
         local_member.on_sending(&message.body);
-        let Some(address) = local_member.addresses().get(&message.to_id) else { return };
+        let Some(address) = local_member.address_of_peer(message.to_id) else { return };
         sender.send_message(address, message, entry_size, |part| {
             observe(Observation::Sending(&part));
             let header = local_member.header(Some(part.to_id), members_in(&part), *stats);
@@ -109,14 +109,14 @@ impl MessageBus {
     }
 
     pub(super) fn send(&self, to: ReplicaID, message: PeerMessage) {
-        if let Some(address) = self.local_member.addresses().get(&to) {
+        if let Some(address) = self.local_member.address_of_peer(to) {
             self.send_to(address, Some(to), message);
         }
     }
 
     pub(super) fn send_chunk(&self, to: ReplicaID, Reply { chunk, bytes, length }: Reply) {
         let header = self.local_member.header(Some(to), BTreeSet::new(), self.stats);
-        if let Some(address) = self.local_member.addresses().get(&to)
+        if let Some(address) = self.local_member.address_of_peer(to)
             && let Ok(packet) =
                 pack(&self.shared, self.group_id(), &header, PeerMessage::Chunk(chunk))
         {

@@ -25,6 +25,8 @@ pub(crate) struct Logger {
 
 struct Problem {
     since: Instant,
+    /// When we take it to be over.
+    until: Instant,
     is_logged: bool,
 }
 
@@ -41,10 +43,10 @@ impl Logger {
         self.recent.lock().clear();
     }
 
-    /// The warnings that we have logged in the last few seconds.
+    /// The warnings that we have logged in the last few seconds, unless their cause is gone.
     pub(crate) fn recent(&self) -> Vec<String> {
         let now = system::now();
-        let is_current = |problem: &Problem| problem.is_logged && now - problem.since < INTERVAL;
+        let is_current = |problem: &Problem| problem.is_logged && now < problem.until;
         let recent = self.recent.lock();
         recent.iter().filter(|(_, it)| is_current(it)).map(|(text, _)| text.clone()).collect()
     }
@@ -77,7 +79,12 @@ impl Logger {
             return;
         }
         let problem = recent.entry(text.to_string());
-        let problem = problem.or_insert(Problem { since: now, is_logged: false });
+        let problem =
+            problem.or_insert(Problem { since: now, until: now + INTERVAL, is_logged: false });
+        // This kind of problem is reported for as long as it lasts, so silence means that it is over.
+        if !patience.is_zero() {
+            problem.until = now + patience;
+        }
         if !problem.is_logged && now - problem.since >= patience {
             problem.is_logged = true;
             drop(recent);

@@ -87,6 +87,23 @@ fn a_joiner_only_replaces_a_member_if_it_is_told_to() {
 }
 
 #[test]
+fn a_replacement_does_not_dial_the_member_that_had_its_address() {
+    let disks = Disks::new(3, 0);
+    let [one, _two, three] = disks.bootstrap::<Numbers, 3>();
+    drop(three);
+    disks.wipe(3);
+    let host = disks.host(3);
+    let three = run(&host, "main", &disks.config);
+    insist(|| one.add_learner(three.address()).wait());
+    wait_until_eq(|| three.members().len(), 4);
+    // A note goes to all members.
+    three.publish_note("hello").unwrap();
+    wait_until("the note", || one.notes().contains_key(&three.id()));
+    add(&three, &three);
+    assert!(!host.traffic().contains_key(host.address()));
+}
+
+#[test]
 fn a_learner_serves_calls_and_can_be_promoted_later() {
     let disks = Disks::new(1, 1);
     let [one, two] = [1, 2].map(|id| disks.boot(id));

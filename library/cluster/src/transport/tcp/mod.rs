@@ -40,9 +40,11 @@ use super::mailbox::Mailbox;
 use super::sender::{Attachment, Dropped, PacketSender};
 use crate::api::address::{Address, check_group_name};
 use crate::protocol::packet::Packet;
+use crate::util::logger::Logger;
 use incoming::{Acceptor, Listener};
 use link::{Group, Link};
 use little_raft::ReplicaID;
+use little_raft_system as system;
 use little_raft_system::streams::{self, Stream};
 use outgoing::ensure_dialer;
 use peers::Peers;
@@ -52,7 +54,14 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use transport::Transport;
+
+/// How long we wait for our own name. A pod only gets its name after its start, and resolvers
+/// remember a miss for up to a few minutes.
+const NAME_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often we look it up meanwhile. The value is arbitrary.
+const NAME_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A process's port and connections, which all of its groups share. The port is closed once all
 /// clones are dropped, along with the senders that they have handed out.
@@ -137,10 +146,32 @@ impl Multiplexer {
 /// Opens our port, unless the program supplies the streams.
 fn listen(transport: &Transport, own: &Address) -> io::Result<Option<Box<dyn streams::Port>>> {
     let Some(address) = transport.listening_address(own.as_str()) else { return Ok(None) };
-    let socket = little_raft_system::network().listen(address).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot listen at {address}: {error}"))
-    })?;
-    Ok(Some(socket))
+    let logger = Logger::new(format!("host {own}"));
+    let deadline = system::now() + NAME_TIMEOUT;
+    loop {
+        match system::network().listen(address) {
+            Ok(socket) => return Ok(Some(socket)),
+            Err(error) if is_up_to_dns(address, &error) && system::now() < deadline => {
+                logger.warn_if_lasting(&format!(
+                    "waits until {address} resolves to this machine ({error}): if it never will, \
+                     correct the name, or listen at another address"
+                ));
+                system::thread::sleep(NAME_INTERVAL);
+            }
+            Err(error) => {
+                let text = format!("cannot listen at {address}: {error}");
+                return Err(io::Error::new(error.kind(), text));
+            }
+        }
+    }
+}
+
+/// Whether we may be unable to listen because a name is unknown, or still leads to our predecessor.
+/// A failed lookup has no error kind of its own, so we can only rule the others out.
+fn is_up_to_dns(address: &str, error: &io::Error) -> bool {
+    use ErrorKind::{AddrInUse, InvalidInput, PermissionDenied};
+    let is_name = address.parse::<SocketAddr>().is_err();
+    is_name && !matches!(error.kind(), AddrInUse | InvalidInput | PermissionDenied)
 }
 
 /// Port 0 stands for the port that the operating system has chosen.

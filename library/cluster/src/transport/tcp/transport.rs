@@ -84,7 +84,7 @@ impl Transport {
     }
 
     /// Like [`tcp`](Self::tcp), but the host listens at this `host:port`, such as `0.0.0.0:7000`.
-    /// Use it if the host's own address belongs to a proxy or a NAT, or does not resolve yet.
+    /// Use it if the host's own address belongs to a proxy or a NAT.
     pub fn tcp_at(address: impl Into<String>) -> Transport {
         let mut transport = Transport::tcp();
         transport.listening_address = Some(address.into());

@@ -31,6 +31,8 @@ pub struct Wires {
     pub buffer_bytes: usize,
     /// The names that point at another machine than their own, and until when.
     pub stale_names: BTreeMap<MachineID, (MachineID, Time)>,
+    /// Until then, no machine can listen, because its own name does not resolve.
+    pub nameless_until: Time,
     /// For the machines in `private_network`, these names point at other machines than for the rest.
     pub private_names: BTreeMap<MachineID, MachineID>,
     pub private_network: Range<MachineID>,
@@ -230,6 +232,9 @@ impl Network for Tcp {
         let machine = scheduler::machine();
         if !scheduler::is_alive() || with(|wires| wires.listeners.contains_key(&machine)) {
             return Err(ErrorKind::AddrInUse.into());
+        }
+        if now() < with(|wires| wires.nameless_until) {
+            return Err(ErrorKind::NotFound.into());
         }
         let process = scheduler::process();
         let listener = Listener { process, backlog: VecDeque::new(), thread: None };
