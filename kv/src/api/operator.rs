@@ -94,6 +94,14 @@ impl Operator for Arc<Server> {
         }
     }
 
+    async fn keep_cluster(&self, request: Request<Empty>) -> RpcResult<Empty> {
+        let store = self.database.any_store().ok_or(Failure::NotCurrent)?;
+        store.access().check_root(&client_of(&request)?.caller)?;
+        drop(store);
+        self.database.keep_cluster().await?;
+        Ok(Response::new(Empty {}))
+    }
+
     async fn initial_members(&self, request: Request<Empty>) -> RpcResult<InitialMembersResponse> {
         Access::default().check_root(&client_of(&request)?.caller)?;
         let database = &self.database;

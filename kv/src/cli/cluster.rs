@@ -65,6 +65,11 @@ async fn first_notice(client: &Client) -> Option<String> {
     asking.await.ok()?.errors.into_iter().find(|error| error != NO_LEADER)
 }
 
+pub(crate) async fn keep(client: &Client, output: Output) -> Result<(), Failure> {
+    client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::keep_cluster).await?;
+    Ok(output.print(&json!({}), || "the cluster goes on".into())?)
+}
+
 pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let nodes = match ask(client).await {
         Ok(nodes) => nodes,

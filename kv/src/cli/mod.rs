@@ -156,6 +156,8 @@ enum Command {
     Members(cluster::Members),
     /// Make another node the leader
     Transfer(cluster::Transfer),
+    /// Let old nodes serve again that have found a restored cluster; stop that one first
+    KeepCluster,
     /// Save a backup of the cluster to a file
     Backup(cluster::Backup),
     /// Copy the keys and leases of a running etcd into a backup
@@ -259,6 +261,7 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Status => cluster::status(&client()?, output).await,
         Command::Members(arguments) => cluster::members(&client()?, output, arguments).await,
         Command::Transfer(arguments) => cluster::transfer(&client()?, output, arguments).await,
+        Command::KeepCluster => cluster::keep(&client()?, output).await,
         Command::Backup(arguments) => cluster::backup(&client()?, output, arguments).await,
         Command::Import(arguments) => import::import(timeout, &tls, output, arguments).await,
         Command::Inspect(arguments) => offline::inspect(output, &arguments),

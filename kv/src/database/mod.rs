@@ -156,7 +156,9 @@ impl From<Error> for Failure {
         match error {
             Error::Timeout => Failure::NotDone(BEHIND.into()),
             Error::Stopped => Failure::Stopped,
-            Error::NotMember(_) | Error::Fenced(_) | Error::NotCurrent => Failure::NotCurrent,
+            Error::NotMember(_) | Error::Fenced(_) | Error::Obsolete | Error::NotCurrent => {
+                Failure::NotCurrent
+            }
             error if error.is_definite() => Failure::NotDone(error.to_string()),
             _ => Failure::OutcomeUnknown,
         }
@@ -281,7 +283,7 @@ impl Database {
     }
 
     /// The latest store, even if clients must not see it.
-    fn any_store(&self) -> Option<Arc<Store>> {
+    pub(crate) fn any_store(&self) -> Option<Arc<Store>> {
         self.store.borrow().clone()
     }
 
@@ -304,6 +306,11 @@ impl Database {
             _ = timeout(self.config.request_timeout, is_loaded) => self.store(),
             () = self.lost_leader() => self.store().or(Err(Failure::NoLeader)),
         }
+    }
+
+    /// Decides for this cluster, although a restored one has the address of one of its members.
+    pub(crate) async fn keep_cluster(&self) -> Result<(), Failure> {
+        Ok(self.replica.call(Handle::keep_group).await?)
     }
 
     /// Subscribes to changes of the store from now on.
@@ -534,7 +541,10 @@ async fn follow_role(database: Arc<Database>, role: watch::Sender<Role>) {
             term: status.health.term as u64,
             cluster: database.replica.with(Handle::group_id).flatten().unwrap_or_default(),
             since: if has_new_leader { Instant::now() } else { old.since },
-            is_outsider: matches!(status.health.phase, Phase::Waiting | Phase::Removed),
+            is_outsider: matches!(
+                status.health.phase,
+                Phase::Waiting | Phase::Removed | Phase::Obsolete
+            ),
             is_current: old.is_current || seen.is_some_and(|update| update.applied > 0),
         };
         role.send_if_modified(|role| {

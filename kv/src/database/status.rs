@@ -166,6 +166,11 @@ impl Database {
         let health = self.node_status().unwrap_or_default().health;
         let notice = match (health.phase, self.waiting()) {
             (Phase::Stuck, _) => format!("is stuck: {}", health.reason),
+            (Phase::Obsolete, _) => {
+                "belongs to a cluster that a restored one has replaced; switch it off, or if that \
+                 restore was a mistake, stop it, and run `kv keep-cluster` with this node"
+                    .into()
+            }
             (Phase::Removed, _) => format!(
                 "was removed from the cluster; to bring it back, start it with an empty data \
                  directory, and run `{}`",

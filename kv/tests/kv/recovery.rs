@@ -161,6 +161,35 @@ async fn one_data_directory_is_enough_for_a_new_cluster() {
 }
 
 #[tokio::test]
+async fn old_nodes_refuse_requests_beside_a_restored_cluster_until_they_are_kept() {
+    let mut old = Processes::start(3, "").await;
+    let backup = old.dir.path().join("backup");
+    let backup = backup.to_str().unwrap();
+    assert_eq!(run(&old.addresses(), &["backup", backup]).code, 0);
+    for index in [1, 2] {
+        run(&old.http[index], &["get", "ready"]).prints("yes");
+    }
+    (0..3).for_each(|index| old.kill(index));
+    let mut new = Processes::prepare(1, "");
+    new.raft[0].clone_from(&old.raft[0]);
+    new.spawn_all();
+    assert_eq!(run(&new.addresses(), &["bootstrap", "--from", backup]).code, 0);
+
+    old.spawn(1);
+    old.spawn(2);
+    for path in ["/readyz", "/kv/ready?consistency=stale"] {
+        eventually("an old node refuses", async || {
+            let response = try_send(&old.http[1], "GET", path, &[], "", TIMEOUT).await;
+            response.is_ok_and(|it| it.status == 503 && it.text().contains("kv keep-cluster"))
+        })
+        .await;
+    }
+    new.kill(0);
+    run(&old.http[1], &["keep-cluster"]).prints("the cluster goes on\n");
+    old.wait_until_writable(2).await;
+}
+
+#[tokio::test]
 async fn identical_replicas_bootstrap_grow_and_heal() {
     let mut cluster = Processes::prepare(4, "");
     let pattern = || free_address().replace("127.0.0.1", "127.0.0.1{}");

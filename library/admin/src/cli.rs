@@ -65,6 +65,8 @@ enum Command {
     ///
     /// Only use this if you know that the difference is harmless, and then finish the rollout.
     AcceptRelease,
+    /// Lets an obsolete group serve again. Stop the restored group that has replaced it first
+    KeepGroup,
     /// Writes the state of a group to a file on this machine
     Backup { file: PathBuf },
     /// Prepares an empty directory, so that its next start bootstraps the group from a backup
@@ -156,6 +158,7 @@ fn carry_out<S: Store>(
         Command::MakeLeader { address } => change(Action::MakeLeader, address, "is the leader"),
         Command::Check => client()?.check(),
         Command::AcceptRelease => client()?.accept_release(),
+        Command::KeepGroup => client()?.keep_group(),
         Command::Backup { file } => client()?.backup(file),
         Command::Restore { file } => {
             offline::restore(dir()?, group.ok_or("name the group with --group")?, file)

@@ -156,11 +156,18 @@ impl Client<'_> {
     }
 
     pub(crate) fn accept_release(&self) -> StoreResult<Report> {
+        self.act_on_all(&Action::AcceptRelease, "the release of this replica is accepted")
+    }
+
+    pub(crate) fn keep_group(&self) -> StoreResult<Report> {
+        self.act_on_all(&Action::KeepGroup, "the group goes on")
+    }
+
+    fn act_on_all(&self, action: &Action, outcome: &str) -> StoreResult<Report> {
         for group in self.healths()?.keys() {
-            self.act(group, &Action::AcceptRelease, None)
-                .map_err(|error| format!("{group}: {error}"))?;
+            self.act(group, action, None).map_err(|error| format!("{group}: {error}"))?;
         }
-        Ok(Report::done("the release of this replica is accepted".into()))
+        Ok(Report::done(outcome.into()))
     }
 
     pub(crate) fn check(&self) -> StoreResult<Report> {

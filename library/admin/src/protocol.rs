@@ -36,6 +36,7 @@ pub(crate) enum Action {
     Probe,
     Check,
     AcceptRelease,
+    KeepGroup,
     Backup(PathBuf),
     /// With the backup to start from, if any.
     Bootstrap(Option<PathBuf>),

@@ -361,6 +361,7 @@ impl<S: Store> DynHandle for Handle<S> {
             Action::Probe => self.probe_voters(),
             Action::Check => self.check_consistency(),
             Action::AcceptRelease => self.accept_release(),
+            Action::KeepGroup => self.keep_group(),
             Action::Bootstrap(None) => return finish_bootstrap(self, self.bootstrap()),
             Action::Bootstrap(Some(file)) => {
                 return finish_bootstrap(self, self.bootstrap_from(file));

@@ -306,6 +306,15 @@ impl<S: Store> Handle<S> {
         self.shared.change(Ok(Change::Accept(self.shared.release)))
     }
 
+    /// Lets all members of an [obsolete](Error::Obsolete) group serve again. It needs a quorum.
+    /// **The restored group goes on too,** so stop that first.
+    ///
+    /// # Errors
+    /// The call is always safe to repeat.
+    pub fn keep_group(&self) -> Pending<()> {
+        self.shared.keep_group()
+    }
+
     /// Takes a snapshot of this replica's state now. The replica never decodes the commands before
     /// it again. After a start, this waits until the replica has caught up with what it had shown.
     ///
@@ -508,6 +517,13 @@ impl Shared {
         self.call(|calls, deadline| {
             self.lifecycle().admit_change()?;
             calls.changes.begin(change?, deadline)
+        })
+    }
+
+    fn keep_group(&self) -> Pending<()> {
+        self.call(|calls, deadline| match self.lifecycle().admit_change() {
+            Ok(()) | Err(Error::Obsolete) => calls.changes.begin(Change::KeepGroup, deadline),
+            Err(error) => Err(error),
         })
     }
 

@@ -152,7 +152,8 @@ impl Config {
     }
 
     /// Like [`bootstrapping`](Self::bootstrapping), but deliberately replaces an earlier group,
-    /// whose members we ignore from now on. Keep those off, or your clients may find two groups. A
+    /// whose members we ignore from now on. Keep those off, because they only
+    /// [refuse calls](crate::Error::Obsolete) if they find us at one of their addresses. A
     /// replica that still has data keeps it, so [erase](crate::Host::erase) that first.
     ///
     /// Go back to `bootstrapping` afterwards. Otherwise a sole initial member that loses its disk

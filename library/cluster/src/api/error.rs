@@ -32,6 +32,10 @@ pub enum Error {
     NotMember(NotMemberReason),
     /// This replica has stopped for good, for this reason.
     Fenced(FenceReason),
+    /// While this group had no quorum, or before it last lost one, another was restored at the
+    /// address of one of its members. So these are most likely old machines, with old data. If not,
+    /// call [`Handle::keep_group`](crate::Handle::keep_group).
+    Obsolete,
     /// This replica is restoring a snapshot, or has just started and its state may still be older
     /// than what readers saw before the restart.
     NotCurrent,
@@ -190,6 +194,11 @@ impl fmt::Display for Error {
             }
             Error::Fenced(reason) => return reason.fmt(f),
             Error::CannotBootstrap(reason) => return reason.fmt(f),
+            Error::Obsolete => {
+                "a group that was restored later has the address of one of this group's members, \
+                 so this one counts as replaced: use that group, and erase this replica. If the \
+                 restore was a mistake, stop it, and run `keep-group` here"
+            }
             Error::NotCurrent => {
                 "this replica is still catching up: try again soon, or ask another one"
             }

@@ -123,6 +123,8 @@ pub enum Phase {
     Outdated,
     /// Its release [differs](crate::Error::ReleaseRejected) from the accepted one.
     Rejected,
+    /// A restored group has [replaced](crate::Error::Obsolete) its own.
+    Obsolete,
     /// It was removed from the group.
     Removed,
     /// It was stopped, has failed, or is [fenced](crate::error::FenceReason) for another reason.

@@ -221,7 +221,7 @@ fn next_step(
     let current = &status.membership;
     let mut wanted = Membership::clone(current);
     match change {
-        Change::Check => return Step::Finish(Ok(())),
+        Change::Check | Change::KeepGroup => return Step::Finish(Ok(())),
         Change::Accept(release) => return Step::Accept(*release),
         Change::Probe => {
             let Some(probe) = record.probe else { return Step::Probe };

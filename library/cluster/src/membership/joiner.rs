@@ -18,8 +18,7 @@ use crate::protocol::check::{CheckMeta, Trust};
 use crate::protocol::discovery::{BootstrapOffer, DiscoveryRequest, DiscoveryResponse, Header};
 use crate::protocol::discovery::{Newcomer, Presence};
 use crate::protocol::message::PeerMessage;
-use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMarks, MemberMeta};
-use crate::protocol::stats::PeerStats;
+use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, MemberMeta};
 use little_raft::ReplicaID;
 use little_raft_system as system;
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,14 +119,7 @@ impl Joiner {
     }
 
     pub(crate) fn header(&self) -> Header {
-        let stats = PeerStats::default();
-        Header {
-            from: self.own.id,
-            to: None,
-            marks: HighWaterMarks::new(),
-            addresses: Addresses::new(),
-            stats,
-        }
+        Header { from: self.own.id, ..Header::default() }
     }
 
     /// Our seeds, and whoever has reached out to us. A copy never calls the members in its log,
@@ -249,8 +241,10 @@ impl Joiner {
         match self.collect_initial_members(offer, now) {
             Ok(initial_members) => {
                 let bootstrapped_alone = initial_members.len() == 1 && !self.is_restore;
-                let member_meta =
-                    self.meta_for(GroupID::draw(), CommittedMembership::initial(initial_members));
+                let member_meta = self.meta_for(
+                    GroupID::draw(self.is_restore),
+                    CommittedMembership::initial(initial_members),
+                );
                 Decision::Bootstrap(MemberMeta { bootstrapped_alone, ..member_meta })
             }
             Err(reason) => Decision::Wait(reason),

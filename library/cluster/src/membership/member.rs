@@ -6,13 +6,14 @@
 //! for the latest committed membership.
 
 use super::rollback::RollbackDetector;
+use super::succession::QuorumTracker;
 use crate::api::address::Address;
 use crate::api::config::{Config, Joining};
 use crate::api::error::FenceReason;
 use crate::protocol::check::CheckMeta;
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMark};
-use crate::protocol::meta::{HighWaterMarks, MemberMeta};
+use crate::protocol::meta::{HighWaterMarks, MemberMeta, Succession, Successor};
 use crate::protocol::stats::PeerStats;
 use little_raft::{Body, LogId, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
@@ -20,6 +21,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
+use std::time::Instant;
 
 pub(crate) struct LocalMember {
     member_meta: MemberMeta,
@@ -29,6 +31,7 @@ pub(crate) struct LocalMember {
     joining: Joining,
     nonce: u64,
     detector: RollbackDetector,
+    quorum: QuorumTracker,
     /// The latest committed membership that we know, from our own log or from a discovery response.
     committed: CommittedMembership,
     /// The membership from which we have built `committed`, so that we need not do that each time.
@@ -63,6 +66,7 @@ impl LocalMember {
             ),
             member_meta,
             has_changed: false,
+            quorum: QuorumTracker::new(config.longest_election_timeout()),
             seeds,
             joining: config.joining,
             nonce: system::random(),
@@ -136,14 +140,24 @@ impl LocalMember {
         &self, to: Option<ReplicaID>, members: BTreeSet<ReplicaID>, stats: PeerStats,
     ) -> Header {
         let marks = self.marks().clone();
-        Header { from: self.member_meta.id, to, marks, addresses: self.locate(members), stats }
+        Header {
+            from: self.member_meta.id,
+            to,
+            marks,
+            addresses: self.locate(members),
+            stats,
+            succession: self.member_meta.succession,
+            quorum_since: self.quorum.since(),
+        }
     }
 
     /// Decides whom a packet comes from, and learns from its header, which may fence us. `last` is
     /// the end of our log.
     pub(crate) fn on_header(
         &mut self, from: &Address, group_id: Option<GroupID>, header: &Header, last: LogId,
+        now: Instant,
     ) -> Origin {
+        self.quorum.on_time(now);
         let Some(group) = group_id else { return Origin::Stranger };
         if group != self.member_meta.group {
             return if header.to.is_some() { Origin::Rival(group) } else { Origin::Stranger };
@@ -153,6 +167,8 @@ impl LocalMember {
             self.fence(FenceReason::RolledBack);
         }
         self.detector.on_marks(&header.marks);
+        self.quorum.on_heard(header.quorum_since);
+        self.update_succession(header.succession);
         if header.to != Some(self.member_meta.id) {
             return Origin::Stranger;
         }
@@ -170,11 +186,42 @@ impl LocalMember {
         self.member_meta.bootstrapped_alone && rival < self.member_meta.group
     }
 
+    /// A member of another group of our name has answered at `address`. Returns whether that should
+    /// have been one of ours.
+    pub(crate) fn on_other_group(&mut self, address: &Address, group: GroupID) -> bool {
+        let Some(found_at) = self.member_at(address) else { return false };
+        let successor = group.may_succeed(self.group()).then_some(Successor { group, found_at });
+        self.update_succession(Succession { successor, kept_beside: None });
+        true
+    }
+
+    fn member_at(&self, address: &Address) -> Option<ReplicaID> {
+        self.membership.members().into_iter().find(|id| self.addresses().get(id) == Some(address))
+    }
+
+    pub(crate) fn is_obsolete(&self) -> bool {
+        self.member_meta.succession.is_obsolete()
+    }
+
+    pub(crate) fn keep_group(&mut self) {
+        self.update_succession(self.member_meta.succession.kept());
+    }
+
+    fn update_succession(&mut self, news: Succession) {
+        let known = &mut self.member_meta.succession;
+        let merged = known.merged(news, &self.membership, self.quorum.since());
+        self.has_changed |= replace(known, merged) != merged;
+    }
+
     /// Updates the committed membership, and fences us if we were removed. Our log must be durable
     /// up to `last`, and applied up to an entry of `applied_term`.
-    pub(crate) fn on_status(&mut self, status: &Status, applied_term: Term, last: LogId) {
+    pub(crate) fn on_status(
+        &mut self, status: &Status, applied_term: Term, last: LogId, now: Instant,
+    ) {
         self.detector.on_status(status);
         self.membership.clone_from(&status.membership);
+        self.quorum.on_status(status.leader.is_some(), now);
+        self.update_succession(Succession::default());
         if !status.is_changing && status.commit >= self.committed.index {
             self.committed.index = status.commit;
             self.committed.term = applied_term;

@@ -20,6 +20,7 @@
 //! * `joiner`: decides whether to bootstrap the group, join it, or wait.
 //! * `member`: which packets a member accepts, and when it is fenced.
 //! * `rollback`: detects a directory that was replaced with an older copy.
+//! * `succession`: detects that a restored group has replaced ours.
 //!
 //! They build on `protocol::meta` and `protocol::discovery`. `Identity.tla` in the repository has
 //! the same rules as a model.
@@ -27,3 +28,4 @@
 pub(crate) mod joiner;
 pub(crate) mod member;
 pub(crate) mod rollback;
+pub(crate) mod succession;

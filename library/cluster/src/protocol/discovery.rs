@@ -1,7 +1,7 @@
 //! How replicas find out about each other. Anybody may send a discovery request to any address, and
 //! a running replica responds even if it belongs to another group of the same name.
 
-use super::meta::{Addresses, CommittedMembership, HighWaterMarks};
+use super::meta::{Addresses, CommittedMembership, HighWaterMarks, Succession};
 use super::stats::PeerStats;
 use crate::api::address::Address;
 use little_raft::ReplicaID;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// What comes before the message in every packet.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) from: ReplicaID,
     /// The member that the sender expects at our address, if it expects one.
@@ -18,6 +18,9 @@ pub(crate) struct Header {
     /// The addresses for the memberships in the message.
     pub(crate) addresses: Addresses,
     pub(crate) stats: PeerStats,
+    pub(crate) succession: Succession,
+    /// Since when the group has kept its quorum, in milliseconds since 1970.
+    pub(crate) quorum_since: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -129,6 +129,8 @@ pub(crate) enum Change {
     Check,
     /// This release is the accepted one.
     Accept(ReleaseID),
+    /// The group goes on beside its successor. The leader's headers tell all members.
+    KeepGroup,
 }
 
 /// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.

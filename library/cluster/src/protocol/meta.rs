@@ -19,7 +19,8 @@ const ID_MASK: u64 = (1 << 48) - 1;
 pub(crate) const ORIGIN: LogId = LogId { term: 0, index: 1 };
 
 /// Drawn when a group is bootstrapped, and never 0. It begins with the time in milliseconds, so of
-/// two groups, the later one has the greater ID if the clocks were about right.
+/// two groups, the later one has the greater ID if the clocks were about right. The lowest bit
+/// says whether it was restored from a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GroupID(pub(crate) u64);
 
@@ -53,6 +54,23 @@ pub(crate) struct MemberMeta {
     pub(crate) bootstrapped_alone: bool,
     pub(crate) fenced: Option<FenceReason>,
     pub(crate) check: CheckMeta,
+    pub(crate) succession: Succession,
+}
+
+/// What we know about restored groups at our members' addresses; see `membership::succession`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Succession {
+    /// The latest that any of us has found.
+    pub(crate) successor: Option<Successor>,
+    /// The latest beside which our group goes on.
+    pub(crate) kept_beside: Option<GroupID>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Successor {
+    pub(crate) group: GroupID,
+    /// Our member whose address it has.
+    pub(crate) found_at: ReplicaID,
 }
 
 /// A membership that is committed and not joint.
@@ -74,9 +92,17 @@ impl GroupID {
     /// The 42 bits above these hold the time, which is enough until the year 2109.
     const TIME_SHIFT: u32 = 22;
 
-    pub(crate) fn draw() -> GroupID {
+    pub(crate) fn draw(is_restored: bool) -> GroupID {
         let random = system::random() >> (u64::BITS - Self::TIME_SHIFT);
-        GroupID((unix_millis() << Self::TIME_SHIFT | random).max(1))
+        let bits = (unix_millis() << Self::TIME_SHIFT | random).max(2);
+        GroupID(bits & !1 | u64::from(is_restored))
+    }
+
+    /// Whether an operator may have meant this group to replace `other`. A group that was not
+    /// restored may be an empty one that wiped disks have created by accident.
+    pub(crate) fn may_succeed(self, other: GroupID) -> bool {
+        let GroupID(bits) = self;
+        bits & 1 == 1 && self > other
     }
 
     /// In milliseconds since 1970.
@@ -139,6 +165,7 @@ impl MemberMeta {
             bootstrapped_alone: false,
             fenced: None,
             check: CheckMeta::default(),
+            succession: Succession::default(),
         }
     }
 

@@ -31,6 +31,8 @@ pub(crate) struct Lifecycle {
     /// The consistency check has its own say. We go on applying the log, whatever that is.
     pub(super) verdict: Verdict,
     pub(super) is_release_accepted: bool,
+    /// Whether a restored group has replaced ours. That does not keep us from applying the log.
+    pub(super) is_obsolete: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -101,6 +103,7 @@ impl Lifecycle {
         match &self.stage {
             Stage::NotMember(why) if why.needs_operator() => Err(Error::NotMember(why.clone())),
             Stage::Broken => Err(Error::Stopped),
+            _ if self.is_obsolete => Err(Error::Obsolete),
             _ => Ok(()),
         }
     }
@@ -125,7 +128,7 @@ impl Lifecycle {
     }
 
     pub(super) fn is_readable(&self) -> bool {
-        self.stage == Stage::Current && self.verdict == Verdict::Passed
+        self.stage == Stage::Current && self.verdict == Verdict::Passed && !self.is_obsolete
     }
 
     /// Fails the queued calls that we would no longer accept.
@@ -138,7 +141,11 @@ impl Lifecycle {
         }
         // A replica that has asked for its own removal may be fenced before it gets the answer.
         let awaits_answers = matches!(self.stage, Stage::Fenced(_)) && !self.is_stopped;
-        if !awaits_answers && let Err(error) = self.admit_change() {
+        // An obsolete one may have asked to keep its group.
+        if !awaits_answers
+            && let Err(error) = self.admit_change()
+            && error != Error::Obsolete
+        {
             calls.changes.fail_all(&error, wakers);
         }
     }
@@ -147,6 +154,7 @@ impl Lifecycle {
     pub(super) fn check_readable(&self) -> Result<(), Error> {
         match &self.stage {
             Stage::NotMember(reason) => Err(Error::NotMember(reason.clone())),
+            stage if self.is_obsolete && stage.is_applying() => Err(Error::Obsolete),
             Stage::CatchingUp | Stage::Missing => self.check_verdict().and(Err(Error::NotCurrent)),
             Stage::Current => self.check_verdict(),
             Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),

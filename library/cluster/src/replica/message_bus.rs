@@ -66,6 +66,7 @@ impl MessageBus {
         shared: Arc<Shared>, sender: PacketSender, local_member: LocalMember,
         storage: ReplicaStorage,
     ) -> MessageBus {
+        shared.set_obsolete(local_member.is_obsolete());
         MessageBus {
             shared,
             sender,
@@ -152,6 +153,7 @@ impl MessageBus {
     pub(super) fn receive(&mut self) -> Vec<Delivery> {
         let mut admitted = Vec::new();
         let last = self.shared.log.lock().last();
+        let now = system::now();
         let unverified = self.local_member.unverified_count();
         let mailbox = self.shared.mailbox.clone();
         let logger = &mailbox.logger;
@@ -163,7 +165,7 @@ impl MessageBus {
                     continue;
                 }
             };
-            let origin = self.local_member.on_header(&from, group_id, &header, last);
+            let origin = self.local_member.on_header(&from, group_id, &header, last, now);
             if let Origin::Rival(rival) = origin {
                 self.on_rival(&from, rival, &message);
             }
@@ -179,7 +181,7 @@ impl MessageBus {
         if self.local_member.unverified_count() > unverified {
             // We cannot advance a restarted peer's high-water mark until it has answered, so query
             // it now.
-            self.discover_at = system::now();
+            self.discover_at = now;
         }
         // The core must not see a membership before its addresses are durable.
         if !self.store_meta() || self.is_fenced() {
@@ -194,6 +196,11 @@ impl MessageBus {
 
     fn on_rival(&mut self, from: &Address, rival: GroupID, message: &PeerMessage) {
         self.warn_of_rival(from);
+        // A group that has a leader sends no discovery requests, so it would never find us.
+        if self.group_id().may_succeed(rival) && message.shows_leader() {
+            let response = self.local_member.response(&DiscoveryRequest::default());
+            self.send_to(from, None, PeerMessage::DiscoveryResponse { response, leadership: None });
+        }
         // The sender may have been off while its group was deleted, or while we were removed.
         let is_straggler =
             || !message.shows_leader() && self.storage.left_groups().contains(&rival);
@@ -234,8 +241,11 @@ impl MessageBus {
             if source.group_id == Some(self.group_id()) {
                 self.local_member.on_response(source.id, source.mark, committed);
                 self.reported_leadership = self.reported_leadership.max(leadership);
-            } else if response.nonce == self.local_member.request().nonce {
-                self.warn_of_rival(&source.address);
+            } else if let Some(group) = source.group_id {
+                let is_at_member = self.local_member.on_other_group(&source.address, group);
+                if is_at_member || response.nonce == self.local_member.request().nonce {
+                    self.warn_of_rival(&source.address);
+                }
             }
         }
         self.identify(source, response);
@@ -279,7 +289,7 @@ impl MessageBus {
     }
 
     pub(super) fn on_status(&mut self, status: &Status, applied_term: Term, now: Instant) {
-        self.local_member.on_status(status, applied_term, self.shared.log.lock().last());
+        self.local_member.on_status(status, applied_term, self.shared.log.lock().last(), now);
         self.store_meta();
         if !Arc::ptr_eq(&self.published, &status.membership) {
             self.published = status.membership.clone();
@@ -317,6 +327,7 @@ impl MessageBus {
         if let Err(error) = self.storage.store(member_meta) {
             self.shared.fail(error);
         }
+        self.shared.set_obsolete(self.local_member.is_obsolete());
         if self.stop_at.is_none()
             && let Some(reason) = self.local_member.fenced()
         {

@@ -360,6 +360,9 @@ impl Router {
         if let (Change::Add(newcomer), Some(_)) = (&asked.change, &self.leader) {
             self.bus.local_member.learn_address(newcomer.id, &newcomer.address);
         }
+        if asked.change == Change::KeepGroup {
+            self.bus.local_member.keep_group();
+        }
         self.confirm(Unconfirmed::Change { term, asked });
     }
 

@@ -134,6 +134,21 @@ impl Shared {
         self.update_calls(|calls, wakers| self.release_reads(calls, wakers));
     }
 
+    /// Publishes whether a restored group has replaced ours.
+    pub(super) fn set_obsolete(&self, is_obsolete: bool) {
+        if self.lifecycle().is_obsolete == is_obsolete {
+            return;
+        }
+        let name = self.mailbox.logger.name();
+        if is_obsolete {
+            log::error!("{name} refuses calls: {}", Error::Obsolete);
+        } else {
+            log::info!("{name} accepts calls again, because its group goes on");
+        }
+        self.update_lifecycle(|lifecycle| lifecycle.is_obsolete = is_obsolete);
+        self.update_calls(|calls, wakers| self.release_reads(calls, wakers));
+    }
+
     /// Lets the reads go ahead that the store has got far enough for.
     pub(super) fn release_reads(&self, calls: &mut Calls, wakers: &mut Wakers) {
         if let Some(applied) =

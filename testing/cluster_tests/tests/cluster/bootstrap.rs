@@ -284,15 +284,38 @@ fn a_superseded_initial_member_is_a_member_again_if_its_old_directory_turns_up()
 }
 
 #[test]
-fn an_explicit_restore_ignores_the_former_peers() {
+fn a_group_that_has_kept_its_quorum_only_warns_of_a_restore_even_after_a_restart() {
     keep_warnings();
-    let disks = grown_cluster();
-    let [two, _three] = [2, 3].map(|id| disks.boot(id));
+    let disks = grown_cluster().calm();
+    let [two, three] = [2, 3].map(|id| disks.boot(id));
     assert_has(&two, 0..20);
     let [one] = disks.restore([1], &numbers(100..105));
     wait_for_warning(&format!("replica {} of main ignores", one.address()));
     write(&one, 105..110);
     assert_has(&one, 100..110);
+    wait_for_warning(&format!("of main ignores {},", one.address()));
+    assert_has(&two, 0..20);
+    drop((two, three));
+    assert_has(&[2, 3].map(|id| disks.boot(id))[0], 0..20);
+}
+
+#[test]
+fn old_machines_refuse_calls_beside_a_restored_group_until_the_operator_keeps_theirs() {
+    let disks = grown_cluster();
+    let [one] = disks.restore([1], &numbers(0..20));
+    write(&one, 20..25);
+    for old in &[2, 3].map(|id| disks.boot(id)) {
+        wait_until_eq(|| old.read_stale(|_| ()), Err(Error::Obsolete));
+        assert_eq!(old.submit(100).wait(), Err(Error::Obsolete));
+        assert_eq!(old.remove_member(one.address()).wait(), Err(Error::Obsolete));
+    }
+    assert_has(&one, 0..25);
+    drop(one);
+
+    let [two, three] = [2, 3].map(|id| disks.boot(id));
+    assert_eq!(three.read(|_| ()).wait(), Err(Error::Obsolete));
+    insist(|| two.keep_group().wait());
+    assert_has(&three, 0..20);
     assert_has(&two, 0..20);
 }
 
