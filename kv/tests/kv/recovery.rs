@@ -220,9 +220,20 @@ async fn identical_replicas_bootstrap_grow_and_heal() {
     run(&cluster.addresses(), &["put", "fruit", "apple"]);
 
     cluster.kill(0);
-    std::fs::remove_dir_all(cluster.dir.path().join("data/kv-0")).unwrap();
+    let dir = cluster.dir.path().join("data/kv-0");
+    let volume = cluster.dir.path().join("volume");
+    std::fs::rename(&dir, &volume).unwrap();
     start(&mut cluster, 0);
     eventually("the first votes again", async || votes(&cluster, 0).await).await;
+    // A write only commits after the change of members that is under way.
+    cluster.wait_until_writable(0).await;
+    cluster.kill(0);
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(volume, dir).unwrap();
+    start(&mut cluster, 0);
+    cluster.wait_until_writable(0).await;
+    eventually("its volume votes again", async || votes(&cluster, 0).await).await;
+    cluster.wait_until_writable(0).await;
     // From here on, there is no quorum without this node.
     cluster.kill(1);
     run(&cluster.http[0], &["get", "fruit"]).prints("apple");

@@ -315,7 +315,7 @@ impl Endpoint {
 
     /// The id of the replica that this endpoint belongs to.
     pub fn id(&self) -> ReplicaID {
-        self.sender.mailbox.id
+        self.sender.mailbox.id()
     }
 
     /// The channel to pass as `recv_msg` to [`Replica::start`](little_raft::Replica::start).
@@ -518,6 +518,9 @@ impl fmt::Debug for Endpoint {
 impl fmt::Debug for Control {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Control");
-        fields.field("id", &self.mailbox.id).field("status", &self.status()).finish_non_exhaustive()
+        fields
+            .field("id", &self.mailbox.id())
+            .field("status", &self.status())
+            .finish_non_exhaustive()
     }
 }

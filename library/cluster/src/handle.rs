@@ -383,9 +383,10 @@ impl<S: Store> Handle<S> {
         self.shared.notes()
     }
 
-    /// The ID by which a [`Status`] refers to this replica. A host draws it at random.
+    /// The ID by which a [`Status`] refers to this replica. A host draws it at random. It only
+    /// changes if a volume [comes back](crate::Config::replacing) that was replaced.
     pub fn id(&self) -> ReplicaID {
-        self.shared.mailbox.id
+        self.shared.mailbox.id()
     }
 
     /// The number that tells this group from any other of the same name, such as one restored from

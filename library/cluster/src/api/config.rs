@@ -174,6 +174,10 @@ impl Config {
     /// Like [`joining`](Self::joining()), but also takes the place of the member that had this
     /// address or this directory. Beware: a rollout that mounts the wrong volume then moves your
     /// data onto temporary disks, one replica at a time.
+    ///
+    /// If a directory was replaced like this at its own address, and then comes back, it takes its
+    /// place again: with a new [ID](crate::Handle::id), and as a learner at first. One that an
+    /// operator has removed or replaced stays [fenced](crate::error::FenceReason::Removed).
     #[must_use]
     pub fn replacing(self) -> Config {
         Config { joining: Joining::Replacing, ..self }

@@ -34,7 +34,14 @@ fn config() -> Config {
 
 fn newcomer(id: ReplicaID) -> Newcomer {
     let address = Address::of(id);
-    Newcomer { id, address, former_ids: Vec::new(), is_initialized: false, may_replace: true }
+    Newcomer {
+        id,
+        address,
+        former_ids: Vec::new(),
+        is_initialized: false,
+        may_replace: true,
+        seat: None,
+    }
 }
 
 fn result_of<V: 'static>(pending: &mut Pending<V>) -> Option<Result<V, Error>> {

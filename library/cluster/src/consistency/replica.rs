@@ -40,7 +40,7 @@ pub(crate) enum Purpose {
 }
 
 pub(crate) struct DigestVerifier {
-    id: ReplicaID,
+    pub(crate) id: ReplicaID,
     release: ReleaseID,
     /// `None` if the check is off. We then act as if our release were accepted.
     interval: Option<Duration>,

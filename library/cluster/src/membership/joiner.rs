@@ -85,7 +85,14 @@ impl Joiner {
         let is_restore = offer.as_ref().is_some_and(|offer| offer.is_restore);
         let consent = if previous.is_none() { config.consent } else { Consent::Never };
         Joiner {
-            own: Newcomer { id, address, former_ids, is_initialized: false, may_replace },
+            own: Newcomer {
+                id,
+                address,
+                former_ids,
+                is_initialized: false,
+                may_replace,
+                seat: None,
+            },
             previous,
             seeds,
             is_restore,

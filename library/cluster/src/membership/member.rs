@@ -4,6 +4,12 @@
 //! Nobody keeps calling a member that was removed, and it may have been off at the time. So it is
 //! the replica that has to find out. Whenever it has no leader, it asks its seeds and the members
 //! for the latest committed membership.
+//!
+//! One kind of removal is not final. With `Config::replacing`, a start without the volume lets an
+//! empty directory take our [seat](Seats). If we find that seat still taken at our own address, no
+//! operator has removed us, and its holder cannot be running. So we *return*: we ask to be added
+//! under a new ID, and keep our log, like a directory that has moved. Only one process answers at
+//! an address, so two directories can only take turns as often as somebody restarts them.
 
 use super::rollback::RollbackDetector;
 use super::succession::QuorumTracker;
@@ -13,7 +19,9 @@ use crate::api::error::FenceReason;
 use crate::protocol::check::CheckMeta;
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMark};
-use crate::protocol::meta::{HighWaterMarks, MemberMeta, Succession, Successor};
+use crate::protocol::meta::{
+    HighWaterMarks, MemberMeta, Seats, Succession, Successor, draw_replica_id,
+};
 use crate::protocol::stats::PeerStats;
 use little_raft::{Body, LogId, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
@@ -38,6 +46,8 @@ pub(crate) struct LocalMember {
     committed_source: Option<Arc<Membership>>,
     /// The latest membership in our log.
     membership: Arc<Membership>,
+    /// While we ask to return to our seat, the ID that we are going to have.
+    next_id: Option<ReplicaID>,
 }
 
 /// Whom a packet comes from.
@@ -71,7 +81,12 @@ impl LocalMember {
             joining: config.joining,
             nonce: system::random(),
             membership: Arc::default(),
+            next_id: None,
         }
+    }
+
+    pub(crate) fn id(&self) -> ReplicaID {
+        self.member_meta.id
     }
 
     pub(crate) fn group(&self) -> GroupID {
@@ -115,7 +130,41 @@ impl LocalMember {
         self.has_changed |= replace(&mut self.member_meta.check, check) != check;
     }
 
-    pub(crate) fn learn_address(&mut self, id: ReplicaID, address: &Address) {
+    /// Takes note of a replica that we are asked to add, as the leader. Returns false if an operator
+    /// has removed the seat that it is after.
+    pub(crate) fn on_newcomer(&mut self, newcomer: &Newcomer) -> bool {
+        if let Some(seat) = newcomer.seat {
+            if !self.membership.members().into_iter().any(|id| self.seat_of(id) == seat) {
+                return false;
+            }
+            self.learn_seats(&Seats::from([(newcomer.id, seat)]));
+        }
+        self.learn_address(newcomer.id, &newcomer.address);
+        true
+    }
+
+    fn seat_of(&self, id: ReplicaID) -> ReplicaID {
+        self.member_meta.seats.get(&id).copied().unwrap_or(id)
+    }
+
+    pub(crate) fn seat_at(&self, address: &Address) -> Option<ReplicaID> {
+        self.member_at(address).map(|id| self.seat_of(id))
+    }
+
+    fn seats_of(&self, ids: &BTreeSet<ReplicaID>) -> Seats {
+        ids.iter().filter_map(|id| Some((*id, *self.member_meta.seats.get(id)?))).collect()
+    }
+
+    fn learn_seats(&mut self, seats: &Seats) {
+        for (id, seat) in seats {
+            if let Entry::Vacant(entry) = self.member_meta.seats.entry(*id) {
+                entry.insert(*seat);
+                self.has_changed = true;
+            }
+        }
+    }
+
+    fn learn_address(&mut self, id: ReplicaID, address: &Address) {
         if let Entry::Vacant(entry) = self.member_meta.addresses.entry(id) {
             entry.insert(address.clone());
             self.has_changed = true;
@@ -144,6 +193,7 @@ impl LocalMember {
             from: self.member_meta.id,
             to,
             marks,
+            seats: self.seats_of(&members),
             addresses: self.locate(members),
             stats,
             succession: self.member_meta.succession,
@@ -176,6 +226,7 @@ impl LocalMember {
         for (id, address) in &header.addresses {
             self.learn_address(*id, address);
         }
+        self.learn_seats(&header.seats);
         Origin::Peer
     }
 
@@ -228,6 +279,7 @@ impl LocalMember {
             if !self.committed_source.as_ref().is_some_and(|it| Arc::ptr_eq(it, &status.membership))
             {
                 self.committed.members = self.locate(status.membership.members());
+                self.committed.seats = self.seats_of(&status.membership.members());
                 self.committed_source = Some(status.membership.clone());
             }
         }
@@ -236,8 +288,56 @@ impl LocalMember {
         let is_conclusive =
             LogId { term: self.committed.term, index: self.committed.index } >= last;
         if is_conclusive && !self.committed.members.contains_key(&self.member_meta.id) {
-            self.fence(FenceReason::Removed);
+            self.on_removed(status);
         }
+    }
+
+    /// Fences us, or takes the next step of our return.
+    fn on_removed(&mut self, status: &Status) {
+        let members = &self.committed.members;
+        let has_stand_in = members.keys().any(|id| self.is_stand_in(*id));
+        if !has_stand_in || self.fenced().is_some() {
+            self.next_id = None;
+            return self.fence(FenceReason::Removed);
+        }
+        let id = *self.next_id.get_or_insert_with(draw_replica_id);
+        // The next core could not finish an entry or a read that this one has begun.
+        let is_core_idle = status.leader.is_none() && status.applied == status.commit;
+        if members.contains_key(&id) && is_core_idle {
+            let incarnation = self.member_meta.incarnations.current();
+            self.detector = RollbackDetector::new(id, incarnation, self.marks().clone());
+            self.member_meta.former_ids.push(self.member_meta.id);
+            self.member_meta.id = id;
+            self.member_meta.joined_in = self.committed.clone();
+            self.next_id = None;
+            self.has_changed = true;
+        }
+    }
+
+    /// Whether this is another holder of our seat, and we may take that back.
+    fn is_stand_in(&self, id: ReplicaID) -> bool {
+        let has_our_seat = self.seat_of(id) == self.seat_of(self.id());
+        self.joining == Joining::Replacing && id != self.id() && has_our_seat
+    }
+
+    /// How we ask for our seat, under this ID.
+    fn claim_seat(&self, id: ReplicaID) -> Newcomer {
+        Newcomer {
+            id,
+            address: self.member_meta.address.clone(),
+            former_ids: Vec::new(),
+            is_initialized: id == self.id(),
+            may_replace: true,
+            seat: Some(self.seat_of(self.id())),
+        }
+    }
+
+    /// If we are back before our stand-in got its vote, it would stay a learner for good. The leader
+    /// drops it when it is asked to add us.
+    pub(crate) fn claim_against_learner(&self) -> Option<Newcomer> {
+        let Membership { voters, learners, .. } = &*self.membership;
+        let has_stand_in = learners.iter().any(|id| self.is_stand_in(*id));
+        (has_stand_in && voters.contains(&self.id())).then(|| self.claim_seat(self.id()))
     }
 
     /// How many members have restarted, and have yet to answer us.
@@ -263,7 +363,8 @@ impl LocalMember {
     }
 
     pub(crate) fn request(&self) -> DiscoveryRequest {
-        DiscoveryRequest { nonce: self.nonce, ..DiscoveryRequest::default() }
+        let join = self.next_id.map(|id| self.claim_seat(id));
+        DiscoveryRequest { nonce: self.nonce, join, offer: None }
     }
 
     pub(crate) fn response(&self, request: &DiscoveryRequest) -> DiscoveryResponse {
@@ -285,6 +386,7 @@ impl LocalMember {
         if (committed.index, committed.term) > (self.committed.index, self.committed.term) {
             self.committed = committed.clone();
             self.committed_source = None;
+            self.learn_seats(&committed.seats);
             for (id, address) in &committed.members {
                 self.learn_address(*id, address);
             }
@@ -313,7 +415,8 @@ impl LocalMember {
         }
         let MemberMeta { id, address, former_ids, .. } = self.member_meta.clone();
         let may_replace = self.joining == Joining::Replacing;
-        let own = Newcomer { id, address, former_ids, is_initialized: true, may_replace };
+        let own =
+            Newcomer { id, address, former_ids, is_initialized: true, may_replace, seat: None };
         (!own.is_blocked_by(self.membership.members(), self.addresses())).then_some(own)
     }
 }

@@ -1,4 +1,4 @@
-//! Who belongs to a group. There are no threads, clocks or sockets in here.
+//! Who belongs to a group. There are no threads, files or sockets in here.
 //!
 //! Raft assumes that a replica is one disk that never forgets. Operators lose disks, copy them,
 //! restore them, and start them in the wrong place. So they only name addresses, and we draw the
@@ -18,7 +18,7 @@
 //! mix. What is left is an old copy at the original's own address, which only its peers can detect.
 //!
 //! * `joiner`: decides whether to bootstrap the group, join it, or wait.
-//! * `member`: which packets a member accepts, and when it is fenced.
+//! * `member`: which packets a member accepts, when it is fenced, and when it returns instead.
 //! * `rollback`: detects a directory that was replaced with an older copy.
 //! * `succession`: detects that a restored group has replaced ours.
 //!

@@ -27,6 +27,12 @@ impl Notes {
         Notes { own_id, next_version, latest: BTreeMap::new(), send_at: None }
     }
 
+    pub(crate) fn set_own_id(&mut self, id: ReplicaID) {
+        let own = self.latest.remove(&self.own_id);
+        self.latest.extend(own.map(|own| (id, own)));
+        self.own_id = id;
+    }
+
     pub(crate) fn publish(&mut self, bytes: Bytes, now: Instant) {
         let update = NoteUpdate { version: self.next_version, age: Duration::ZERO, bytes };
         self.next_version.number += 1;

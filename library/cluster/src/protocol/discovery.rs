@@ -1,7 +1,7 @@
 //! How replicas find out about each other. Anybody may send a discovery request to any address, and
 //! a running replica responds even if it belongs to another group of the same name.
 
-use super::meta::{Addresses, CommittedMembership, HighWaterMarks, Succession};
+use super::meta::{Addresses, CommittedMembership, HighWaterMarks, Seats, Succession};
 use super::stats::PeerStats;
 use crate::api::address::Address;
 use little_raft::ReplicaID;
@@ -15,8 +15,9 @@ pub(crate) struct Header {
     /// The member that the sender expects at our address, if it expects one.
     pub(crate) to: Option<ReplicaID>,
     pub(crate) marks: HighWaterMarks,
-    /// The addresses for the memberships in the message.
+    /// The addresses and the seats for the memberships in the message.
     pub(crate) addresses: Addresses,
+    pub(crate) seats: Seats,
     pub(crate) stats: PeerStats,
     pub(crate) succession: Succession,
     /// Since when the group has kept its quorum, in milliseconds since 1970.
@@ -72,6 +73,8 @@ pub(crate) struct Newcomer {
     /// Whether it has been admitted before. If so, and it is no member now, it was removed.
     pub(crate) is_initialized: bool,
     pub(crate) may_replace: bool,
+    /// The seat that it takes over, if it has asked to be added itself.
+    pub(crate) seat: Option<ReplicaID>,
 }
 
 impl Newcomer {

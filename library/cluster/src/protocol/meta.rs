@@ -27,6 +27,11 @@ pub(crate) struct GroupID(pub(crate) u64);
 /// Where replicas are. A replica never changes its address, so an entry is never out of date.
 pub(crate) type Addresses = BTreeMap<ReplicaID, Address>;
 
+/// A replica that replaces the member at its address without an operator takes over that member's
+/// *seat*, which goes by the ID of its first holder. Any other replica has a seat of its own, and no
+/// entry here. Seats never change, and travel along with the addresses.
+pub(crate) type Seats = BTreeMap<ReplicaID, ReplicaID>;
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "a replica only has one")]
 pub(crate) enum ReplicaMeta {
@@ -43,7 +48,7 @@ pub(crate) struct MemberMeta {
     pub(crate) group: GroupID,
     pub(crate) id: ReplicaID,
     pub(crate) address: Address,
-    /// The IDs that this directory has had at other addresses, oldest first.
+    /// The IDs that this directory has had before, oldest first.
     pub(crate) former_ids: Vec<ReplicaID>,
     /// The committed membership in which we first saw our ID.
     pub(crate) joined_in: CommittedMembership,
@@ -55,6 +60,7 @@ pub(crate) struct MemberMeta {
     pub(crate) fenced: Option<FenceReason>,
     pub(crate) check: CheckMeta,
     pub(crate) succession: Succession,
+    pub(crate) seats: Seats,
 }
 
 /// What we know about restored groups at our members' addresses; see `membership::succession`.
@@ -82,6 +88,11 @@ pub(crate) struct CommittedMembership {
     pub(crate) term: Term,
     /// The voters and the learners.
     pub(crate) members: Addresses,
+    pub(crate) seats: Seats,
+}
+
+pub(crate) fn draw_replica_id() -> ReplicaID {
+    (system::random() & ID_MASK) as ReplicaID
 }
 
 pub(crate) fn unix_millis() -> u64 {
@@ -140,7 +151,7 @@ impl ReplicaMeta {
             }
             // If somebody copies the directory here a second time, that must be yet another
             // replica.
-            ReplicaMeta::Initialized(_) => system::random(),
+            ReplicaMeta::Initialized(_) => return draw_replica_id(),
             // Several machines may have been cloned from one image with an uninitialized replica.
             ReplicaMeta::Uninitialized { salt } => {
                 salt ^ u64::from(crc32fast::hash(address.canonical().as_bytes()))
@@ -160,6 +171,7 @@ impl MemberMeta {
             address,
             former_ids: Vec::new(),
             addresses: joined_in.members.clone(),
+            seats: joined_in.seats.clone(),
             joined_in,
             incarnations: IncarnationHistory::default(),
             bootstrapped_alone: false,
@@ -182,7 +194,7 @@ impl MemberMeta {
 
 impl CommittedMembership {
     pub(crate) fn initial(members: Addresses) -> CommittedMembership {
-        CommittedMembership { index: ORIGIN.index, term: ORIGIN.term, members }
+        CommittedMembership { index: ORIGIN.index, term: ORIGIN.term, members, seats: Seats::new() }
     }
 }
 

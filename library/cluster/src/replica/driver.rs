@@ -68,6 +68,8 @@ pub(super) struct Driver {
     router: Router,
     scrubber: Scrubber,
     has_known_a_leader: bool,
+    /// The ID with which the current core was started.
+    core_id: ReplicaID,
 }
 
 impl Driver {
@@ -98,6 +100,7 @@ impl Driver {
             applied_file,
             scrubber: Scrubber::new(shared.clone(), files, router.wal.clone()),
             has_known_a_leader: false,
+            core_id: shared.mailbox.id(),
             router,
             shared,
         })
@@ -212,7 +215,7 @@ impl Driver {
         }
         self.forget_leader();
         self.router.leadership = leadership;
-        if leader == Some(self.shared.mailbox.id) {
+        if leader == Some(self.shared.mailbox.id()) {
             self.router.leader =
                 Some(Leader::new(&self.shared, status, self.router.wal.clone(), now));
         }
@@ -309,7 +312,7 @@ impl Driver {
         let Router { bus, monitor, leader, wal, .. } = &mut self.router;
         let stored_at = |id| bus.local_member.marks().get(&id).map_or(0, |mark| mark.index);
         let others =
-            status.membership.members().into_iter().filter(|id| *id != self.shared.mailbox.id);
+            status.membership.members().into_iter().filter(|id| *id != self.shared.mailbox.id());
         let after = others.map(stored_at).min().unwrap_or(status.commit);
         // Up to the size of a snapshot that is on its way, entries are cheaper than starting over.
         let offered = leader.as_ref().map_or(0, |leader| leader.snapshot_sender.offered_bytes());
@@ -634,7 +637,8 @@ impl Cluster<Transition, SnapshotData> for Driver {
 
     fn halt(&self) -> bool {
         // A simulator runs the iterations itself, so there `Replica::start` only has to load.
-        self.shared.mailbox.should_halt() || simulator().is_some()
+        let mailbox = &self.shared.mailbox;
+        mailbox.should_halt() || mailbox.id() != self.core_id || simulator().is_some()
     }
 
     fn register_leader(&mut self, _leader_id: Option<ReplicaID>) {}
@@ -739,7 +743,10 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.begin_work(now);
     }
 
+    // Each core calls this once, at its start.
     fn get_applied_index(&mut self) -> usize {
+        self.core_id = self.shared.mailbox.id();
+        self.router.verifier.id = self.core_id;
         self.queued.index
     }
 

@@ -86,7 +86,7 @@ impl Shared {
             None if *stage == Stage::Fenced(FenceReason::Removed) => Phase::Removed,
             None => Phase::Stopped,
             Some(_) if published.is_stuck(now) && !is_excused => Phase::Stuck,
-            Some(Phase::Serving) if group_health.phase_of(self.mailbox.id) == Phase::Loading => {
+            Some(Phase::Serving) if group_health.phase_of(self.mailbox.id()) == Phase::Loading => {
                 Phase::Loading
             }
             Some(phase) => phase,

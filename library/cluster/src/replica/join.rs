@@ -74,7 +74,7 @@ fn new_joiner(
     let has_had_data =
         storage.has_had_data() || shared.state.inspect(|store| store.position())?.is_some();
     let mut joiner = Joiner::new(
-        shared.mailbox.id,
+        shared.mailbox.id(),
         shared.mailbox.address.clone(),
         previous.cloned(),
         &shared.config,

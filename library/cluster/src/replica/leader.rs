@@ -44,7 +44,7 @@ pub(super) struct Leader {
 impl Leader {
     pub(super) fn new(shared: &Shared, status: &Status, wal: WalHandle, now: Instant) -> Leader {
         let config = &shared.config;
-        let id = shared.mailbox.id;
+        let id = shared.mailbox.id();
         Leader {
             id,
             proposals: Proposals::new(status.term),

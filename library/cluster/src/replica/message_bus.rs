@@ -15,7 +15,6 @@ use crate::protocol::stats::PeerStats;
 use crate::snapshot::sender::Reply;
 use crate::storage::replica_storage::ReplicaStorage;
 use crate::transport::inbox::Received;
-use crate::transport::mailbox::Mailbox;
 use crate::transport::sender::{Dropped, PacketSender};
 use little_raft::{Body, Hint, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
@@ -145,8 +144,8 @@ impl MessageBus {
 
     /// The source of the messages that we send to ourselves.
     pub(super) fn own_source(&self) -> Source {
-        let Mailbox { id, address, .. } = &*self.shared.mailbox;
-        Source { id: *id, address: address.clone(), group_id: Some(self.group_id()), mark: None }
+        let address = self.shared.mailbox.address.clone();
+        Source { id: self.local_member.id(), address, group_id: Some(self.group_id()), mark: None }
     }
 
     /// Checks the packets that have arrived, and returns the messages that we may act on.
@@ -230,7 +229,8 @@ impl MessageBus {
             && joiner.address == source.address
             && self.local_member.supports(&joiner, source.group_id)
         {
-            self.change_unattended(Change::Add(joiner));
+            let seat = joiner.seat.or(self.local_member.seat_at(&joiner.address));
+            self.change_unattended(Change::Add(Newcomer { seat, ..joiner }));
         }
     }
 
@@ -259,6 +259,7 @@ impl MessageBus {
             former_ids: response.former_ids,
             is_initialized: matches!(response.presence, Presence::Member(_)),
             may_replace: true,
+            seat: None,
         };
         let found = self
             .local_member
@@ -291,6 +292,16 @@ impl MessageBus {
     pub(super) fn on_status(&mut self, status: &Status, applied_term: Term, now: Instant) {
         self.local_member.on_status(status, applied_term, self.shared.log.lock().last(), now);
         self.store_meta();
+        let id = self.local_member.id();
+        if id != self.shared.mailbox.id() {
+            let name = self.shared.mailbox.logger.name();
+            log::info!("{name} was replaced while it was away, and returns with the ID {id}");
+            self.shared.notes.lock().set_own_id(id);
+            self.shared.mailbox.set_id(id);
+        }
+        if let Some(own) = self.local_member.claim_against_learner() {
+            self.change_unattended(Change::Add(own));
+        }
         if !Arc::ptr_eq(&self.published, &status.membership) {
             self.published = status.membership.clone();
             let members = self.local_member.locate(status.membership.members());

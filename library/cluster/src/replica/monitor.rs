@@ -53,7 +53,7 @@ impl Monitor {
     }
 
     pub(super) fn stats_of(&self, id: ReplicaID) -> Option<PeerStats> {
-        if id == self.shared.mailbox.id { Some(self.own) } else { self.peers.get(id) }
+        if id == self.shared.mailbox.id() { Some(self.own) } else { self.peers.get(id) }
     }
 
     /// Forgets a peer that is down, and counts one that is streaming as alive.
@@ -73,7 +73,7 @@ impl Monitor {
         let is_catching_up =
             |it: &MemberHealth| matches!(it.phase, Phase::Joining | Phase::Loading);
         self.has_laggard = group_health.members.iter().any(is_catching_up);
-        if group_health.member(self.shared.mailbox.id).is_some_and(MemberHealth::is_ready) {
+        if group_health.member(self.shared.mailbox.id()).is_some_and(MemberHealth::is_ready) {
             self.own.has_new_snapshot = false;
         }
         self.shared.status.edit(|status| status.group_health = Some(group_health));
@@ -99,7 +99,7 @@ impl Monitor {
         let is_candidate = matches!(status.role, Role::Candidate { pre_vote: false, .. });
         let mut time = own_time;
         if is_candidate || matches!(status.role, Role::Leader { .. }) {
-            let id = self.shared.mailbox.id;
+            let id = self.shared.mailbox.id();
             time = time.max(self.peers.write_time_of_quorum(
                 &status.membership,
                 id,

@@ -269,7 +269,7 @@ impl Router {
 
     /// Sends messages, and wakes callers. A message to ourselves is handled on the spot.
     pub(super) fn flush(&mut self, mut output: Output) {
-        let id = self.shared.mailbox.id;
+        let id = self.shared.mailbox.id();
         while !output.messages.is_empty() {
             for (to, message) in take(&mut output.messages) {
                 if to == id {
@@ -358,7 +358,14 @@ impl Router {
 
     fn on_change(&mut self, term: Term, asked: ChangeRequest) {
         if let (Change::Add(newcomer), Some(_)) = (&asked.change, &self.leader) {
-            self.bus.local_member.learn_address(newcomer.id, &newcomer.address);
+            let is_welcome = self.bus.local_member.on_newcomer(newcomer);
+            if !is_welcome {
+                return self
+                    .shared
+                    .mailbox
+                    .logger
+                    .ignore(format_args!("a claim to a removed seat"));
+            }
         }
         if asked.change == Change::KeepGroup {
             self.bus.local_member.keep_group();
@@ -389,7 +396,7 @@ impl Router {
             return mailbox.logger.ignore(format_args!("forwarded commands: it does not lead"));
         };
         leader.proposals.on_forward(from, forward, output);
-        if from != mailbox.id {
+        if from != mailbox.id() {
             leader.commit_notifier.on_forward(from);
         }
     }

@@ -79,7 +79,7 @@ impl Shared {
             release: release_of(&config, store.type_name()),
             has_restored_backup: AtomicBool::new(false),
             seeds: config.check()?,
-            notes: Mutex::new(Notes::new(mailbox.id)),
+            notes: Mutex::new(Notes::new(mailbox.id())),
             mailbox,
             host,
             dir,

@@ -42,7 +42,7 @@ impl LoadedReplica for Simulated<'_> {
     }
 
     fn should_halt(&self) -> bool {
-        self.shared.mailbox.should_halt()
+        self.shared.mailbox.should_halt() || self.shared.mailbox.id() != self.core.raft.id
     }
 
     fn iterate(&mut self, alarm: &AtomicBool) -> io::Result<Duration> {

@@ -18,7 +18,7 @@ use crate::consistency::replica::{DigestVerifier, Start};
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::check::{Accepted, CheckMeta, Reference};
-use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks};
+use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks, with_snapshot};
 use crate::protocol::meta::{MemberMeta, ORIGIN, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::AppliedFile;
@@ -28,14 +28,14 @@ use crate::storage::replica_storage::{AnyStorage, OpenLog, ReplicaStorage};
 use crate::transport::sender::PacketSender;
 use crate::util::stack::STACK_BYTES;
 use crate::util::ticker::{self, Timed};
-use little_raft::{Index, LogId, LogUpdate, Replica, Storage};
+use little_raft::{Index, LogId, LogUpdate, Replica, Snapshot, Storage};
 use little_raft_system as system;
 use little_raft_system::simulator::{Observation, observe, simulator};
 use little_raft_system::thread;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 type Stored = LogUpdate<Transition, SnapshotData>;
 
@@ -85,7 +85,7 @@ pub(crate) fn start(
 /// Only returns the errors of the core, which logs them itself. All others go to [`Shared::fail`].
 fn run(shared: &Arc<Shared>, resources: Resources) -> io::Result<()> {
     match load(shared, resources) {
-        Ok(Some((driver, log_storage))) => return run_core(shared, driver, log_storage),
+        Ok(Some((driver, log_storage))) => return run_cores(shared, driver, log_storage),
         Ok(None) => {}
         Err(error) => shared.fail(error),
     }
@@ -145,7 +145,8 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     if let Some(stored) = &stored {
         driver.replay(stored, resumed, applied_record.applied, fallback);
     }
-    Ok(Some((driver, Preloaded { log_storage, wal, stored, shared: shared.clone() })))
+    let snapshot = stored.and_then(|stored| stored.snapshot);
+    Ok(Some((driver, Preloaded { log_storage, wal, snapshot, shared: shared.clone() })))
 }
 
 fn new_verifier(
@@ -175,7 +176,14 @@ fn new_verifier(
         meta.at_stop = Some(Reference { index: start.index(), ..reference });
     }
     let last = stored.map(last_entry).unwrap_or_default();
-    DigestVerifier::new(mailbox.id, *release, config.consistency_check_interval, meta, start, last)
+    DigestVerifier::new(
+        mailbox.id(),
+        *release,
+        config.consistency_check_interval,
+        meta,
+        start,
+        last,
+    )
 }
 
 /// Reports the command in which the previous run died, and begins to watch these entries.
@@ -233,12 +241,25 @@ fn resume_point(
     }
 }
 
-fn run_core(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Result<()> {
+/// A core cannot change its ID. So if we get a new one, another core takes over the driver and the
+/// storage, and our store and our callers notice nothing.
+fn run_cores(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Result<()> {
     // The core never locks both of its mutexes at once, so they can be the same.
     let driver = Arc::new(Mutex::new(driver));
-    // The driver holds our directory, so it has to outlive the storage, which belongs to the core.
+    // The driver holds our directory, so it has to outlive the storage.
+    let log_storage = Arc::new(Mutex::new(log_storage));
+    loop {
+        let id = shared.mailbox.id();
+        run_core(shared, &driver, Lent { storage: log_storage.clone() })?;
+        if shared.mailbox.id() == id || shared.mailbox.should_halt() {
+            return Ok(());
+        }
+    }
+}
+
+fn run_core(shared: &Shared, driver: &Arc<Mutex<Driver>>, log_storage: Lent) -> io::Result<()> {
     let core = Replica::new(
-        shared.mailbox.id,
+        shared.mailbox.id(),
         Vec::new(),
         driver.clone(),
         driver.clone(),
@@ -256,13 +277,29 @@ fn run_core(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Resu
     }
 }
 
+/// A core owns its storage, but we need that back for the next one.
+struct Lent {
+    storage: Arc<Mutex<Preloaded>>,
+}
+
+impl Storage<Transition, SnapshotData> for Lent {
+    fn load(&mut self) -> io::Result<Option<Stored>> {
+        self.storage.lock().unwrap_or_else(PoisonError::into_inner).load()
+    }
+
+    fn persist(&mut self, update: Stored) -> io::Result<()> {
+        self.storage.lock().unwrap_or_else(PoisonError::into_inner).persist(update)
+    }
+}
+
 /// The storage as the core gets it. We had to load it before the core starts, to check it against
 /// the store and to replay it, so `load` hands over that copy instead of reading the disk again.
 /// `persist` times each write, and copies it to the log cache.
 struct Preloaded {
     log_storage: AnyStorage,
     wal: WalHandle,
-    stored: Option<Stored>,
+    /// The latest one. The log cache has the rest.
+    snapshot: Option<Snapshot<SnapshotData>>,
     shared: Arc<Shared>,
 }
 
@@ -280,12 +317,13 @@ fn snapshot_end(update: &Stored) -> Option<LogId> {
 
 impl Storage<Transition, SnapshotData> for Preloaded {
     fn load(&mut self) -> io::Result<Option<Stored>> {
-        self.report_snapshot(self.stored.as_ref().and_then(snapshot_end));
-        Ok(self.stored.take())
+        self.report_snapshot(self.snapshot.as_ref().map(Snapshot::last));
+        Ok(self.shared.log.lock().to_update().map(|log| with_snapshot(log, self.snapshot.clone())))
     }
 
     fn persist(&mut self, update: Stored) -> io::Result<()> {
         let new_snapshot = snapshot_end(&update);
+        self.snapshot = update.snapshot.clone().or(self.snapshot.take());
         let cached = update.clone();
         observe(Observation::Writing(&update));
         let result = self.shared.timers.time_write(|| self.log_storage.persist(update));

@@ -238,6 +238,6 @@ fn has_left(replica: &Shared) -> bool {
 fn stop(replica: &Shared) {
     replica.mailbox.halt();
     if let Err(error) = replica.wait_until_stopped() {
-        assert!(has_left(replica), "replica {} had failed: {error}", replica.mailbox.id);
+        assert!(has_left(replica), "replica {} had failed: {error}", replica.mailbox.id());
     }
 }

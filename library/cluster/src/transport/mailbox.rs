@@ -9,10 +9,10 @@ use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 pub(crate) struct Mailbox {
-    pub(crate) id: ReplicaID,
+    id: AtomicUsize,
     pub(crate) address: Address,
     pub(crate) logger: Logger,
     pub(crate) meters: Meters,
@@ -27,7 +27,7 @@ impl Mailbox {
     pub(crate) fn new(id: ReplicaID, address: Address, name: String) -> Arc<Mailbox> {
         let (notify_msg, recv_msg) = bounded(1);
         Arc::new(Mailbox {
-            id,
+            id: AtomicUsize::new(id),
             address,
             logger: Logger::new(name),
             meters: Meters::default(),
@@ -36,6 +36,15 @@ impl Mailbox {
             notify_msg,
             recv_msg,
         })
+    }
+
+    pub(crate) fn id(&self) -> ReplicaID {
+        self.id.load(Ordering::Relaxed)
+    }
+
+    /// Gives a replica that returns to its seat its new ID. That ends the current core.
+    pub(crate) fn set_id(&self, id: ReplicaID) {
+        self.id.store(id, Ordering::Relaxed);
     }
 
     /// Makes the core run an iteration of its loop, and ask for messages, hints and requests.

@@ -152,7 +152,7 @@ impl Attachment for ChannelAttachment {
             return Err(Dropped);
         }
         let delivery =
-            InFlight { from: self.mailbox.id, to, group_id: packet.group_id, packet: bytes };
+            InFlight { from: self.mailbox.id(), to, group_id: packet.group_id, packet: bytes };
         let mut links = self.links.lock();
         if links.is_unreliable {
             links.deliver_unreliably(delivery);
@@ -166,8 +166,8 @@ impl Attachment for ChannelAttachment {
 impl Drop for ChannelAttachment {
     fn drop(&mut self) {
         let mut links = self.links.lock();
-        links.replicas.remove(&self.mailbox.id);
-        links.announce(self.mailbox.id, PeerEventKind::Down);
+        links.replicas.remove(&self.mailbox.id());
+        links.announce(self.mailbox.id(), PeerEventKind::Down);
     }
 }
 

@@ -86,6 +86,61 @@ fn a_joiner_only_replaces_a_member_if_it_is_told_to() {
     wait_for_voters(&[&one, &two, &three]);
 }
 
+/// Stops replica 3, and takes its volume away.
+fn unmount(disks: &Disks, three: Replica) -> Image {
+    drop(three);
+    let volume = Image::of(&disks.dir(3));
+    disks.wipe(3);
+    volume
+}
+
+#[test]
+fn a_volume_that_was_replaced_automatically_returns_under_a_new_id() {
+    let mut disks = Disks::new(3, 0);
+    disks.config = disks.config.replacing();
+    let [one, two, three] = disks.bootstrap();
+    write(&three, 0..5);
+    let old_id = three.id();
+    let volume = unmount(&disks, three);
+    for _start in 0..2 {
+        let stand_in = disks.boot(3);
+        wait_for_voters(&[&one, &two, &stand_in]);
+        write(&stand_in, 5..100);
+        unmount(&disks, stand_in);
+    }
+
+    volume.write_to(&disks.dir(3));
+    let three = disks.boot(3);
+    assert_has(&three, 0..100);
+    assert_ne!(three.id(), old_id);
+    wait_until("its vote", || {
+        one.status().is_some_and(|it| !it.is_changing && it.membership.voters.contains(&three.id()))
+    });
+    wait_for_voters(&[&one, &two, &three]);
+    drop((one, three));
+    assert_has(&disks.boot(3), 0..100);
+}
+
+#[test]
+fn a_volume_that_an_operator_has_removed_or_replaced_does_not_return() {
+    for is_removed in [false, true] {
+        let disks = Disks::new(3, 0);
+        let replacing = disks.config.clone().replacing();
+        let [one, two, three] = disks.bootstrap();
+        let volume = unmount(&disks, three);
+        let successor = if is_removed {
+            insist(|| one.remove_member(disks.address(3)).wait());
+            disks.boot_with(3, replacing.clone())
+        } else {
+            disks.erase_and_add(3, &one)
+        };
+        wait_for_voters(&[&one, &two, &successor]);
+        drop(successor);
+        volume.write_to(&disks.dir(3));
+        wait_until_fenced(&disks.boot_with(3, replacing), FenceReason::Removed);
+    }
+}
+
 #[test]
 fn a_replacement_does_not_dial_the_member_that_had_its_address() {
     let disks = Disks::new(3, 0);
