@@ -17,9 +17,15 @@ use rcgen::{
 };
 use serde_json::{Value, json};
 use std::path::Path;
+use std::sync::Arc;
 use tempfile::TempDir;
 use test_support::free_address;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
@@ -175,6 +181,50 @@ async fn only_a_server_certificate_identifies_a_node() {
     assert!(!counts(&["127.0.0.1"], Vec::new()).await, "it names no usage");
     assert!(!counts(&[], vec![ClientAuth, ServerAuth]).await, "it names no host");
     assert!(counts(&["127.0.0.1"], vec![ClientAuth, ServerAuth]).await);
+}
+
+#[tokio::test]
+async fn the_raft_port_refuses_the_certificate_of_a_client() {
+    /// The first frame of a peer, as in the library's `docs/formats.md`. Its names are made up.
+    const HELLO: &[u8] = b"LRAFT\n\x0b\0\xf4\xff\xbb\x8b\x57\x5e\0\x01\x01\x01x\x01y\x01z\0\0";
+    let dir = TempDir::new().unwrap();
+    let ca = Ca::new();
+    ca.write_node(dir.path(), 2200);
+    let raft = free_address();
+    let cluster = Cluster::start_with(1, |config| {
+        config.nodes[0].raft.clone_from(&raft);
+        config.nodes[0].metrics = Some(free_address());
+        config.tls = Some(files_in(dir.path()));
+    })
+    .await;
+    let gets_answer = async |usages| {
+        let mut params = CertificateParams::new(["127.0.0.1".to_string()]).unwrap();
+        params.extended_key_usages = usages;
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.signed_by(&key, &ca.issuer).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(ca.issuer.der().clone()).unwrap();
+        let tls = ClientConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_client_auth_cert(
+                vec![certificate.into()],
+                key.serialize_der().try_into().unwrap(),
+            )
+            .unwrap();
+        let stream = TcpStream::connect(&raft).await?;
+        let name = "127.0.0.1".try_into().unwrap();
+        let mut stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await?;
+        stream.write_all(HELLO).await?;
+        stream.flush().await?;
+        stream.read_u8().await
+    };
+    assert!(gets_answer(vec![ClientAuth]).await.is_err());
+    assert!(gets_answer(Vec::new()).await.is_err());
+    let as_node = async || gets_answer(vec![ClientAuth, ServerAuth]).await.is_ok();
+    eventually("a node gets an answer", as_node).await;
+    cluster.end().await;
 }
 
 #[tokio::test]
