@@ -87,6 +87,10 @@ impl Operator for ScriptedNode {
         Err(self.failure.clone())
     }
 
+    async fn keep_cluster(&self, _: Request<Empty>) -> RpcResult<Empty> {
+        Err(self.failure.clone())
+    }
+
     async fn status(&self, _: Request<Empty>) -> RpcResult<StatusResponse> {
         Err(self.failure.clone())
     }

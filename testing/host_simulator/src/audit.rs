@@ -238,7 +238,8 @@ impl Audit {
         let handle = host.start(&group_name(self.group), config, open()?)?;
         let client = Client::new(handle, self.group, self.is_new);
         let result = client.read_stale(0);
-        if self.dir.is_initialized && self.dir.id != Some(client.handle.id()) {
+        let has_returned = self.dir.may_return(self.group) && client.handle.group_id().is_some();
+        if self.dir.is_initialized && self.dir.id != Some(client.handle.id()) && !has_returned {
             let is_noticed = is_damaged && result == Err(Error::NotMember(NotMemberReason::Lost));
             check!(is_noticed, DURABLE, "a replica has lost its identity, and reads {result:?}");
         }

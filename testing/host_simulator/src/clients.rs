@@ -6,7 +6,7 @@ use crate::members::{self, Change};
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
-use crate::scenario::{GroupID, Kind, is_quiet, is_stormy, scenario};
+use crate::scenario::{GroupID, Kind, Situation, is_quiet, is_stormy, scenario};
 use crate::{logs, rules};
 use little_raft::{Index, ReplicaID};
 use little_raft_cluster::health::{Health, Phase};
@@ -64,6 +64,8 @@ pub(crate) trait AnyClient {
     fn health(&self) -> Health;
 
     fn passes_probe(&self) -> bool;
+
+    fn keep_group(&self);
 
     /// Makes a single call.
     fn write_or_read(&self);
@@ -240,6 +242,10 @@ impl<S: Release> Client<S> {
         if !is_alive() {
             return None;
         }
+        let may_yield = scenario().situation == Some(Situation::Restore);
+        let is_wrong = matches!(result, Err(Error::ForeignBookmark))
+            || (matches!(result, Err(Error::Obsolete)) && !may_yield);
+        check!(!is_wrong, HEALTHY, "nobody has restored the group, but {kind} fail as if so");
         count(match &result {
             Ok(_) => kind,
             Err(Error::OutcomeUnknown) => "errors: outcome unknown",
@@ -419,6 +425,10 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn health(&self) -> Health {
         self.handle.health()
+    }
+
+    fn keep_group(&self) {
+        self.accept(self.handle.keep_group().wait(), "kept groups");
     }
 
     fn passes_probe(&self) -> bool {

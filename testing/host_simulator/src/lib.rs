@@ -23,7 +23,7 @@
 //! | the status is true | neither it nor a subscription is ahead of the state |
 //! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
 //! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
-//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; initial members that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded or outvoted is fenced; a deleted group frees its name |
+//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; initial members that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded or outvoted is fenced; a deleted group frees its name; old machines yield to a restored group, whose terms are greater; a replaced volume returns |
 //! | healthy replicas run | a replica only stops, is fenced, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
 //! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |
@@ -46,11 +46,12 @@
 // 4. `replica_loop` looks at the cores, and `traffic` records their messages.
 // 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, often at the `moments` that hurt most.
 //    `service` demands a recovery,
-//    `stories`, `situations`, `laggards` and `rollouts` make more, and `phases` directs them all.
+//    `stories`, `situations`, `laggards`, `comebacks` and `rollouts` make more, and `phases` directs them all.
 // 6. `services` stand apart from all that, and only use the testkit's public API.
 mod audit;
 mod bootstrap;
 mod clients;
+mod comebacks;
 mod database;
 mod history;
 mod laggards;

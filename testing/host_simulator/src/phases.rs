@@ -13,7 +13,7 @@ use crate::os::{self, disk, network};
 use crate::scenario::{Fault, Situation, scenario};
 use crate::service::{expect_repair, expect_service, is_lost};
 use crate::{audit, bootstrap, laggards, logs, members, mistakes, moments, operator, program};
-use crate::{replicas, rollouts, situations, stories};
+use crate::{comebacks, replicas, rollouts, situations, stories};
 use little_raft_cluster::config::Joining;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -187,6 +187,10 @@ fn play(situation: Situation) {
         Situation::ConflictingLogs => laggards::conflicting_logs(),
         Situation::TornWrites => laggards::torn_writes(),
         Situation::RolledBackDisk => stories::roll_back(&voters),
+        Situation::Restore => comebacks::restore(true),
+        Situation::LeftoverBackup => comebacks::restore(false),
+        Situation::ReturningVolume => comebacks::returning_volume(),
+        Situation::LateName => comebacks::late_name(),
         Situation::ErasedMember => stories::erase_one_member(&voters),
         Situation::DeletedGroup => stories::delete_group(&voters, &voters),
     }

@@ -35,6 +35,8 @@ pub(crate) struct Machine {
     pub(crate) runs_new_release: bool,
     /// Until then, it starts with the wrong address.
     pub(crate) mistyped_until: Time,
+    /// Until then, it opens its host, but starts no group.
+    pub(crate) idle_until: Time,
     /// Why one of its replicas was last fenced.
     pub(crate) fenced: Option<FenceReason>,
     pub(crate) is_shutting_down: bool,
@@ -97,6 +99,10 @@ fn main<S: Release>(is_new: bool) {
     let address = if is_mistyped { name_of(id) + "1" } else { spell(id) };
     match Host::open(DATA, CLUSTER, &address) {
         Ok(host) => {
+            let idle_until = with(id, |machine| machine.idle_until);
+            if now() < idle_until {
+                scheduler::sleep_until(idle_until);
+            }
             let host = Rc::new(host);
             for group in 0..scenario().groups {
                 let host = host.clone();
@@ -197,7 +203,7 @@ fn run_replica<S: Release>(
         let result = handle.read_stale(|_| ());
         check!(result.is_err(), MISTAKES, "a replica serves at the wrong address");
     } else {
-        replicas::with(group, |replicas| replicas.on_running(handle.id()));
+        replicas::with(group, |replicas| replicas.on_running(group, handle.id()));
     }
     let client = Rc::new(Client::new(handle, group, is_new));
     with(id, |machine| {

@@ -51,16 +51,16 @@ fn on_loaded(raft: &Raft, group: GroupID) -> ControlFlow<()> {
         return ControlFlow::Break(());
     }
     if is_ours() && is_alive() {
-        traffic::on_core(raft, Some(Event::Loaded));
         rules::with(group, |evidence| evidence.on_loaded(raft));
         logs::with(group, |logs| logs.check_loaded(raft));
         replicas::with(group, |replicas| {
             let former_ids = replicas.dir(machine()).former_ids.clone();
             replicas.register(raft.id, former_ids);
-            replicas.on_running(raft.id);
+            replicas.on_running(group, raft.id);
             replicas.dir(machine()).is_initialized = true;
             replicas.dir(machine()).is_idle_copy = false;
         });
+        traffic::on_core(raft, Some(Event::Loaded));
     }
     ControlFlow::Continue(())
 }

@@ -4,9 +4,11 @@
 //! is wiped or copied, and so we know when an ID has to stay the same and when it must be new.
 
 use crate::history::MISTAKES;
-use crate::os::scheduler::{MachineID, check, machine};
-use crate::scenario::GroupID;
+use crate::os::scheduler::{MachineID, check, count, machine};
+use crate::scenario::{GroupID, scenario};
+use crate::{logs, traffic};
 use little_raft::ReplicaID;
+use little_raft_cluster::config::Joining;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,6 +63,14 @@ pub(crate) fn is_intact(group: GroupID, id: ReplicaID) -> bool {
     machine_of(group, id).is_some_and(|machine| dir(group, machine).id == Some(id))
 }
 
+impl ReplicaDir {
+    /// Whether it may take a new ID without having moved.
+    pub(crate) fn may_return(&self, group: GroupID) -> bool {
+        let was_removed = |id| logs::with(group, |logs| logs.was_removed(id));
+        scenario().config.joining == Joining::Replacing && self.id.is_some_and(was_removed)
+    }
+}
+
 impl Replicas {
     pub(crate) fn dir(&mut self, machine: MachineID) -> &mut ReplicaDir {
         self.dirs.entry(machine).or_default()
@@ -74,10 +84,15 @@ impl Replicas {
     }
 
     /// A replica is running at the usual address of the caller's machine.
-    pub(crate) fn on_running(&mut self, id: ReplicaID) {
+    pub(crate) fn on_running(&mut self, group: GroupID, id: ReplicaID) {
         let dir = self.dir(machine());
-        let is_same = !dir.is_initialized || dir.id == Some(id);
-        check!(is_same, MISTAKES, "replica {:?} has turned into {id}", dir.id);
+        if dir.is_initialized && dir.id != Some(id) {
+            check!(dir.may_return(group), MISTAKES, "replica {:?} has turned into {id}", dir.id);
+            count("volumes that have returned");
+            dir.former_ids.extend(dir.id);
+            // The specification knows of no replica that begins with a log.
+            traffic::stop();
+        }
         dir.id = Some(id);
     }
 

@@ -359,7 +359,11 @@ impl Evidence {
 
     /// A read that began at this time has succeeded at a replica.
     pub(crate) fn check_read(&self, id: ReplicaID, began_at: Time) {
-        let newest = self.granted.get(&id);
+        // A replica that returns may still have reads that were granted under its previous ID.
+        let dir = replicas::dir(self.group, machine());
+        let is_local = |it: &&ReplicaID| machine_of(self.group, **it) == Some(machine());
+        let ids = dir.former_ids.iter().filter(is_local).chain(&dir.id).chain([&id]);
+        let newest = ids.filter_map(|id| self.granted.get(id)).max();
         demand!(newest >= Some(&began_at), READ_REQUEST, "{newest:?} is before {began_at:?}");
     }
 

@@ -101,6 +101,14 @@ pub enum Situation {
     TornWrites,
     /// A voter gets an old copy of its disk back, and is fenced.
     RolledBackDisk,
+    /// A backup is restored at a member's address while the group is down, which then yields.
+    Restore,
+    /// The same beside a quorum, which goes on.
+    LeftoverBackup,
+    /// A volume that an empty one has replaced returns, unless an operator has removed it.
+    ReturningVolume,
+    /// A host waits for its own name, and no warning is left once it serves.
+    LateName,
     /// A voter is erased and told to bootstrap alone, and yields to its old group.
     ErasedMember,
     /// The group is erased while a member is off, and its name is used again.
@@ -244,8 +252,10 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
         FatalCommand,
     ];
     let drawn = drawn.or(maybe(any(cheap), if is_recorded { 0.1 } else { 0.4 }));
-    // The specification knows of no disk that goes back.
-    let drawn = drawn.filter(|it| !is_recorded || *it != RolledBackDisk);
+    // The specification knows of no disk that goes back, and of no second group.
+    let drawn = drawn.filter(|it| {
+        !is_recorded || ![RolledBackDisk, ReturningVolume, Restore, LeftoverBackup].contains(it)
+    });
     if let Some(situation) = situation.or(drawn) {
         scenario.prepare(situation);
     }
@@ -367,6 +377,11 @@ impl Scenario {
             }
             // The hardest copy to tell from its original is one that lacks no entry.
             Situation::RolledBackDisk => self.config.consistency_check_interval = None,
+            Situation::ReturningVolume => {
+                self.config.joining = Joining::Replacing;
+                self.clients = within(0..=1);
+                self.think_time = Duration::from_secs(1);
+            }
             Situation::TornWrites => {
                 self.small_limits = 0.9;
                 self.state_bytes = one_of([0, 5000]);

@@ -45,6 +45,7 @@ pub struct Record {
 #[derive(Default)]
 struct Recorder {
     records: Vec<Record>,
+    is_stopped: bool,
     /// We cannot look into a core during its iteration, so we give its messages to a copy as well.
     copies: BTreeMap<ThreadID, Raft>,
 }
@@ -55,6 +56,11 @@ thread_local! {
 
 pub(crate) fn start() {
     RECORDER.set(Some(Recorder::default()));
+}
+
+/// Records nothing further.
+pub(crate) fn stop() {
+    RECORDER.with_borrow_mut(|recorder| recorder.iter_mut().for_each(|it| it.is_stopped = true));
 }
 
 pub(crate) fn finish() -> Vec<Record> {
@@ -89,7 +95,7 @@ pub(crate) fn on_traffic(traffic: Observation<'_>) {
 impl Recorder {
     fn add(&mut self, event: Event) {
         // The threads of a dead process run on for a while, but reach neither disk nor network.
-        if !is_alive() {
+        if !is_alive() || self.is_stopped {
             return;
         }
         let Some(copy) = self.copies.get_mut(&scheduler::thread()) else { return };

@@ -156,6 +156,22 @@ fn a_disk_that_was_rolled_back_or_erased_starts_no_second_history() {
 }
 
 #[test]
+fn only_a_group_that_has_lost_its_quorum_yields_to_a_restored_one() {
+    survive(Situation::Restore, 3);
+    survive(Situation::LeftoverBackup, 1);
+}
+
+#[test]
+fn a_volume_returns_whenever_it_comes_back_unless_it_was_removed() {
+    assert!(survive(Situation::ReturningVolume, 2).contains("volumes that have returned"));
+}
+
+#[test]
+fn a_start_waits_for_its_name_and_leaves_no_warning_behind() {
+    survive(Situation::LateName, 1);
+}
+
+#[test]
 fn a_group_whose_fsyncs_all_take_a_second_elects_a_leader_and_keeps_it() {
     survive(Situation::SlowDisks, 3);
 }

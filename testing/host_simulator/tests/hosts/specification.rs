@@ -118,6 +118,11 @@ impl Validator<'_> {
     }
 
     fn restart(&mut self, id: Replica, record: &Record) -> Verdict {
+        // Whoever bootstraps the group has written its initial term along with the initial state.
+        if self.state.node(id).term == 0 && record.last.index == 1 {
+            self.step(id, Step::EnterTerm { term: record.term })?;
+            self.step(id, Step::BeginWrite)?;
+        }
         // The write that was under way may or may not have reached the disk.
         let disk = &self.state.node(id).disk;
         let vote = record.voted_for.map(|vote| self.numbers[&vote]);
