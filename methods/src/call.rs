@@ -1,4 +1,7 @@
 //! Carries out writes and reads. Each is a future that needs no runtime.
+//!
+//! All waits of a call share one timeout, which counts from `began`. Only the time for which a slow
+//! query runs, or a blocking query is pending, does not count.
 
 use crate::command::{Action, Command, Outcome};
 use crate::context::as_query;
@@ -13,7 +16,8 @@ use little_raft_cluster::{Bookmark, Error, Handle, Pending, STACK_BYTES};
 use little_raft_system as system;
 use little_raft_system::thread;
 use std::fmt;
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -106,36 +110,49 @@ impl<S: Service> Node<S> {
         let node = self.clone();
         let began = system::now();
         let before = node.shared.header();
-        let mut attempt = node.handle.submit(command());
+        let first = node.handle.submit(command());
         async move {
+            let mut outcome = first.await?;
             loop {
-                match attempt.await? {
+                match outcome {
                     Outcome::TooEarly => {}
                     // The stamp before it has made some keys expire.
                     Outcome::NoRoomForKey if node.shared.summary.lock().has_room_for_keys => {}
                     outcome => {
-                        node.wait_for_witnesses(&before)
+                        node.wait_for_witnesses(&before, began)
                             .await
                             .map_err(|_| Error::OutcomeUnknown)?;
                         return Ok(outcome);
                     }
                 }
                 node.wait_until_running(began).await?;
-                attempt = node.handle.submit(command());
+                let attempt = node.in_time(began, node.handle.submit(command()));
+                outcome = attempt.await.unwrap_or(Err(Error::OutcomeUnknown))?;
             }
         }
+    }
+
+    /// Waits for a step of a call, unless the call's time is up first, or the replica stops.
+    async fn in_time<R>(&self, began: Instant, step: impl Future<Output = R>) -> Result<R, Error> {
+        let is_late = || (system::now() - began >= self.call_timeout).then_some(());
+        let mut timeout = pin!(self.shared.wait_for(is_late));
+        let mut step = pin!(step);
+        poll_fn(|context| match step.as_mut().poll(context) {
+            Poll::Ready(result) => Poll::Ready(Ok(result)),
+            Poll::Pending => timeout.as_mut().poll(context).map(|end| end.and(Err(Error::Timeout))),
+        })
+        .await
     }
 
     /// Waits until we know that our state has skipped no timer so far. See `witnesses.rs`.
     ///
     /// `before` is the header from before the call ran. We need it because a snapshot may have
     /// replaced the state that the call saw, and the traces of a skipped timer with it.
-    async fn wait_for_witnesses(&self, before: &Header) -> Result<(), Error> {
+    async fn wait_for_witnesses(&self, before: &Header, began: Instant) -> Result<(), Error> {
         let shown = self.shared.header();
         if shown.timers_other_than(S::TIMERS).next().is_none() {
             return Ok(());
         }
-        let began = system::now();
         let look = || {
             let latest = self.shared.header();
             let testimony = self.shared.testimony.lock();
@@ -183,7 +200,7 @@ impl<S: Service> Node<S> {
         self: Arc<Self>, consistency: Consistency, permission: Option<Pending<()>>,
         query: Arc<Query<S, R>>,
     ) -> Result<R, CallError> {
-        let began = system::now();
+        let mut began = system::now();
         if let Some(permission) = permission {
             permission.await?;
         }
@@ -194,19 +211,24 @@ impl<S: Service> Node<S> {
         let mut min_time = self.min_time(consistency);
         let mut is_blocking = false;
         loop {
+            if is_blocking {
+                began = system::now();
+            }
             let Summary { header: before, changes, .. } = self.shared.summary.lock().clone();
-            let run = match self.run_once(&query, bookmark, min_time).await {
+            let run = match self.run_once(&query, bookmark, min_time, &mut began).await {
                 // A blocking query outlasts the loading of a snapshot, or a long migration.
-                Err(Error::Timeout | Error::NotCurrent) if is_blocking => Run::Pending,
+                Err(Error::Timeout | Error::NotCurrent | Error::Busy) if is_blocking => {
+                    Run::Pending
+                }
                 run => run?,
             };
             match run {
                 Run::Over(result) => {
-                    self.wait_for_witnesses(&before).await?;
+                    self.wait_for_witnesses(&before, began).await?;
                     return result;
                 }
                 Run::StateIsNew => self.wait_until_running(began).await?,
-                Run::TimeIsOld => match self.write(|| Command::new(&Action::Tick)).await {
+                Run::TimeIsOld => match self.tick(began).await {
                     Ok(_) => min_time = 0,
                     Err(_) if is_blocking => self.wait_for_change(changes).await?,
                     Err(error) if error.is_definite() => return Err(error),
@@ -222,6 +244,11 @@ impl<S: Service> Node<S> {
                 }
             }
         }
+    }
+
+    /// Brings the cluster time up to date.
+    async fn tick(self: &Arc<Self>, began: Instant) -> Result<Outcome, CallError> {
+        self.in_time(began, self.write(|| Command::new(&Action::Tick))).await?
     }
 
     /// Waits until a blocking query should run again. It only fails if the replica stops.
@@ -243,19 +270,23 @@ impl<S: Service> Node<S> {
 
     /// Runs a query on the state and, if it yields, on a view.
     async fn run_once<R: Send + 'static>(
-        &self, query: &Arc<Query<S, R>>, bookmark: Bookmark, min_time: u64,
+        &self, query: &Arc<Query<S, R>>, bookmark: Bookmark, min_time: u64, began: &mut Instant,
     ) -> Result<Run<R>, Error> {
         let on_state = |store: &ServiceStore<S>| {
             store.show(|state, header| query.run_on(state, header, &self.shared, min_time, || true))
         };
-        let run = self.handle.read_at(bookmark, on_state).await?;
+        let run = self.in_time(*began, self.handle.read_at(bookmark, on_state)).await??;
         if !matches!(run, Run::Yielded) {
             return Ok(run);
         }
         let has_room = || self.shared.views.lock().try_begin(system::now()).then_some(());
-        self.shared.wait_for(has_room).await?;
+        match self.in_time(*began, self.shared.wait_for(has_room)).await {
+            Err(Error::Timeout) => return Err(Error::Busy),
+            result => result??,
+        }
         let slot = ViewSlot { shared: self.shared.clone() };
         let (sender, receiver) = oneshot::async_channel();
+        let (has_view, view_taken) = oneshot::async_channel();
         let handle = self.handle.clone();
         let query = query.clone();
         // Once we drop this, nobody waits for the result any more.
@@ -265,6 +296,7 @@ impl<S: Service> Node<S> {
             // Taking a view needs a checkpoint, which is too slow for an async caller's thread.
             let view = handle.read_stale(ServiceStore::view);
             drop(handle);
+            let _ = has_view.send(());
             let shared = slot.shared.clone();
             let began = system::now();
             let must_yield = move || {
@@ -282,7 +314,11 @@ impl<S: Service> Node<S> {
         if let Err(error) = thread::spawn_with_stack("slow query", STACK_BYTES, on_view) {
             return Ok(Run::no_view(&error));
         }
+        // If the thread has panicked, `receiver` tells us.
+        let _ = self.in_time(*began, view_taken).await?;
+        let running_since = system::now();
         let run = receiver.await.unwrap_or(Ok(Run::Over(Err(CallError::Panicked))));
+        *began += system::now() - running_since;
         drop(interest);
         self.shared.stop.get().map_or(run, |reason| Err(reason.clone()))
     }

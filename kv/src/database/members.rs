@@ -3,6 +3,9 @@
 //! Adding, replacing or moving a member takes several steps, and the member may not even be running
 //! yet. So the store holds a *plan* in the member's record, an [`UnstartedMember`]. Whoever leads
 //! works on it, and the member ends it by announcing itself once it has what the plan says.
+//!
+//! A plan covers what the library cannot know: a member that has not started, and its ID in kv. Once
+//! the right node is there, it is the library that waits until it is ready, and gives it its vote.
 
 use crate::config::{dialable, is_same_address};
 use crate::database::{Database, Failure, TICK};
@@ -10,7 +13,7 @@ use crate::proto::kv::command::Action;
 use crate::proto::kv::{NodeRecord, UnstartedMember};
 use crate::store::own_command;
 use little_raft_cluster::Error;
-use little_raft_cluster::health::Phase;
+use little_raft_cluster::health::{MemberHealth, Phase};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,6 +91,11 @@ impl Database {
                      under that ID, or remove it"
                 )));
             }
+            if let Some(nominee) = self.nominee_at(&plan.raft)
+                && nominee.phase.needs_other_release()
+            {
+                return Err(Failure::Refused(Error::NotPromoted(nominee.phase).to_string()));
+            }
             sleep(TICK).await;
             if !self.is_running() {
                 return Err(Failure::OutcomeUnknown);
@@ -161,12 +169,18 @@ impl Database {
     pub(super) async fn hand_over(&self) {
         let Some(status) = self.node_status().filter(|status| status.is_leader) else { return };
         let others = status.health.members.iter().filter(|it| it.address != status.health.address);
-        let ready = others.filter(|member| member.is_voter && member.phase == Phase::Serving);
+        let ready = others.filter(|member| member.is_voter && member.is_ready());
         if let Some(next) = ready.max_by_key(|member| member.stored) {
             let (_, election) = self.config.election_timeout;
             let transfer = self.replica.call(|handle| handle.transfer_leadership(&next.address));
             let _ = timeout(election, transfer).await;
         }
+    }
+
+    /// The learner at this address, if it is waiting for its vote.
+    fn nominee_at(&self, address: &str) -> Option<MemberHealth> {
+        let mut members = self.node_status()?.health.members.into_iter();
+        members.find(|it| it.promotion.is_some() && is_same_address(&it.address, address))
     }
 
     /// The ID that the node at this address has in its configuration, once it tells us.
@@ -191,7 +205,11 @@ impl Database {
         }
         let has_vote = replicas().iter().any(|member| member.is_voter);
         let gets_vote = if plan.is_move { has_vote } else { !plan.is_learner };
-        self.replica.call(|handle| handle.add_learner(&dialable(&plan.raft))).await?;
+        // `add_learner` would call off a promotion that is under way.
+        let nominee = self.nominee_at(&plan.raft).filter(|it| it.phase != Phase::Unreachable);
+        if !gets_vote || nominee.is_none() {
+            self.replica.call(|handle| handle.add_learner(&dialable(&plan.raft))).await?;
+        }
         // With a mistyped address, we could otherwise replace a healthy member by another node.
         let identified = async {
             while self.claimed_id(&plan.raft) != Some(id) {

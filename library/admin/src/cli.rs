@@ -152,7 +152,7 @@ fn carry_out<S: Store>(
         Command::Status => client()?.status(),
         Command::Health { live } => client()?.health(*live),
         Command::Wait { seconds } => client()?.wait(Duration::from_secs(*seconds)),
-        Command::AddVoter { address } => change(Action::AddVoter, address, "is a voter"),
+        Command::AddVoter { address } => client()?.add_voter(address),
         Command::AddLearner { address } => change(Action::AddLearner, address, "is a member"),
         Command::Remove { address } => change(Action::Remove, address, "is no longer a member"),
         Command::MakeLeader { address } => change(Action::MakeLeader, address, "is the leader"),

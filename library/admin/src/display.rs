@@ -92,10 +92,21 @@ pub(crate) fn describe_health(group: &str, health: &Health) -> String {
             lines.push(row(cells(member, health).each_ref().map(String::as_str)));
         }
     }
+    lines.extend(health.members.iter().filter_map(describe_promotion));
     lines.extend(describe_rollout(health));
     lines.extend(health.progress.iter().map(|it| format!("  it is {}", describe_progress(it))));
     lines.extend(health.warnings.iter().map(|warning| format!("  warning: it {warning}")));
     lines.join("\n")
+}
+
+fn describe_promotion(member: &MemberHealth) -> Option<String> {
+    let promotion = member.promotion?;
+    Some(format!(
+        "  {} gets a vote once it is serving: asked {} s ago, last progress {} s ago",
+        member.address,
+        promotion.age.as_secs(),
+        promotion.idle.as_secs()
+    ))
 }
 
 /// `None` if all members run the accepted release.

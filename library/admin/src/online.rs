@@ -4,7 +4,7 @@ use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
 use little_raft_cluster::health::{Health, MemberHealth, Phase, SnapshotTask};
-use little_raft_cluster::{Index, StoreResult};
+use little_raft_cluster::{Error, Index, StoreResult};
 use serde::Serialize;
 use serde_json::json;
 use std::io::{self, ErrorKind};
@@ -20,6 +20,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `bootstrap` waits for a program that is still starting its groups. It is arbitrary.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// `add-voter` stops watching if it sees no promotion for this long, which is enough for an election.
+const MAX_ABSENCE: Duration = Duration::from_secs(10);
+/// It also does if the learner is unreachable, or makes no progress, for this long. Both are normal for
+/// a while: a large `State` is silent while it loads, and an export may write nothing at first.
+const MAX_UNREACHABLE: Duration = Duration::from_secs(60);
+const MAX_IDLE: Duration = Duration::from_secs(600);
 
 /// The host that a command is for, and the group if the operator has named one.
 pub(crate) struct Client<'a> {
@@ -155,6 +161,54 @@ impl Client<'_> {
         Ok(Report::done(format!("{address} {outcome}")))
     }
 
+    /// Asks all groups before it watches any, so that they all finish if we are interrupted then.
+    pub(crate) fn add_voter(&self, address: &str) -> StoreResult<Report> {
+        let action = Action::AddVoter(address.into());
+        let mut unfinished = Vec::new();
+        for group in self.healths()?.into_keys() {
+            let is_done = self.try_act(&group, &action, Some(address));
+            if !is_done.map_err(|error| format!("{group}: {error}"))? {
+                unfinished.push(group);
+            }
+        }
+        for group in unfinished {
+            self.watch_promotion(&group, address).map_err(|error| format!("{group}: {error}"))?;
+        }
+        Ok(Report::done(format!("{address} is a voter")))
+    }
+
+    fn watch_promotion(&self, group: &str, address: &str) -> StoreResult<()> {
+        let bar = Bar::new(format!("{group}: waiting"));
+        let mut seen_at = Instant::now();
+        loop {
+            let health = self.healths()?.remove(group).ok_or("it has stopped")?;
+            show_progress(&bar, group, &health, Some(address));
+            let member = member_at(&health, Some(address));
+            let promotion = member.and_then(|member| member.promotion);
+            match member {
+                // The report also shows a vote that is not committed yet, so the leader has to confirm it.
+                Some(member) if member.is_voter && member.is_ready() => {
+                    return self.act(group, &Action::AddVoter(address.into()), Some(address));
+                }
+                Some(member) if member.phase.needs_other_release() => {
+                    return Err(Error::NotPromoted(member.phase).into());
+                }
+                _ if promotion.is_some() => seen_at = Instant::now(),
+                _ => {}
+            }
+            let is_unreachable = member.is_some_and(|it| it.phase == Phase::Unreachable);
+            let max_idle = if is_unreachable { MAX_UNREACHABLE } else { MAX_IDLE };
+            if seen_at.elapsed() > MAX_ABSENCE || promotion.is_some_and(|it| it.idle > max_idle) {
+                let outlook = match promotion {
+                    Some(_) => "it makes no progress, but still gets its vote once it is ready",
+                    None => "it was interrupted or called off, and is safe to repeat",
+                };
+                return Err(format!("{outlook}\n{}", describe_health(group, &health)).into());
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
     pub(crate) fn accept_release(&self) -> StoreResult<Report> {
         self.act_on_all(&Action::AcceptRelease, "the release of this replica is accepted")
     }
@@ -252,37 +306,30 @@ impl Client<'_> {
         }
     }
 
-    /// Shows the progress meanwhile. A new member may need much longer than a call lasts, so we
-    /// repeat ours for as long as that is getting anywhere.
     fn act(&self, group: &str, action: &Action, address: Option<&str>) -> StoreResult<()> {
+        if self.try_act(group, action, address)? {
+            return Ok(());
+        }
+        let health = self.healths().ok().and_then(|mut healths| healths.remove(group));
+        let status = describe_health(group, &health.ok_or(Error::OutcomeUnknown)?);
+        Err(format!("it is not done yet, and safe to repeat\n{status}").into())
+    }
+
+    /// Shows the progress meanwhile. Returns false if the call has timed out.
+    fn try_act(&self, group: &str, action: &Action, address: Option<&str>) -> StoreResult<bool> {
         let bar = Bar::new(format!("{group}: waiting"));
         let request = AdminRequest::Act { group: group.into(), action: action.clone() };
         let look = || {
-            let health = self.healths().ok()?.remove(group)?;
-            show_progress(&bar, group, &health, address);
-            Some(health)
+            if let Some(health) = self.healths().unwrap_or_default().get(group) {
+                show_progress(&bar, group, health, address);
+            }
         };
-        let mut reached = None;
-        loop {
-            let reason = match while_polling(|| self.request(&request), || _ = look())? {
-                AdminResponse::Done => return Ok(()),
-                AdminResponse::Unfinished(reason) => reason,
-                AdminResponse::Failed(reason) => return Err(reason.into()),
-                AdminResponse::Health(_) | AdminResponse::Answer(_) => {
-                    return Err("the program has misunderstood us".into());
-                }
-            };
-            let Some(health) = look() else { return Err(reason.into()) };
-            let newcomer = member_at(&health, address).filter(|it| it.phase != Phase::Unreachable);
-            let snapshots = Vec::from_iter(
-                health.members.iter().map(|member| member.progress.map(|it| it.bytes)),
-            );
-            let now_reached = newcomer.map(|it| (it.stored, it.applied, snapshots));
-            let has_advanced = now_reached.is_some() && now_reached != reached;
-            reached = now_reached;
-            if !(has_advanced && matches!(action, Action::AddVoter(_))) {
-                let status = describe_health(group, &health);
-                return Err(format!("it is not done yet, and safe to repeat\n{status}").into());
+        match while_polling(|| self.request(&request), look)? {
+            AdminResponse::Done => Ok(true),
+            AdminResponse::Unfinished(_) => Ok(false),
+            AdminResponse::Failed(reason) => Err(reason.into()),
+            AdminResponse::Health(_) | AdminResponse::Answer(_) => {
+                Err("the program has misunderstood us".into())
             }
         }
     }

@@ -13,12 +13,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const README: &str = include_str!("../README.md");
+
+/// Adding this amount hangs while a test holds the gate.
+const GATED: i64 = 4711;
+static GATE: Mutex<()> = Mutex::new(());
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Sum {
@@ -31,6 +35,9 @@ impl State for Sum {
 
     fn apply(&mut self, amount: i64) -> i64 {
         assert_ne!(amount, 13, "this state machine panics at 13");
+        if amount == GATED {
+            drop(GATE.lock());
+        }
         self.value += amount;
         self.value
     }
@@ -182,6 +189,23 @@ fn members_change_in_all_groups_or_in_one() {
     assert!(machines.fail(0, "status --group typo").contains("other"));
     assert!(machines.json(0, "remove 127.0.0.1:1")["error"].is_string());
     assert_eq!(machines.try_run(0, "remove").0, ExitCode::from(2));
+}
+
+#[test]
+fn add_voter_keeps_watching_a_newcomer_that_makes_no_progress_for_several_timeouts() {
+    let mut machines = Machines::new(1, 1);
+    machines.config.call_timeout = Duration::from_secs(4);
+    let [first, _second] = [0, 1].map(|machine| machines.start(machine));
+    let newcomer = &machines.addresses[1];
+    wait_until(|| first.replica.submit(GATED).wait().is_ok());
+    thread::scope(|scope| {
+        let _gate = GATE.lock();
+        scope.spawn(|| machines.run(0, &format!("add-voter {newcomer}")));
+        let promotion = || first.replica.health().members.iter().find_map(|it| it.promotion);
+        wait_until(|| promotion().is_some_and(|it| it.idle > Duration::from_secs(9)));
+        let status = machines.run(0, "status");
+        assert!(status.contains("gets a vote once") && status.contains("warning"), "{status}");
+    });
 }
 
 #[test]

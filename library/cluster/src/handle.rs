@@ -65,18 +65,12 @@ pub struct Handle<S: Store> {
 pub struct PendingRead<S: Store, F> {
     shared: Arc<Shared>,
     store: PhantomData<fn() -> S>,
-    stage: ReadStage,
+    /// This resolves when the local state is recent enough, and is `None` from then on.
+    permission: Option<Pending<()>>,
+    /// It counts from the first poll, so that a read does not fail just because it was put aside.
+    deadline: Option<Instant>,
     /// The user's closure, until it has run.
     read: Option<F>,
-}
-
-/// What a read is waiting for.
-#[derive(Debug)]
-enum ReadStage {
-    /// This resolves when the local state is recent enough.
-    Permission(Pending<()>),
-    /// The replica may be in the middle of changing the state.
-    Lock { deadline: Instant },
 }
 
 impl<S: Store> Handle<S> {
@@ -103,9 +97,7 @@ impl<S: Store> Handle<S> {
     ///
     /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter
     /// than an election timeout. The replica cannot apply anything meanwhile, and for a
-    /// [`State`](crate::State), that holds up its heartbeats. If a command is being applied when
-    /// `read` is due, we wait for it for up to another
-    /// [`Config::call_timeout`](crate::Config::call_timeout).
+    /// [`State`](crate::State), that holds up its heartbeats.
     ///
     /// # Errors
     /// A read is always safe to repeat.
@@ -113,7 +105,8 @@ impl<S: Store> Handle<S> {
         PendingRead {
             shared: self.shared.clone(),
             store: PhantomData,
-            stage: ReadStage::Permission(self.read_barrier()),
+            deadline: None,
+            permission: Some(self.read_barrier()),
             read: Some(read),
         }
     }
@@ -148,7 +141,8 @@ impl<S: Store> Handle<S> {
         PendingRead {
             shared: self.shared.clone(),
             store: PhantomData,
-            stage: ReadStage::Permission(self.shared.barrier_at(bookmark)),
+            deadline: None,
+            permission: Some(self.shared.barrier_at(bookmark)),
             read: Some(read),
         }
     }
@@ -219,21 +213,24 @@ impl<S: Store> Handle<S> {
     }
 
     /// Makes the replica at `address` a voter. Start it first, because we ask it who it is. It
-    /// joins as a learner, and gets its vote only once it has caught up (thesis §4.2.1).
+    /// joins as a learner, and gets its vote only once it is [ready](crate::health::MemberHealth::is_ready)
+    /// (thesis §4.2.1). If that takes longer than this call, the group finishes the
+    /// [promotion](crate::health::MemberHealth::promotion) by itself, whoever leads or restarts.
+    /// [`add_learner`](Self::add_learner) and [`remove_member`](Self::remove_member) call it off.
     ///
     /// It then replaces the member that had the same address, and the one whose directory it has.
     /// So this is also how you repair a lost disk, and how you move a member with its data.
     ///
     /// # Errors
     /// [`Error::NoAnswer`], [`Error::OtherGroup`], or [`Error::Removed`] if somebody removes it in
-    /// the meantime. After any other error, it may have become a learner already. The call is
-    /// always safe to repeat.
+    /// the meantime; [`Error::NotPromoted`] if it has the wrong release. After any other error, it
+    /// may have become a learner already. The call is always safe to repeat.
     pub fn add_voter(&self, address: &str) -> Pending<()> {
         self.shared.add(address, true)
     }
 
     /// Makes the replica at `address` a learner, which answers calls but has no vote. A voter stays
-    /// a voter.
+    /// a voter, but a learner no longer waits for a vote, unless it [asks](crate::Config::joining()) itself.
     ///
     /// # Errors
     /// The same as for [`add_voter`](Self::add_voter).
@@ -246,7 +243,8 @@ impl<S: Store> Handle<S> {
     /// is off right now.
     ///
     /// # Errors
-    /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left, or
+    /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left,
+    /// [`Error::NotReady`] if it is healthy and too few of the others become ready in time, or
     /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe
     /// to repeat.
     pub fn remove_member(&self, address: &str) -> Pending<()> {
@@ -254,11 +252,10 @@ impl<S: Store> Handle<S> {
     }
 
     /// Changes the membership to exactly these voters and learners (§6), all of which must be
-    /// members already. The others are removed. A learner has to catch up before it gets a vote.
+    /// members already. The others are removed. A learner has to be ready before it gets a vote.
     ///
     /// # Errors
-    /// [`Error::UnknownAddress`], or [`Error::NoQuorum`] unless a majority of `voters` are up to
-    /// date.
+    /// As for [`remove_member`](Self::remove_member).
     pub fn change_members(&self, voters: &[&str], learners: &[&str]) -> Pending<()> {
         self.shared.change_members(voters, learners)
     }
@@ -268,7 +265,8 @@ impl<S: Store> Handle<S> {
     /// [priority](crate::Config::leader_priority), and however many groups its host leads.
     ///
     /// # Errors
-    /// [`Error::NotVoter`] or [`Error::TransferFailed`].
+    /// [`Error::NotVoter`], [`Error::NotReady`] unless it becomes ready in time, or
+    /// [`Error::TransferFailed`].
     pub fn transfer_leadership(&self, address: &str) -> Pending<()> {
         self.shared.change(parse(address).map(Change::Transfer))
     }
@@ -577,10 +575,11 @@ impl<S: Store, R, F: FnOnce(&S) -> R> PendingRead<S, F> {
     /// # Errors
     /// If the read failed, in which case its closure has not run.
     pub fn wait(self) -> Result<R, Error> {
-        if let ReadStage::Permission(permission) = self.stage {
+        let deadline = self.deadline.unwrap_or_else(|| self.shared.config.deadline());
+        if let Some(permission) = self.permission {
             permission.wait()?;
         }
-        let state = self.shared.state.read(self.shared.config.deadline())?;
+        let state = self.shared.state.read(deadline)?;
         let read = self.read.expect("this read has already been awaited");
         Ok(read(state.downcast()))
     }
@@ -593,15 +592,12 @@ impl<S: Store, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
     type Output = Result<R, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let PendingRead { shared, stage, read, .. } = &mut *self;
-        let deadline = match stage {
-            ReadStage::Permission(permission) => {
-                ready!(Pin::new(permission).poll(context))?;
-                shared.config.deadline()
-            }
-            ReadStage::Lock { deadline } => *deadline,
-        };
-        *stage = ReadStage::Lock { deadline };
+        let PendingRead { shared, permission, deadline, read, .. } = &mut *self;
+        let deadline = *deadline.get_or_insert_with(|| shared.config.deadline());
+        if let Some(pending) = permission {
+            ready!(Pin::new(pending).poll(context))?;
+            *permission = None;
+        }
         let state = ready!(shared.state.poll_read(deadline, context.waker()))?;
         let read = read.take().expect("this read has already been awaited");
         Poll::Ready(Ok(read(state.downcast())))
@@ -610,6 +606,6 @@ impl<S: Store, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
 
 impl<S: Store, F> fmt::Debug for PendingRead<S, F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PendingRead").field("stage", &self.stage).finish_non_exhaustive()
+        f.debug_struct("PendingRead").field("permission", &self.permission).finish_non_exhaustive()
     }
 }

@@ -59,7 +59,9 @@ pub mod error {
 
 /// What a [`Handle`] reports about its replica and its group.
 pub mod health {
-    pub use crate::api::health::{Health, LastCheck, MemberHealth, Note, Phase, ReleaseID, Update};
+    pub use crate::api::health::{
+        Health, LastCheck, MemberHealth, Note, Phase, Promotion, ReleaseID, Update,
+    };
     pub use crate::api::progress::{SnapshotProgress, SnapshotTask};
     pub use crate::replica::subscription::PendingUpdate;
     pub use little_raft::{LogId, Role, Status};

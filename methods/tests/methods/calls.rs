@@ -13,6 +13,7 @@ use std::time::Duration;
 
 static SLOW_STARTS: AtomicU32 = AtomicU32::new(0);
 static IS_HELD: AtomicBool = AtomicBool::new(true);
+static VIEWS_HELD: AtomicU32 = AtomicU32::new(0);
 static IS_ENDLESS: AtomicBool = AtomicBool::new(false);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -76,6 +77,15 @@ impl Log {
             thread::yield_now();
         }
         IS_ENDLESS.store(false, SeqCst);
+    }
+
+    pub fn hold_view(&self) {
+        yield_to_writes();
+        VIEWS_HELD.fetch_add(1, SeqCst);
+        while !should_yield() {
+            thread::sleep(Duration::from_millis(5));
+        }
+        VIEWS_HELD.fetch_sub(1, SeqCst);
     }
 
     pub fn fail_in_write(&mut self) {
@@ -200,6 +210,23 @@ fn a_slow_query_holds_up_no_write_and_sees_none_of_them() {
     assert_eq!(log.add("second").wait(), Ok(2));
     IS_HELD.store(false, SeqCst);
     assert_eq!(slow.join().unwrap(), Ok(1));
+}
+
+#[test]
+fn a_slow_query_that_finds_no_free_view_ends_within_its_timeout() {
+    let mut cluster = Cluster::new(1);
+    cluster.config.call_timeout = Duration::from_secs(1);
+    let node = cluster.start::<Log>(0);
+    for _ in 0..4 {
+        let log = node.client();
+        thread::spawn(move || while log.hold_view().wait() != Err(Error::Stopped.into()) {});
+    }
+    wait_for("four views", || (VIEWS_HELD.load(SeqCst) == 4).then_some(()));
+    let refusal = node.client().hold_view().wait();
+    assert!(
+        matches!(refusal, Err(CallError::Replica(Error::Busy | Error::Timeout))),
+        "{refusal:?}"
+    );
 }
 
 #[test]

@@ -98,10 +98,10 @@ impl Stopwatch {
         Stopwatch { began_at: now(), delays }
     }
 
-    fn check(&self, timeouts: u32) {
+    fn check(&self) {
         let delays = scheduler::with_process(scheduler::process(), |it| it.delays) - self.delays;
         let taken = (now() - self.began_at).saturating_sub(delays);
-        let is_in_time = taken <= (scenario().config.call_timeout + TIMEOUT_SLACK) * timeouts;
+        let is_in_time = taken <= scenario().config.call_timeout + TIMEOUT_SLACK;
         check!(is_in_time, "calls end in time", "a call has taken {taken:?}");
     }
 }
@@ -185,7 +185,7 @@ impl<S: Release> Client<S> {
         let mut previous = 0;
         for Write { id, pending, stopwatch } in writes {
             let result = pending.wait();
-            stopwatch.check(1);
+            stopwatch.check();
             if let Some(Summary { count, .. }) = self.settle(id, result) {
                 self.set_bookmark(count);
                 check!(count > previous, OWN_OUTCOME, "command {id} has overtaken an earlier one");
@@ -271,7 +271,7 @@ impl<S: Release> Client<S> {
         let floor = history::with(self.group, |history| history.applied);
         let stopwatch = Stopwatch::start();
         let pending = self.handle.read(|state| {
-            stopwatch.check(2);
+            stopwatch.check();
             dawdle();
             state.summary()
         });
@@ -279,7 +279,7 @@ impl<S: Release> Client<S> {
         let result = if chance(0.5) { pending.wait() } else { block_on(pending) };
         trace!("read of g{} since {:.6?}: {result:?}", self.group, stopwatch.began_at);
         let Some(Ok(state)) = self.accept(result, "reads") else {
-            stopwatch.check(2);
+            stopwatch.check();
             return false;
         };
         rules::with(self.group, |evidence| {
@@ -308,7 +308,7 @@ impl<S: Release> Client<S> {
         let shown = history::floors(self.group).shown;
         let stopwatch = Stopwatch::start();
         let result = self.handle.snapshot().wait();
-        stopwatch.check(1);
+        stopwatch.check();
         trace!("snapshot of g{}: {result:?}", self.group);
         if self.accept(result, "snapshots on request") == Some(Ok(()))
             && history::floors(self.group).erasures == self.erasures
@@ -388,7 +388,7 @@ impl<S: Release> AnyClient for Client<S> {
                 Change::Transfer(machine) => self.handle.transfer_leadership(&spell(*machine)),
             };
             let result = pending.wait();
-            stopwatch.check(1);
+            stopwatch.check();
             trace!("{change:?} of g{}: {result:?}", self.group);
             self.accept(result, "changes")
         });

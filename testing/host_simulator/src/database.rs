@@ -2,7 +2,7 @@
 //! becomes durable when it likes, and leaves nonsense on its disk while it loads a snapshot.
 
 use crate::history::{self, CommandID, FOLLOWS_LOG, Summary};
-use crate::ledger::{Item, Ledger, New, NewCommand, Release, dawdle};
+use crate::ledger::{Item, Ledger, New, NewCommand, Release, dawdle, hang_if_chosen};
 use crate::logs;
 use crate::moments::{self, Moment};
 use crate::os::dice::chance;
@@ -47,7 +47,7 @@ thread_local! {
 }
 
 pub(crate) struct Database {
-    group: GroupID,
+    pub(crate) group: GroupID,
     state: New,
     position: Option<Position>,
     /// `None` if it leaves the disk alone.
@@ -158,6 +158,7 @@ impl Store for Database {
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         count("snapshots loaded by stores");
+        hang_if_chosen();
         self.state = New::with(Ledger::wrong(self.group));
         if chance(0.5) {
             self.save()?;

@@ -8,6 +8,7 @@ use crate::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
 use little_raft_cluster::State;
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
@@ -110,6 +111,19 @@ pub(crate) fn dawdle() {
     }
 }
 
+pub(crate) fn hang_if_chosen() {
+    let machine_id = machine();
+    if HANGS_ON.get() == Some(machine_id) {
+        scheduler::watch(NEVER, || HANGS_ON.get() != Some(machine_id));
+    }
+}
+
+/// The group of an [`Old`] or a [`New`].
+pub(crate) fn group_of(state: &dyn Any) -> Option<GroupID> {
+    let old = state.downcast_ref().map(|old: &Old| old.ledger.group);
+    old.or(state.downcast_ref().map(|new: &New| new.ledger.group))
+}
+
 fn check_padding(padding: &str) {
     let is_intact = padding.as_bytes().chunks(256).all(|part| [b'x'; 256].starts_with(part));
     check!(is_intact, FOLLOWS_LOG, "a state or a command has been corrupted");
@@ -145,10 +159,7 @@ impl Ledger {
             count("fatal commands");
             os::kill(scheduler::process());
         }
-        let machine_id = machine();
-        if HANGS_ON.get() == Some(machine_id) {
-            scheduler::watch(NEVER, || HANGS_ON.get() != Some(machine_id));
-        }
+        hang_if_chosen();
         let before = Summary { count: self.count, hash: self.hash, bonuses };
         let after = before.after(item.id, bonus);
         // Whoever looks at the state between these two assignments sees one that no log gives.

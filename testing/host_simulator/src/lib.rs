@@ -27,6 +27,8 @@
 //! | healthy replicas run | a replica only stops, is fenced, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
 //! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |
+//! | ready means ready | a member that is behind does not say that it serves, and no planned step relies on it |
+//! | a promotion goes on until it is done or called off | it outlasts its call, its leader and its entry, and causes a warning if it stalls |
 //! | a healthy quorum can be repaired | after the faults, the group is bootstrapped, `add_voter` replaces lost members, joiners join, and removed replicas are fenced |
 //! | a healthy quorum serves | after the faults, and while a minority stays faulty, every healthy member answers writes and reads, says that it is serving, and compacts its log |
 //! | trouble costs what we promise | each [`Situation`] has a figure to meet, such as the longest wait for a write |
@@ -64,6 +66,7 @@ mod nemesis;
 mod operator;
 mod phases;
 mod program;
+mod readiness;
 mod replica_loop;
 mod replicas;
 mod rollouts;

@@ -13,7 +13,7 @@ use crate::os::{self, disk, network};
 use crate::scenario::{Fault, Situation, scenario};
 use crate::service::{expect_repair, expect_service, is_lost};
 use crate::{audit, bootstrap, laggards, logs, members, mistakes, moments, operator, program};
-use crate::{comebacks, replicas, rollouts, situations, stories};
+use crate::{comebacks, readiness, replicas, rollouts, situations, stories};
 use little_raft_cluster::config::Joining;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -159,6 +159,9 @@ fn play(situation: Situation) {
         Situation::HungLeaderDisk => situations::hung_leader_disk(),
         Situation::HungFollowerDisk => situations::hung_follower_disk(),
         Situation::HungLeaderStore => situations::hung_leader_store(),
+        Situation::HungFollowerStore => readiness::hung_follower_store(),
+        Situation::SlowImport => readiness::slow_import(),
+        Situation::ThinFollower => readiness::thin_follower(),
         Situation::SlowCommits => situations::slow_commits(),
         Situation::DeletedStores => laggards::deleted_stores(),
         Situation::LostFiles => laggards::lost_files(),

@@ -7,6 +7,7 @@
 //!
 //! `logs` only learns of new entries at the end of an iteration, so most checks wait until then.
 
+use crate::database::Database;
 use crate::ledger;
 use crate::logs::{self, Logs, Raft};
 use crate::moments::{self, Moment};
@@ -78,6 +79,8 @@ pub(crate) struct Evidence {
     snapshots: BTreeMap<(u32, u64), bool>,
     /// Where any log on a disk has ever ended.
     log_ends: BTreeSet<LogId>,
+    /// The last entry that each store has applied, rather than skipped.
+    applied: BTreeMap<MachineID, Index>,
     reads: BTreeSet<RequestID>,
     rejected: BTreeSet<ReleaseID>,
     /// For each replica, when the newest of its read requests that were granted reached the leader.
@@ -142,6 +145,15 @@ pub(crate) fn observe(observation: Observation<'_>) {
         && let Some(ledger::Content { group, hash, is_rotten }) = ledger::last_serialized()
     {
         with(group, |evidence| evidence.snapshots.insert((checksum, hash), is_rotten));
+    }
+    if let Observation::Applied { index, store } = observation
+        && let Some(group) =
+            store.downcast_ref().map(|it: &Database| it.group).or(ledger::group_of(store))
+    {
+        with(group, |evidence| {
+            let highest = evidence.applied.entry(machine()).or_default();
+            *highest = index.max(*highest);
+        });
     }
     // All else happens on a replica's own thread, whose name ends with that of its group.
     let name = scheduler::thread_name();
@@ -332,6 +344,10 @@ impl Evidence {
         for id in joint.voters.difference(&joint.outgoing) {
             let stored = self.own().peers.get(id).map_or(0, |peer| peer.stored);
             demand!(stored >= wanted, PROMOTION, "{id} has {stored} of {wanted} entries");
+            let applied =
+                machine_of(self.group, *id).map(|it| self.applied.get(&it).copied().unwrap_or(0));
+            let is_ready = applied.is_none_or(|applied| applied >= wanted);
+            check!(is_ready, PROMOTION, "{id} has applied {applied:?} of {wanted} entries");
         }
     }
 

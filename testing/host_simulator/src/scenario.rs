@@ -42,6 +42,12 @@ pub enum Situation {
     HungFollowerDisk,
     /// The leader's store hangs. Within 30 s, another replica leads.
     HungLeaderStore,
+    /// A follower's store hangs. No handover and no removal relies on it.
+    HungFollowerStore,
+    /// A newcomer's import takes a minute. It gets its vote afterwards, unless that was called off.
+    SlowImport,
+    /// A follower is behind a thin link, and does not claim to be serving.
+    ThinFollower,
     /// A store's commit takes 100 ms. Of 400 writes a second, 99 % take less than five commits.
     SlowCommits,
     /// Stores are deleted, and fetched again while their processes keep getting killed.
@@ -398,7 +404,17 @@ impl Scenario {
                 self.state_bytes = 1_000_000;
                 self.config.consistency_check_interval = None;
             }
-            Situation::HungLeaderStore => {
+            Situation::SlowImport => {
+                self.kind = one_of([Kind::PlainStore, Kind::DurableStore]);
+                self.spares = 1;
+                self.config.snapshot_bytes = 0;
+                self.config.catch_up_bytes = 1;
+            }
+            Situation::ThinFollower => {
+                self.command_bytes = 100_000;
+                self.config.snapshot_bytes = 16 << 20;
+            }
+            Situation::HungLeaderStore | Situation::HungFollowerStore => {
                 self.kind = one_of([Kind::PlainStore, Kind::DurableStore])
             }
             Situation::CorruptSnapshot

@@ -1,5 +1,6 @@
 //! The ways in which a call to a replica can fail.
 
+use super::health::Phase;
 use serde::{Deserialize, Serialize};
 use std::{fmt, io};
 
@@ -62,7 +63,13 @@ pub enum Error {
     SnapshotFailed,
     /// After the membership change, too few voters would be up to date to form a quorum.
     NoQuorum,
-    /// The replica that was supposed to become a voter was removed before it caught up.
+    /// The change relies on a member that is not [ready](crate::health::MemberHealth::is_ready), but
+    /// in this phase.
+    NotReady(Phase),
+    /// The new member cannot use the group's data, as this phase shows. It stays a learner, and still
+    /// gets its vote if it becomes ready.
+    NotPromoted(Phase),
+    /// The replica that was supposed to become a voter was removed, or told to stay a learner.
     Removed,
     /// The text cannot be an address, or no member has ever had it.
     UnknownAddress,
@@ -170,7 +177,7 @@ impl Error {
     /// retry. Only a membership change may have taken a first step: adding a learner, or moving the
     /// leadership.
     pub fn is_definite(&self) -> bool {
-        !matches!(self, Error::OutcomeUnknown | Error::TransferFailed)
+        !matches!(self, Error::OutcomeUnknown | Error::TransferFailed | Error::NotPromoted(_))
     }
 
     /// The error of ours that an I/O error was made from.
@@ -238,8 +245,23 @@ impl fmt::Display for Error {
                 "too few of the remaining voters are up to date to form a quorum: start them, or \
                  add others first"
             }
+            Error::NotReady(phase) => {
+                return write!(
+                    f,
+                    "this relies on a member that is {phase}: see `status`, and try again once \
+                     that member is serving"
+                );
+            }
+            Error::NotPromoted(phase) => {
+                return write!(
+                    f,
+                    "the new member is {phase}, so it only gets its vote once it runs the group's \
+                     release: restart it with that, or remove it"
+                );
+            }
             Error::Removed => {
-                "the new replica was removed before it could become a voter: erase it, and try again"
+                "the new replica was removed, or told to stay a learner, before it could become a \
+                 voter: erase it if it was removed, and try again"
             }
             Error::UnknownAddress => "no member has this address: check its spelling",
             Error::NoAnswer => {

@@ -96,6 +96,18 @@ pub struct MemberHealth {
     pub last_check: Option<LastCheck>,
     /// Some time after the entry at this index, it has verified the files that a start needs.
     pub files_checked: Index,
+    /// Set if it is a learner that gets a vote once it is ready.
+    pub promotion: Option<Promotion>,
+}
+
+/// How long a learner has been waiting for its [vote](crate::Handle::add_voter).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Promotion {
+    /// The time since the vote was asked for, by the leaders' wall clocks.
+    pub age: Duration,
+    /// For how long the current leader has not seen it get any closer.
+    pub idle: Duration,
 }
 
 /// What a replica is doing.
@@ -108,7 +120,7 @@ pub enum Phase {
     Waiting,
     /// It has asked to be added or has been added, and has none of the group's data yet.
     Joining,
-    /// It is receiving or restoring a snapshot, or is more than an election timeout behind.
+    /// It is receiving or restoring a snapshot, or its store is behind.
     Loading,
     /// It has changed its [release](crate::Config::release), and holds its calls back until its state
     /// has been compared with the others.
@@ -138,6 +150,8 @@ pub enum Phase {
 
 impl MemberHealth {
     /// Whether the group can count on this member, because it is [serving](Phase::Serving).
+    /// It is in touch with the leader, and its store has applied all that it has missed, and keeps
+    /// within a few election timeouts of the fastest one. Having the log is not enough.
     pub fn is_ready(&self) -> bool {
         self.phase == Phase::Serving
     }
@@ -155,7 +169,15 @@ impl MemberHealth {
             release: None,
             last_check: None,
             files_checked: 0,
+            promotion: None,
         }
+    }
+}
+
+impl Phase {
+    /// Whether the replica cannot use the group's data until it runs another release.
+    pub fn needs_other_release(self) -> bool {
+        matches!(self, Phase::Outdated | Phase::Rejected)
     }
 }
 

@@ -4,6 +4,8 @@
 //! cannot be done. Each time, the leader takes at most one step.
 //!
 //! To add a replica, we first send a discovery request to its address to learn its ID.
+//! A new voter then takes three changes: `Add`, `Nominate` and `Promote`. If they were one, we would
+//! undo the work of somebody who removes it, or withdraws its nomination, while it catches up.
 
 use crate::api::address::Address;
 use crate::api::config::Config;
@@ -27,6 +29,9 @@ pub(crate) struct Changes {
     /// How long we keep asking a leader that sees too few replicas for a quorum. Right after an
     /// election, it just hasn't heard from all of them yet.
     patience: Duration,
+    /// We wait for members to become ready until a call has only this much time left. If it timed
+    /// out, its caller would learn neither the reason nor the outcome.
+    reserve: Duration,
 }
 
 struct Call {
@@ -34,7 +39,7 @@ struct Call {
     /// The term whose leader we ask under this ID.
     term: Term,
     goal: Goal,
-    /// Whether a successful `Change::Add` continues as a `Change::Promote`.
+    /// Whether a successful `Change::Add` continues as a `Change::Nominate`.
     wants_voter: bool,
     promise: Promise,
     deadline: Instant,
@@ -43,7 +48,7 @@ struct Call {
     /// A refusal only speaks for its own term. An earlier leader may have made the change without
     /// our hearing of it, and somebody else may have undone it since.
     has_asked_earlier_leader: bool,
-    /// When a leader first answered `NoQuorum`.
+    /// When a leader first gave a refusal for which we have `patience`.
     refused_at: Option<Instant>,
 }
 
@@ -64,6 +69,7 @@ impl Changes {
             next_id: ChangeID { incarnation: system::random(), number: 0 },
             ask_interval: config.heartbeat_interval / 4,
             patience: config.shortest_election_timeout(),
+            reserve: config.call_timeout / 4,
         }
     }
 
@@ -138,7 +144,11 @@ impl Changes {
             |call: &Call| matches!(call.goal, Goal::Find { nonce, .. } if nonce == response_nonce);
         let Some(position) = self.waiting.iter().position(has_asked) else { return };
         match found {
-            Ok(newcomer) => self.waiting[position].goal = Goal::Change(Change::Add(newcomer)),
+            Ok(newcomer) => {
+                let call = &mut self.waiting[position];
+                let add = if call.wants_voter { Change::Add } else { Change::AddLearner };
+                call.goal = Goal::Change(add(newcomer));
+            }
             Err(error) => self.waiting.remove(position).promise.resolve(Err(error), wakers),
         }
     }
@@ -167,26 +177,41 @@ impl Changes {
     ) {
         let Some(position) = self.waiting.iter().position(|call| call.id == id) else { return };
         let call = &mut self.waiting[position];
-        if let (Ok(()), Goal::Change(Change::Add(newcomer))) = (result, &call.goal)
-            && call.wants_voter
-        {
-            // These are two changes, so that we don't add the replica again if somebody removes it
-            // while it catches up.
-            call.goal = Goal::Change(Change::Promote(newcomer.clone()));
-            call.has_asked_earlier_leader = false;
+        let goes_on = match (result, &call.goal) {
+            (Ok(()), Goal::Change(Change::Add(newcomer))) if call.wants_voter => {
+                call.goal = Goal::Change(Change::Nominate(newcomer.clone()));
+                call.has_asked_earlier_leader = false;
+                true
+            }
+            (Ok(()), Goal::Change(Change::Nominate(newcomer))) => {
+                call.goal = Goal::Change(Change::Promote(newcomer.clone()));
+                true
+            }
+            // The nomination stands, so this refusal is not the last word.
+            (Err(ChangeError::NoQuorum), Goal::Change(Change::Promote(_))) => true,
+            (Err(ChangeError::NotReady(phase)), _) if !phase.needs_other_release() => {
+                call.refused_at = None;
+                call.deadline.saturating_duration_since(now) > self.reserve
+            }
+            (
+                Err(ChangeError::NoQuorum | ChangeError::NotReady(_) | ChangeError::NotPromoted(_)),
+                _,
+            ) => {
+                let refused_at = *call.refused_at.get_or_insert(now);
+                now - refused_at < self.patience
+            }
+            _ => false,
+        };
+        if goes_on {
+            // The leader would only repeat its answer to the old ID.
             call.id = take_id(&mut self.next_id);
             return;
         }
-        if result == Err(ChangeError::NoQuorum) {
-            let refused_at = *call.refused_at.get_or_insert(now);
-            if now - refused_at < self.patience {
-                // The leader would only repeat its answer to the old ID.
-                call.id = take_id(&mut self.next_id);
-                return;
-            }
-        }
         let result = result.map_err(|error| match error {
-            ChangeError::NoQuorum | ChangeError::Removed | ChangeError::UnknownAddress
+            ChangeError::NoQuorum
+            | ChangeError::NotReady(_)
+            | ChangeError::Removed
+            | ChangeError::UnknownAddress
                 if call.has_asked_earlier_leader =>
             {
                 Error::OutcomeUnknown
@@ -196,6 +221,9 @@ impl Changes {
             ChangeError::UnknownAddress => Error::UnknownAddress,
             ChangeError::NotVoter => Error::NotVoter,
             ChangeError::TransferFailed => Error::TransferFailed,
+            ChangeError::NotReady(phase) => Error::NotReady(phase),
+            ChangeError::NotPromoted(phase) => Error::NotPromoted(phase),
+            ChangeError::OutcomeUnknown => Error::OutcomeUnknown,
         });
         self.waiting.remove(position).promise.resolve(result, wakers);
     }
@@ -222,7 +250,11 @@ fn take_id(next: &mut ChangeID) -> ChangeID {
 
 impl Call {
     fn wants(&self, change: &Change) -> bool {
-        matches!(&self.goal, Goal::Change(own) if own == change)
+        match (&self.goal, change) {
+            (Goal::Change(Change::Promote(own)), Change::Nominate(other)) => own == other,
+            (Goal::Change(own), _) => own == change,
+            (Goal::Find { .. }, _) => false,
+        }
     }
 
     /// Fails with `error`, unless a leader may have heard of the change and could still make it.

@@ -4,11 +4,14 @@
 use crate::api::address::Address;
 use crate::api::health::{Phase, ReleaseID};
 use crate::protocol::check::Waiver;
+use crate::protocol::discovery::Newcomer;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Change, ChangeError, ChangeID, Output, PeerMessage};
 use crate::protocol::meta::Addresses;
+use crate::protocol::nomination::{Nomination, Nominations, Nominees};
 use crate::protocol::stats::GroupHealth;
 use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
+use little_raft_system as system;
 use little_raft_system::simulator::Action;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
@@ -29,6 +32,11 @@ pub(crate) struct Reconfigurer {
     wants_check: bool,
     /// The accepted release, as the leader last told us.
     pub(crate) accepted: Option<ReleaseID>,
+    nominations: Nominations,
+    /// Whether we have proposed other nominees, which are not committed yet.
+    is_nominating: bool,
+    /// The learners that we have promoted.
+    promoted: BTreeSet<ReplicaID>,
 }
 
 /// A caller's request for a change, which it repeats until it gets the result.
@@ -53,7 +61,7 @@ struct Session {
 /// What we remember about a change, so that a repeated message does not repeat a step.
 struct ChangeRecord {
     caller: ReplicaID,
-    /// The commit index at its first step. A learner that has reached it has caught up.
+    /// The commit index at its first step. A new voter must have applied that much.
     first_commit: Index,
     /// Once we have proposed a probe, an index that was not committed yet at that time.
     probe: Option<Index>,
@@ -66,7 +74,7 @@ enum ChangeStage {
     Begun,
     /// We have tried to transfer the leadership, which we only do once for each change.
     TriedTransfer,
-    /// We have proposed to accept the release.
+    /// We have proposed to accept the release, or to nominate the learner.
     Proposed,
     /// The new membership is in the log. We must not append it again if somebody else undoes it.
     Appended,
@@ -78,6 +86,7 @@ enum Step {
     Wait,
     Probe,
     Accept(ReleaseID),
+    SetNominees(Nominees),
     Transfer(ReplicaID),
     ChangeMembers(Membership),
     Finish(Result<(), ChangeError>),
@@ -89,6 +98,13 @@ impl Reconfigurer {
     pub(crate) fn on_change_request(&mut self, asked: ChangeRequest) {
         Action::AcceptsChange(asked.id.sent_by(asked.caller)).observe();
         self.change_requests.push(asked);
+    }
+
+    pub(crate) fn on_nominations(&mut self, committed: &Nominations) {
+        if committed.index != self.nominations.index {
+            self.nominations = committed.clone();
+            self.is_nominating = false;
+        }
     }
 
     /// Takes the next step of the changes that were asked for. The core handles one request at a
@@ -123,8 +139,21 @@ impl Reconfigurer {
             stage: ChangeStage::Begun,
         };
         let record = session.records.entry(id.number).or_insert(new);
-        match next_step(&change, record, status, addresses, group_health) {
+        // Nothing else waits for that entry, because a leader whose store hangs may never append it.
+        if self.is_nominating && change.concerns_nominees() {
+            return;
+        }
+        let nominees = &self.nominations.nominees;
+        match next_step(&change, record, status, addresses, nominees, group_health) {
             Step::Wait => {}
+            Step::SetNominees(mut nominees) => {
+                if matches!(change, Change::Nominate(_)) {
+                    record.stage = ChangeStage::Proposed;
+                }
+                nominees.retain(|id, _| status.membership.learners.contains(id));
+                self.is_nominating = true;
+                self.proposals.push(Transition::Nominate(nominees));
+            }
             Step::Probe => {
                 record.probe = Some(status.commit + 1);
                 self.proposals.push(Transition::Noop);
@@ -144,8 +173,14 @@ impl Reconfigurer {
                 self.request = Some((Some(id), Request::TransferLeadership(to)));
             }
             Step::ChangeMembers(Membership { voters, learners, .. }) => {
+                self.promoted.extend(voters.difference(&status.membership.voters));
                 Action::ChangesMembers(id.sent_by(caller)).observe();
                 self.request = Some((Some(id), Request::ChangeMembers { voters, learners }));
+            }
+            // The nominee may have had its vote for a while, without this caller noticing.
+            Step::Finish(Err(ChangeError::Removed)) if matches!(&change, Change::Promote(new) if self.promoted.contains(&new.id)) =>
+            {
+                self.finish(id, Err(ChangeError::OutcomeUnknown), output);
             }
             Step::Finish(result) => {
                 self.wants_check |= change == Change::Check;
@@ -205,7 +240,7 @@ impl Reconfigurer {
 
 fn next_step(
     change: &Change, record: &ChangeRecord, status: &Status, addresses: &Addresses,
-    group_health: &GroupHealth,
+    nominees: &Nominees, group_health: &GroupHealth,
 ) -> Step {
     if let ChangeStage::Finished(result) = record.stage {
         return Step::Finish(result);
@@ -235,26 +270,34 @@ fn next_step(
         }
         Change::Transfer(address) => {
             let voter = member_at(address, &current.voters, addresses);
-            return step_to_leader(voter, record.stage, status);
+            return step_to_leader(voter, record.stage, status, group_health);
         }
-        Change::Add(new) | Change::Promote(new) if current.voters.contains(&new.id) => {
+        Change::Nominate(new) => return step_to_nominee(new, record.stage, current, nominees),
+        Change::Add(new) | Change::AddLearner(new) | Change::Promote(new)
+            if current.voters.contains(&new.id) =>
+        {
             // A delayed join request may have added a replica that used to run at this address.
             wanted.learners.retain(|id| !(new.may_replace && new.replaces(*id, addresses)));
         }
         // Only a replica's own join request can be blocked, and nobody reads its result.
-        Change::Add(new) | Change::Promote(new)
+        Change::Add(new) | Change::AddLearner(new) | Change::Promote(new)
             if new.is_blocked_by(current.members(), addresses) =>
         {
             return Step::Finish(Err(ChangeError::Removed));
         }
-        Change::Add(new) if !new.is_initialized => {
+        Change::Add(new) | Change::AddLearner(new) if !new.is_initialized => {
             wanted.learners.retain(|id| !new.replaces(*id, addresses));
             wanted.learners.insert(new.id);
         }
-        Change::Add(new) | Change::Promote(new) if !current.learners.contains(&new.id) => {
+        Change::Add(new) | Change::AddLearner(new) | Change::Promote(new)
+            if !current.learners.contains(&new.id) =>
+        {
             return Step::Finish(Err(ChangeError::Removed));
         }
-        Change::Add(_) => {}
+        Change::Add(_) | Change::AddLearner(_) => {}
+        Change::Promote(new) if !nominees.contains_key(&new.id) => {
+            return Step::Finish(Err(ChangeError::Removed));
+        }
         Change::Promote(new) => {
             wanted.learners.remove(&new.id);
             wanted.voters.retain(|id| !new.replaces(*id, addresses));
@@ -277,13 +320,75 @@ fn next_step(
             wanted.voters = voters;
         }
     }
-    // A voter that is far behind would hold up the quorum (thesis §4.2.1). One that is still empty
-    // could not even vote, and might need a leader to find out that it was added.
-    let has_caught_up = |id| peers.get(id).is_some_and(|peer| peer.matched >= record.first_commit);
-    if !wanted.voters.difference(&current.voters).all(has_caught_up) {
-        return Step::Wait;
+    // A voter whose store is behind soon takes no more entries, and would hold up the quorum (thesis
+    // §4.2.1). The report is a moment old, so it has to show entries that are as recent as the call.
+    for &id in wanted.voters.difference(&current.voters) {
+        let Some(member) = group_health.member(id) else { return Step::Wait };
+        let is_nominee = matches!(change, Change::Promote(_));
+        if is_nominee && member.phase.needs_other_release() {
+            return Step::Finish(Err(ChangeError::NotPromoted(member.phase)));
+        }
+        if !is_nominee && !member.is_ready() {
+            return Step::Finish(Err(ChangeError::NotReady(member.phase)));
+        }
+        if !member.is_ready() || member.applied.min(member.stored) < record.first_commit {
+            return Step::Wait;
+        }
     }
-    step_to_members(wanted, record, status, peers, group_health)
+    let remaining = nominees_after(change, current, &wanted, nominees);
+    match step_to_members(wanted, record, status, peers, group_health) {
+        Step::ChangeMembers(_) | Step::Finish(Ok(())) if remaining != *nominees => {
+            Step::SetNominees(remaining)
+        }
+        step => step,
+    }
+}
+
+/// If `new` is no learner, the `Promote` that follows finds out why.
+fn step_to_nominee(
+    new: &Newcomer, stage: ChangeStage, current: &Membership, nominees: &Nominees,
+) -> Step {
+    let is_nominee = nominees.get(&new.id).is_some_and(|it| it.may_replace || !new.may_replace);
+    if is_nominee || stage == ChangeStage::Proposed || !current.learners.contains(&new.id) {
+        return Step::Finish(Ok(()));
+    }
+    let nomination = Nomination { made_at: system::unix_time(), may_replace: new.may_replace };
+    let mut nominees = nominees.clone();
+    nominees.insert(new.id, nomination);
+    Step::SetNominees(nominees)
+}
+
+/// Leaves out those that a change names as learners, or makes learners again.
+fn nominees_after(
+    change: &Change, current: &Membership, wanted: &Membership, nominees: &Nominees,
+) -> Nominees {
+    let is_withdrawn = |id: &ReplicaID| match change {
+        Change::Set { .. } => true,
+        Change::AddLearner(new) => new.id == *id,
+        _ => !current.learners.contains(id),
+    };
+    let mut remaining = nominees.clone();
+    remaining.retain(|id, _| !(wanted.learners.contains(id) && is_withdrawn(id)));
+    remaining
+}
+
+/// If a change gives up a healthy voter, and leaves no quorum that is ready, returns the phase of a
+/// voter that is not. Getting rid of a broken one makes nothing worse, so that never has to wait.
+fn unready_in_quorum(
+    current: &Membership, wanted: &Membership, group_health: &GroupHealth,
+) -> Option<Phase> {
+    // After an election or a restart, a healthy voter needs a moment to get back to `Serving`.
+    let is_healthy = |id: &&ReplicaID| {
+        use Phase::{Leaderless, Loading, Serving, Verifying};
+        matches!(group_health.phase_of(**id), Serving | Loading | Leaderless | Verifying)
+    };
+    let lost = current.voters.difference(&wanted.voters).filter(is_healthy).count();
+    let gained = wanted.voters.difference(&current.voters).count();
+    if lost <= gained || wanted.reached_by_quorum(|id| group_health.is_ready(id)) {
+        return None;
+    }
+    let unready = wanted.voters.iter().find(|id| !group_health.is_ready(**id))?;
+    Some(group_health.phase_of(*unready))
 }
 
 /// We are not among the `peers`. We only commit what we have written ourselves.
@@ -311,12 +416,16 @@ fn members_at(
     wanted.iter().map(find).collect()
 }
 
-fn step_to_leader(voter: Option<ReplicaID>, stage: ChangeStage, status: &Status) -> Step {
+fn step_to_leader(
+    voter: Option<ReplicaID>, stage: ChangeStage, status: &Status, group_health: &GroupHealth,
+) -> Step {
     let Some(wanted) = voter else { return Step::Finish(Err(ChangeError::NotVoter)) };
     if status.leader == Some(wanted) {
         Step::Finish(Ok(()))
     } else if stage == ChangeStage::TriedTransfer {
         Step::Finish(Err(ChangeError::TransferFailed))
+    } else if !group_health.is_ready(wanted) {
+        Step::Finish(Err(ChangeError::NotReady(group_health.phase_of(wanted))))
     } else {
         Step::Transfer(wanted)
     }
@@ -337,6 +446,9 @@ fn step_to_members(
     if !wanted.reached_by_quorum(is_available) {
         return Step::Finish(Err(ChangeError::NoQuorum));
     }
+    if let Some(phase) = unready_in_quorum(&status.membership, &wanted, group_health) {
+        return Step::Finish(Err(ChangeError::NotReady(phase)));
+    }
     // In an idle group, a voter whose disk has hung still answers heartbeats. If the new quorum
     // needed it, we could neither commit the change nor take it back. So the new voters first have
     // to write an entry, which we call a *probe*.
@@ -352,7 +464,9 @@ fn step_to_members(
     let removes_us = status.leader.is_some_and(|us| !wanted.voters.contains(&us));
     let staying = &wanted.voters & &status.membership.voters;
     let successors = peers.iter().filter(|(id, _)| staying.contains(id));
-    match successors.max_by_key(|(_, peer)| (peer.matched, peer.acked_at)) {
+    match successors
+        .max_by_key(|(id, peer)| (group_health.is_ready(**id), peer.matched, peer.acked_at))
+    {
         Some((id, _)) if removes_us && record.stage != ChangeStage::TriedTransfer => {
             Step::Transfer(*id)
         }

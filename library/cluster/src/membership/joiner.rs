@@ -274,6 +274,7 @@ impl Joiner {
         member_meta.former_ids = self.own.former_ids.clone();
         if let Some(previous) = &self.previous {
             member_meta.addresses.extend(previous.addresses.clone());
+            member_meta.nominations = previous.nominations.clone();
             // Our data may be a copy of that of a member that is still there.
             member_meta.check =
                 CheckMeta { trust: previous.check.trust.min(Trust::Unconfirmed), ..previous.check };

@@ -16,12 +16,15 @@ use super::succession::QuorumTracker;
 use crate::api::address::Address;
 use crate::api::config::{Config, Joining};
 use crate::api::error::FenceReason;
+use crate::api::health::Phase;
 use crate::protocol::check::CheckMeta;
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
+use crate::protocol::message::Change;
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMark};
 use crate::protocol::meta::{
     HighWaterMarks, MemberMeta, Seats, Succession, Successor, draw_replica_id,
 };
+use crate::protocol::nomination::Nominations;
 use crate::protocol::stats::PeerStats;
 use little_raft::{Body, LogId, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
@@ -130,6 +133,17 @@ impl LocalMember {
         self.has_changed |= replace(&mut self.member_meta.check, check) != check;
     }
 
+    pub(crate) fn nominations(&self) -> &Nominations {
+        &self.member_meta.nominations
+    }
+
+    pub(crate) fn learn_nominations(&mut self, nominations: &Nominations) {
+        if nominations.index > self.member_meta.nominations.index {
+            self.member_meta.nominations = nominations.clone();
+            self.has_changed = true;
+        }
+    }
+
     /// Takes note of a replica that we are asked to add, as the leader. Returns false if an operator
     /// has removed the seat that it is after.
     pub(crate) fn on_newcomer(&mut self, newcomer: &Newcomer) -> bool {
@@ -198,6 +212,7 @@ impl LocalMember {
             stats,
             succession: self.member_meta.succession,
             quorum_since: self.quorum.since(),
+            nominations: None,
         }
     }
 
@@ -227,6 +242,9 @@ impl LocalMember {
             self.learn_address(*id, address);
         }
         self.learn_seats(&header.seats);
+        if let Some(nominations) = &header.nominations {
+            self.learn_nominations(nominations);
+        }
         Origin::Peer
     }
 
@@ -406,17 +424,22 @@ impl LocalMember {
         group_id.is_none_or(|group| group == self.member_meta.group)
     }
 
-    /// If we are a learner that wants a vote, returns whom the leader has to promote.
-    pub(crate) fn promotion(&self) -> Option<Newcomer> {
-        if self.joining == Joining::Never
-            || !self.membership.learners.contains(&self.member_meta.id)
-        {
+    /// If we are a learner that is to get a vote, returns what we have to ask the leader for.
+    pub(crate) fn step_to_vote(&self, phase: Phase) -> Option<Change> {
+        if !self.membership.learners.contains(&self.member_meta.id) {
             return None;
         }
+        let nomination = self.nominations().nominees.get(&self.member_meta.id);
+        let step = match nomination {
+            Some(_) if phase == Phase::Serving => Change::Promote,
+            None if self.joining != Joining::Never => Change::Nominate,
+            _ => return None,
+        };
         let MemberMeta { id, address, former_ids, .. } = self.member_meta.clone();
-        let may_replace = self.joining == Joining::Replacing;
+        let may_replace =
+            self.joining == Joining::Replacing || nomination.is_some_and(|it| it.may_replace);
         let own =
             Newcomer { id, address, former_ids, is_initialized: true, may_replace, seat: None };
-        (!own.is_blocked_by(self.membership.members(), self.addresses())).then_some(own)
+        (!own.is_blocked_by(self.membership.members(), self.addresses())).then(|| step(own))
     }
 }

@@ -1,10 +1,13 @@
 //! Only the leader hears from all members. It sums up how they are doing in a [`GroupHealth`]
 //! report, and sends that to each of them, so that an operator can ask any replica.
 
-use crate::api::health::{MemberHealth, Phase};
+use super::readiness::{Pace, Standing};
+use crate::api::health::{MemberHealth, Phase, Promotion};
 use crate::protocol::meta::Addresses;
+use crate::protocol::nomination::Nominees;
 use crate::protocol::stats::{GroupHealth, PeerStats};
-use little_raft::{Index, ReplicaID, Role, Status};
+use little_raft::{ReplicaID, Role, Status};
+use little_raft_system as system;
 use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::{Duration, Instant};
@@ -13,50 +16,51 @@ use std::time::{Duration, Instant};
 pub(crate) struct HealthTracker {
     /// The latest report.
     pub(crate) group_health: GroupHealth,
-    /// What each member must have applied, or else it is behind. That is the commit index of one to
-    /// two election timeouts ago, which works for any load. But however short a member's absence
-    /// was, it has to apply all that it has missed.
-    required: BTreeMap<ReplicaID, Index>,
-    /// The index that we will require next, and when we chose it. We also send a report whenever it
-    /// moves.
-    next_required: Index,
-    moved_at: Instant,
+    pace: Pace,
+    standings: BTreeMap<ReplicaID, Standing>,
+    /// When each nominee has last got closer to its vote.
+    advanced_at: BTreeMap<ReplicaID, Instant>,
+    /// We send a report this often even if it has no news.
+    interval: Duration,
+    due_at: Instant,
 }
 
 impl HealthTracker {
-    pub(crate) fn new(commit: Index, now: Instant) -> HealthTracker {
-        let group_health = GroupHealth::default();
+    pub(crate) fn new(interval: Duration, now: Instant) -> HealthTracker {
         HealthTracker {
-            group_health,
-            required: BTreeMap::new(),
-            next_required: commit,
-            moved_at: now,
+            group_health: GroupHealth::default(),
+            pace: Pace::default(),
+            standings: BTreeMap::new(),
+            advanced_at: BTreeMap::new(),
+            interval,
+            due_at: now + interval,
         }
     }
 
     /// Compiles a new report, and returns whether the members should get it. `stats_of` returns
     /// `None` for a member that is silent.
     pub(crate) fn update(
-        &mut self, status: &Status, addresses: &Addresses,
+        &mut self, status: &Status, addresses: &Addresses, nominees: &Nominees,
         stats_of: &dyn Fn(ReplicaID) -> Option<PeerStats>, election_timeout: Duration,
         now: Instant,
     ) -> bool {
-        let is_due = now - self.moved_at >= election_timeout;
+        let is_due = now >= self.due_at;
         if is_due {
-            self.moved_at = now;
-            let next = replace(&mut self.next_required, status.commit);
-            self.required.values_mut().for_each(|required| *required = next.max(*required));
+            self.due_at = now + self.interval;
         }
+        let members = status.membership.members();
+        // A store that does not serve may be skipping the entries.
+        let stats = members.iter().filter_map(|id| stats_of(*id));
+        let fastest = stats.filter(|it| it.phase == Phase::Serving).map(|it| it.applied).max();
+        self.pace.record(fastest.unwrap_or(status.commit), election_timeout, now);
         let mut group_health = GroupHealth::default();
-        for id in status.membership.members() {
-            if matches!(self.group_health.phase_of(id), Phase::Unknown | Phase::Unreachable) {
-                self.required.insert(id, status.commit);
-            }
+        for id in members {
             let address = addresses.get(&id).map(ToString::to_string).unwrap_or_default();
-            group_health.members.push(self.describe(id, address, stats_of(id), status));
+            group_health.members.push(self.describe(id, address, stats_of(id), status, now));
         }
+        self.describe_promotions(&mut group_health, nominees, status, now);
         group_health.members.sort_by(|a, b| a.address.cmp(&b.address));
-        let is_ready = |id| group_health.phase_of(id) == Phase::Serving;
+        let is_ready = |id| group_health.is_ready(id);
         let can_spare = |lost: &ReplicaID| {
             status.membership.reached_by_quorum(|id| id != *lost && is_ready(id))
         };
@@ -67,7 +71,8 @@ impl HealthTracker {
     }
 
     fn describe(
-        &self, id: ReplicaID, address: String, stats: Option<PeerStats>, status: &Status,
+        &mut self, id: ReplicaID, address: String, stats: Option<PeerStats>, status: &Status,
+        now: Instant,
     ) -> MemberHealth {
         let peer = match &status.role {
             Role::Leader { peers, .. } => peers.get(&id),
@@ -79,11 +84,13 @@ impl HealthTracker {
             phase, applied, progress, release, last_check, files_checked, ..
         }) = stats
         else {
+            self.standings.remove(&id);
             let unknown = MemberHealth::unknown(id, address, is_voter);
             return MemberHealth { phase: Phase::Unreachable, stored, ..unknown };
         };
-        // A follower only learns of a commit along with its entry, so it cannot tell this itself.
-        let is_behind = self.required.get(&id).is_some_and(|required| applied < *required)
+        let standing = self.standings.entry(id).or_insert(Standing::new(status.commit, now));
+        let keeps_up = standing.update(applied, self.group_health.phase_of(id), &self.pace, now);
+        let is_behind = !keeps_up
             || peer.is_some_and(|peer| peer.snapshot_sent_at.is_some() || peer.matched == 0);
         let phase = if is_behind && matches!(phase, Phase::Serving | Phase::Verifying) {
             Phase::Loading
@@ -101,6 +108,35 @@ impl HealthTracker {
             release: Some(release),
             last_check,
             files_checked,
+            promotion: None,
+        }
+    }
+
+    fn describe_promotions(
+        &mut self, report: &mut GroupHealth, nominees: &Nominees, status: &Status, now: Instant,
+    ) {
+        let previous = &self.group_health;
+        let bytes_of = |member: &MemberHealth| member.progress.map(|it| it.bytes);
+        let own_bytes = |report: &GroupHealth| bytes_of(report.member(status.leader?)?);
+        let is_exporting = own_bytes(report) > own_bytes(previous);
+        let learners = &status.membership.learners;
+        self.advanced_at.retain(|id, _| nominees.contains_key(id) && learners.contains(id));
+        for member in report.members.iter_mut().filter(|it| learners.contains(&it.id)) {
+            let Some(nomination) = nominees.get(&member.id) else { continue };
+            let has_moved = previous.member(member.id).is_some_and(|before| {
+                member.applied > before.applied || bytes_of(member) > bytes_of(before)
+            });
+            let has_advanced = match member.phase {
+                Phase::Joining => has_moved || is_exporting,
+                Phase::Loading => has_moved,
+                _ => false,
+            };
+            let advanced_at = self.advanced_at.entry(member.id).or_insert(now);
+            if has_advanced {
+                *advanced_at = now;
+            }
+            let age = system::unix_time().saturating_sub(nomination.made_at);
+            member.promotion = Some(Promotion { age, idle: now - *advanced_at });
         }
     }
 }
@@ -111,15 +147,39 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
+    fn stores_that_all_lag_behind_the_log_under_full_load_stay_ready() {
+        let second = Duration::from_secs(1);
+        let mut now = Instant::now();
+        let mut tracker = HealthTracker::new(second, now);
+        let mut status = Status::default();
+        Arc::make_mut(&mut status.membership).voters = [1, 2, 3].into();
+        for applied in 0..30 {
+            now += second;
+            status.commit = 2 * applied;
+            let stats =
+                |_| Some(PeerStats { phase: Phase::Serving, applied, ..PeerStats::default() });
+            tracker.update(&status, &Addresses::new(), &Nominees::new(), &stats, second, now);
+            assert!(tracker.group_health.members.iter().all(MemberHealth::is_ready));
+        }
+    }
+
+    #[test]
     fn no_voter_can_be_spared_during_a_change() {
         let now = Instant::now();
-        let mut tracker = HealthTracker::new(0, now);
+        let mut tracker = HealthTracker::new(Duration::ZERO, now);
         let mut status = Status::default();
         Arc::make_mut(&mut status.membership).voters = [1, 2, 3].into();
         let serving = |_| Some(PeerStats { phase: Phase::Serving, ..PeerStats::default() });
         for is_changing in [true, false] {
             status.is_changing = is_changing;
-            tracker.update(&status, &Addresses::new(), &serving, Duration::MAX, now);
+            tracker.update(
+                &status,
+                &Addresses::new(),
+                &Nominees::new(),
+                &serving,
+                Duration::ZERO,
+                now,
+            );
             assert_eq!(tracker.group_health.can_spare_a_voter, !is_changing);
         }
     }

@@ -80,7 +80,7 @@ pub(crate) struct Placement {
 /// How things stand at the leader.
 pub(crate) struct Situation {
     pub(crate) own: PeerStats,
-    /// The other voters that are ready.
+    /// The other voters that are ready or, if we are stuck and none is, the best there is.
     pub(crate) candidates: Vec<Candidate>,
     /// Whether we have written to our log since the previous call.
     pub(crate) has_written: bool,

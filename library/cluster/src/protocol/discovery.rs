@@ -2,6 +2,7 @@
 //! a running replica responds even if it belongs to another group of the same name.
 
 use super::meta::{Addresses, CommittedMembership, HighWaterMarks, Seats, Succession};
+use super::nomination::Nominations;
 use super::stats::PeerStats;
 use crate::api::address::Address;
 use little_raft::ReplicaID;
@@ -22,6 +23,8 @@ pub(crate) struct Header {
     pub(crate) succession: Succession,
     /// Since when the group has kept its quorum, in milliseconds since 1970.
     pub(crate) quorum_since: Option<u64>,
+    /// Set if the message has a snapshot, which may cover the entry that has named them.
+    pub(crate) nominations: Option<Nominations>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

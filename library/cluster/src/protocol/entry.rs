@@ -4,6 +4,7 @@
 //! send them to others even if its own program cannot read them.
 
 use super::check::{CheckResult, Waiver};
+use super::nomination::Nominees;
 use crate::api::health::ReleaseID;
 use crate::api::store::Position;
 use bytes::Bytes;
@@ -34,6 +35,8 @@ pub enum Transition {
     VerifyHash(Box<CheckResult>),
     /// The operator accepts a release.
     Accept(ReleaseID, Waiver),
+    /// From now on, these are the learners that are to become voters.
+    Nominate(Nominees),
 }
 
 /// A *stream* is the sequence of commands that one replica sends to the leader of one term. Its ID

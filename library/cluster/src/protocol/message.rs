@@ -9,7 +9,7 @@ use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
 use crate::api::address::Address;
-use crate::api::health::ReleaseID;
+use crate::api::health::{Phase, ReleaseID};
 use crate::api::pending::Wakers;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
@@ -115,7 +115,7 @@ impl ChangeID {
 pub(crate) enum Change {
     /// The replica is a member. If it is not one yet, it becomes a learner.
     Add(Newcomer),
-    /// The member is a voter, in the place of those that it replaces. It has to catch up first.
+    /// The nominee is a voter, in the place of those that it replaces. It has to be ready first.
     Promote(Newcomer),
     /// No member has this address.
     Remove(Address),
@@ -131,6 +131,17 @@ pub(crate) enum Change {
     Accept(ReleaseID),
     /// The group goes on beside its successor. The leader's headers tell all members.
     KeepGroup,
+    /// The member is a [nominee](super::nomination), or a voter.
+    Nominate(Newcomer),
+    /// As for `Add`, and the replica is no nominee.
+    AddLearner(Newcomer),
+}
+
+impl Change {
+    pub(crate) fn concerns_nominees(&self) -> bool {
+        use Change::{Add, AddLearner, Nominate, Promote, Set};
+        matches!(self, Add(_) | AddLearner(_) | Nominate(_) | Promote(_) | Set { .. })
+    }
 }
 
 /// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.
@@ -141,6 +152,9 @@ pub(crate) enum ChangeError {
     UnknownAddress,
     NotVoter,
     TransferFailed,
+    NotReady(Phase),
+    NotPromoted(Phase),
+    OutcomeUnknown,
 }
 
 /// The leader of a term. Later ones are greater.

@@ -2,6 +2,7 @@
 //! `meta`, and each change is durable before we act on it.
 
 use super::check::CheckMeta;
+use super::nomination::Nominations;
 use crate::api::address::Address;
 use crate::api::error::FenceReason;
 use crate::api::store::Owner;
@@ -61,6 +62,7 @@ pub(crate) struct MemberMeta {
     pub(crate) check: CheckMeta,
     pub(crate) succession: Succession,
     pub(crate) seats: Seats,
+    pub(crate) nominations: Nominations,
 }
 
 /// What we know about restored groups at our members' addresses; see `membership::succession`.
@@ -178,6 +180,7 @@ impl MemberMeta {
             fenced: None,
             check: CheckMeta::default(),
             succession: Succession::default(),
+            nominations: Nominations::default(),
         }
     }
 

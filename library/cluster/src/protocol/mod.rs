@@ -7,6 +7,7 @@
 //! * `packet`: an encoded message, as a transport sees it.
 //! * `entry`: what the log holds.
 //! * `check`: the digests and releases of the consistency check.
+//! * `nomination`: the learners that are to become voters.
 //! * `snapshot`: the bytes of a snapshot, and the messages that transfer them.
 //! * `meta`: a replica's metadata, including its incarnation history.
 //! * `identity`: the IDs that tie a log or a connection to its owner.
@@ -17,6 +18,7 @@ pub(crate) mod entry;
 pub(crate) mod identity;
 pub(crate) mod message;
 pub(crate) mod meta;
+pub(crate) mod nomination;
 pub(crate) mod packet;
 pub(crate) mod snapshot;
 pub(crate) mod stats;

@@ -11,6 +11,8 @@ use std::time::Duration;
 pub(crate) struct PeerStats {
     pub(crate) phase: Phase,
     pub(crate) applied: Index,
+    /// The core only tells a follower of commits for which that has the entries.
+    pub(crate) commit: Index,
     pub(crate) progress: Option<SnapshotProgress>,
     /// How long the latest write to its log took.
     pub(crate) latest_write: Option<Measurement>,
@@ -56,9 +58,15 @@ impl GroupHealth {
         self.member(id).map_or(Phase::Unknown, |member| member.phase)
     }
 
+    pub(crate) fn is_ready(&self, id: ReplicaID) -> bool {
+        self.member(id).is_some_and(MemberHealth::is_ready)
+    }
+
     /// Whether the two only differ in how far the members have got.
     pub(crate) fn resembles(&self, other: &GroupHealth) -> bool {
-        let outline = |member: &MemberHealth| (member.id, member.is_voter, member.phase);
+        let outline = |member: &MemberHealth| {
+            (member.id, member.is_voter, member.phase, member.promotion.is_some())
+        };
         self.can_spare_a_voter == other.can_spare_a_voter
             && self.members.iter().map(outline).eq(other.members.iter().map(outline))
     }

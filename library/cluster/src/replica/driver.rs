@@ -21,6 +21,7 @@ use crate::protocol::check::{Accepted, CheckResult, DigestOutcome, Urgency};
 use crate::protocol::entry::{Transition, contains, entry_size};
 use crate::protocol::message::{Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
+use crate::protocol::nomination::Nominations;
 use crate::protocol::snapshot::SnapshotData;
 use crate::snapshot::sender::{OfferedSnapshot, SnapshotSender};
 use crate::storage::applied::AppliedFile;
@@ -262,7 +263,7 @@ impl Driver {
         let Some(leader) = leader else { return };
         let addresses = bus.local_member.addresses();
         let mut output = Output::default();
-        leader.report_health(status, addresses, monitor, now, &mut output);
+        leader.report_health(status, &bus.local_member, monitor, now, &mut output);
         let snapshots_fail =
             self.snapshot_policy.cannot_serve_followers() || verifier.snapshot_floor().is_none();
         let handover = leader.hand_over_if_due(status, monitor, snapshots_fail, now);
@@ -355,8 +356,8 @@ impl Driver {
     fn advance_changes_and_checks(&mut self, status: &Status, now: Instant) -> Output {
         let mut answers = Output::default();
         if let Some(leader) = &mut self.router.leader {
-            let addresses = self.router.bus.local_member.addresses();
-            leader.on_status(status, addresses, &self.router.monitor, now, &mut answers);
+            let member = &self.router.bus.local_member;
+            leader.on_status(status, member, &self.router.monitor, now, &mut answers);
         }
         answers
     }
@@ -612,9 +613,13 @@ impl Driver {
         }
     }
 
-    fn publish(&self, core: Status, now: Instant) {
+    fn publish(&mut self, core: Status, now: Instant) {
         let timeout = self.router.monitor.timeouts.shortest();
-        self.shared.status.edit(|status| status.set_core(core, now, timeout));
+        let required = self.router.monitor.required_index(&core, now);
+        self.shared.status.edit(|status| {
+            status.required = required;
+            status.set_core(core, now, timeout);
+        });
     }
 }
 
@@ -712,6 +717,12 @@ impl StateMachine<Transition, SnapshotData> for Driver {
             Transition::ComputeHash { is_requested: false } => self.round = Some(Purpose::Round),
             Transition::ComputeHash { is_requested: true } => self.round = Some(Purpose::Requested),
             Transition::VerifyHash(result) => self.on_check_result(result, system::now()),
+            Transition::Nominate(nominees) => {
+                let nominations =
+                    Nominations { index: self.queued.index + 1, nominees: nominees.clone() };
+                self.router.bus.local_member.learn_nominations(&nominations);
+                self.router.bus.store_meta();
+            }
             &Transition::Accept(release, waiver) => {
                 let index = self.queued.index + 1;
                 self.router.verifier.on_accepted(Accepted { index, release, waiver: Some(waiver) });

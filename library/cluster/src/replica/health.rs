@@ -5,7 +5,7 @@ use super::lifecycle::{IS_MISSING, Lifecycle, NEEDS_REPAIR, Stage};
 use super::shared::Shared;
 use super::status::ReplicaStatus;
 use crate::api::error::{Error, FenceReason, NotMemberReason};
-use crate::api::health::{Health, MemberHealth, Phase};
+use crate::api::health::{Health, MemberHealth, Phase, Promotion};
 use crate::api::progress::{SnapshotProgress, SnapshotTask};
 use crate::consistency::replica::Verdict;
 use crate::protocol::meta::Addresses;
@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 /// A store is stuck once a single entry or checkpoint has taken this many of the longest election
 /// timeouts. The value is arbitrary.
 const STUCK_IN_ELECTIONS: u32 = 5;
+/// A learner that is slower than the writes makes progress forever. The value is arbitrary.
+const LONG_PROMOTION: Duration = Duration::from_secs(600);
 
 fn is_loading(progress: &SnapshotProgress) -> bool {
     matches!(
@@ -79,6 +81,8 @@ impl Shared {
             }
             task => self.apply_mode.blocks_replica(task),
         });
+        let is_behind = published.required.is_none_or(|required| published.applied < required)
+            || group_health.phase_of(self.mailbox.id()) == Phase::Loading;
         let phase = match status
             .as_ref()
             .map(|status| self.phase(&published.lifecycle, status, &progress, now))
@@ -86,9 +90,7 @@ impl Shared {
             None if *stage == Stage::Fenced(FenceReason::Removed) => Phase::Removed,
             None => Phase::Stopped,
             Some(_) if published.is_stuck(now) && !is_excused => Phase::Stuck,
-            Some(Phase::Serving) if group_health.phase_of(self.mailbox.id()) == Phase::Loading => {
-                Phase::Loading
-            }
+            Some(Phase::Serving) if is_behind => Phase::Loading,
             Some(phase) => phase,
         };
         let space = self.dir.as_ref().and_then(|dir| system::files().space(dir));
@@ -166,6 +168,18 @@ impl Shared {
         }
     }
 
+    fn stalled_promotion(&self, member: &MemberHealth) -> Option<String> {
+        let MemberHealth { address, phase, .. } = member;
+        let Promotion { age, idle } = member.promotion?;
+        (idle > self.config.call_timeout || age > LONG_PROMOTION).then(|| {
+            format!(
+                "has waited {age:.0?} to make {address} a voter, which is {phase}, and last made \
+                 progress {idle:.0?} ago: see `status` there and at the leader. To give up, remove \
+                 it, or add it as a learner"
+            )
+        })
+    }
+
     fn warnings(
         &self, published: &ReplicaStatus, phase: Phase, space: Option<Space>,
     ) -> Vec<String> {
@@ -177,6 +191,8 @@ impl Shared {
             warnings
                 .push("could not start again: keep it running until it has a new snapshot".into());
         }
+        let members = published.group_health.iter().flat_map(|report| &report.members);
+        warnings.extend(members.filter_map(|member| self.stalled_promotion(member)));
         if let Some(command) = &published.fatal_command
             && published.applied < command.index
         {

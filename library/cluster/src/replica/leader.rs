@@ -8,12 +8,12 @@ use crate::calls::commit_notifier::CommitNotifier;
 use crate::calls::proposals::Proposals;
 use crate::calls::reconfigure::Reconfigurer;
 use crate::consistency::leader::{ConsistencyCheck, Group};
+use crate::membership::member::LocalMember;
 use crate::monitor::group_health::HealthTracker;
 use crate::monitor::placement::{Candidate, Placement, Reason, Situation};
 use crate::protocol::check::Urgency;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage, RaftMessage};
-use crate::protocol::meta::Addresses;
 use crate::snapshot::log_cache::LogCache;
 use crate::snapshot::sender::{SnapshotSender, Supply};
 use crate::storage::log::WalHandle;
@@ -53,7 +53,7 @@ impl Leader {
             commit_notifier: CommitNotifier::default(),
             snapshot_sender: SnapshotSender::new(wal, config),
             consistency_check: ConsistencyCheck::new(id, config, now),
-            health_tracker: HealthTracker::new(status.commit, now),
+            health_tracker: HealthTracker::new(config.longest_election_timeout(), now),
             placement: Placement::new(shared.host.clone(), config, now),
             skip_at: None,
             alarm: None,
@@ -62,12 +62,14 @@ impl Leader {
 
     /// Advances the batcher, the membership changes and the consistency check.
     pub(super) fn on_status(
-        &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor, now: Instant,
+        &mut self, status: &Status, member: &LocalMember, monitor: &Monitor, now: Instant,
         output: &mut Output,
     ) {
+        let addresses = member.addresses();
         let accepted = monitor.own.accepted;
         self.batcher.on_persisted(now);
         self.reconfigurer.accepted = accepted.map(|accepted| accepted.release);
+        self.reconfigurer.on_nominations(member.nominations());
         self.reconfigurer.on_status(status, addresses, &self.health_tracker.group_health, output);
         for transition in self.reconfigurer.take_proposals() {
             self.proposals.push(transition);
@@ -121,11 +123,14 @@ impl Leader {
 
     /// Updates the group's health report, and sends it to all members if that is due.
     pub(super) fn report_health(
-        &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor, now: Instant,
+        &mut self, status: &Status, local_member: &LocalMember, monitor: &Monitor, now: Instant,
         output: &mut Output,
     ) {
         let timeout = monitor.timeouts.longest();
-        if self.health_tracker.update(status, addresses, &|id| monitor.stats_of(id), timeout, now) {
+        let addresses = local_member.addresses();
+        let nominees = &local_member.nominations().nominees;
+        let stats_of = |id| monitor.stats_of(id);
+        if self.health_tracker.update(status, addresses, nominees, &stats_of, timeout, now) {
             for member in status.membership.members() {
                 let group_health = self.health_tracker.group_health.clone();
                 output.send(member, PeerMessage::GroupHealth { term: self.term(), group_health });
@@ -141,7 +146,12 @@ impl Leader {
         let Role::Leader { peers, .. } = &status.role else { return None };
         let group_health = &self.health_tracker.group_health;
         let fails_a_follower = cannot_serve_followers && self.snapshot_sender.needs_snapshot();
-        let is_ready = group_health.phase_of(self.id) == Phase::Serving;
+        let is_ready = group_health.is_ready(self.id);
+        // A stuck store soon stops all writes, so then a voter that merely stores the log does better.
+        let voters = group_health.members.iter().filter(|it| it.is_voter);
+        let working = voters.filter(|it| !matches!(it.phase, Phase::Stuck | Phase::Unreachable));
+        let best = working.max_by_key(|it| (it.is_ready(), it.stored)).map(|it| it.id);
+        let last_resort = best.filter(|_| monitor.own.phase == Phase::Stuck);
         let mut candidates = Vec::new();
         let mut round_trips = BTreeMap::new();
         for member in group_health.members.iter().filter(|it| it.is_voter) {
@@ -152,7 +162,8 @@ impl Leader {
                 round_trips.insert(id, round_trip);
             }
             let is_on_trial = stats.accepted.is_some_and(|it| it.release != stats.release);
-            if member.is_ready() && !(fails_a_follower && is_on_trial && is_ready) {
+            let will_do = member.is_ready() || last_resort == Some(id);
+            if will_do && !(fails_a_follower && is_on_trial && is_ready) {
                 candidates.push(Candidate { id, stats, round_trip });
             }
         }

@@ -103,7 +103,10 @@ impl MessageBus {
         let Some(address) = local_member.address_of_peer(message.to_id) else { return };
         sender.send_message(address, message, entry_size, |part| {
             observe(Observation::Sending(&part));
-            let header = local_member.header(Some(part.to_id), members_in(&part), *stats);
+            let mut header = local_member.header(Some(part.to_id), members_in(&part), *stats);
+            if matches!(part.body, Body::InstallSnapshot { .. }) {
+                header.nominations = Some(local_member.nominations().clone());
+            }
             pack(shared, group_id, &header, PeerMessage::Raft(part))
         });
     }
@@ -318,8 +321,8 @@ impl MessageBus {
                 );
             }
         }
-        if let Some(own) = self.local_member.promotion() {
-            self.change_unattended(Change::Promote(own));
+        if let Some(change) = self.local_member.step_to_vote(self.stats.phase) {
+            self.change_unattended(change);
         }
         let has_changes = || self.shared.calls.lock().changes.has_waiting();
         let awaits_answer =

@@ -5,9 +5,10 @@ use super::io_timers::LogWrite;
 use super::shared::Shared;
 use crate::api::health::{MemberHealth, Phase};
 use crate::monitor::peer_stats::StatsByPeer;
+use crate::monitor::readiness::Contact;
 use crate::monitor::timeouts::Timeouts;
 use crate::protocol::stats::{GroupHealth, Measurement, PeerStats};
-use little_raft::{Hint, ReplicaID, Role, Status};
+use little_raft::{Hint, Index, ReplicaID, Role, Status};
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,6 +22,8 @@ pub(super) struct Monitor {
     pub(super) own: PeerStats,
     pub(super) peers: StatsByPeer,
     pub(super) timeouts: Timeouts,
+    /// `None` until we have heard from a leader.
+    contact: Option<Contact>,
     /// Our latest write as of the previous status.
     write: Option<LogWrite>,
     has_written_since_check: bool,
@@ -43,6 +46,7 @@ impl Monitor {
             },
             peers: StatsByPeer::default(),
             timeouts: Timeouts::new(&shared.config),
+            contact: None,
             write: None,
             has_written_since_check: false,
             max_rtt: None,
@@ -69,7 +73,13 @@ impl Monitor {
     }
 
     /// Publishes a health report from the current leader, which may be us.
-    pub(super) fn on_group_health(&mut self, group_health: GroupHealth) {
+    pub(super) fn on_group_health(&mut self, group_health: GroupHealth, now: Instant) {
+        let phase = group_health.phase_of(self.shared.mailbox.id());
+        if let Some(contact) = &mut self.contact
+            && !matches!(phase, Phase::Unreachable | Phase::Loading)
+        {
+            contact.confirmed_at = now;
+        }
         let is_catching_up =
             |it: &MemberHealth| matches!(it.phase, Phase::Joining | Phase::Loading);
         self.has_laggard = group_health.members.iter().any(is_catching_up);
@@ -82,7 +92,20 @@ impl Monitor {
     /// Discards the previous leader's health report.
     pub(super) fn on_new_leadership(&mut self) {
         self.shared.status.edit(|status| status.group_health = None);
+        if let Some(contact) = &mut self.contact {
+            contact.missed = None;
+        }
         self.check_at = None;
+    }
+
+    /// As in [`Contact::required`]. The first call for each leader begins our contact with it.
+    pub(super) fn required_index(&mut self, status: &Status, now: Instant) -> Option<Index> {
+        let commit = self.stats_of(status.leader?).map(|stats| stats.commit);
+        let term = status.term;
+        self.contact.take_if(|contact| contact.term != term);
+        let contact = self.contact.get_or_insert(Contact { term, missed: None, confirmed_at: now });
+        contact.missed = contact.missed.or(commit);
+        contact.required(self.timeouts.longest(), now)
     }
 
     /// Adapts the election timeout to the latest writes. Returns the hints that the core must get
@@ -118,14 +141,17 @@ impl Monitor {
 
     /// Updates our stats if that is due, and returns whether it was.
     pub(super) fn check(&mut self, status: &Status, now: Instant) -> bool {
+        self.own.commit = status.commit;
         if self.check_at.is_some_and(|at| now < at) {
             return false;
         }
         self.check_at = Some(now + self.shared.config.heartbeat_interval / 2);
         self.peers.expire(now, self.timeouts.longest() * SILENCE_IN_ELECTIONS);
         let progress = self.shared.mailbox.meters.read();
-        self.own.phase = self.shared.phase(&self.shared.lifecycle(), status, &progress, now);
+        // In the other order, a store that has just become outdated could seem to be serving with
+        // the entries that it has skipped.
         self.own.applied = self.shared.status.read(|status| status.applied);
+        self.own.phase = self.shared.phase(&self.shared.lifecycle(), status, &progress, now);
         self.own.progress = progress.first().copied();
         self.own.groups_led = self.shared.host.groups_led();
         self.own.max_rtt = self.max_rtt.map(|(time, at)| Measurement { time, age: now - at });

@@ -350,14 +350,16 @@ impl Router {
             }
             PeerMessage::GroupHealth { term, group_health } => {
                 if self.leadership == Some(Leadership { term, leader: from }) {
-                    self.monitor.on_group_health(group_health);
+                    self.monitor.on_group_health(group_health, system::now());
                 }
             }
         }
     }
 
     fn on_change(&mut self, term: Term, asked: ChangeRequest) {
-        if let (Change::Add(newcomer), Some(_)) = (&asked.change, &self.leader) {
+        if let (Change::Add(newcomer) | Change::AddLearner(newcomer), Some(_)) =
+            (&asked.change, &self.leader)
+        {
             let is_welcome = self.bus.local_member.on_newcomer(newcomer);
             if !is_welcome {
                 return self

@@ -32,6 +32,8 @@ pub(crate) struct ReplicaStatus {
     pub(super) applied: Index,
     /// The last one that it has not skipped.
     pub(super) survived: Index,
+    /// What it must have applied to be ready. `None` without recent news from a leader.
+    pub(super) required: Option<Index>,
     /// The latest report of the current leader.
     pub(super) group_health: Option<GroupHealth>,
     /// Why the latest snapshot has failed, if it has.

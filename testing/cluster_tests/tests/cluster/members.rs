@@ -2,7 +2,7 @@
 
 use crate::support::{wait_for_status, *};
 use little_raft_cluster::error::FenceReason;
-use little_raft_cluster::health::Role;
+use little_raft_cluster::health::{Phase, Role};
 use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::transport::ChannelNetwork;
 use little_raft_cluster::{Config, Error, Handle};
@@ -53,22 +53,28 @@ fn all_voters_can_be_replaced_at_once() {
 
 #[test]
 fn a_change_that_cannot_work_is_refused_with_the_reason() {
-    let mut cluster = TestCluster::start(calm(3), Sum::default());
-    let leader = cluster.wait_for_leader().unwrap();
+    let mut config = calm(3);
+    config.call_timeout = Duration::from_secs(10);
+    let cluster = TestCluster::start(config, Sum::default());
+    let leader = insist(|| cluster.wait_for_leader());
     let down = leader % 3 + 1;
-    cluster.crash(down);
     let follower = cluster.replica(down % 3 + 1);
     let [leader_address, down_address] = [leader, down].map(|id| id.to_string());
     assert_eq!(follower.change_members(&["7", "8", "9"], &[]).wait(), Err(Error::UnknownAddress));
     assert_eq!(follower.remove_member("7").wait(), Err(Error::UnknownAddress));
     assert_eq!(follower.transfer_leadership("7").wait(), Err(Error::NotVoter));
+    // It counts as ready for a few more seconds.
+    wait_until("the health report", || cluster.replica(leader).health().can_spare_a_voter);
+    cluster.partition([down]);
     let transfer = follower.transfer_leadership(&down_address);
     let is_transferring = |role: &Role| matches!(role, Role::Leader { transferee: Some(_), .. });
     wait_for_status(cluster.replica(leader), |status| is_transferring(&status.role));
     // The leader takes no commands now, so this one has to wait.
     assert_eq!(follower.submit(1).wait(), Ok(1));
     assert_eq!(transfer.wait(), Err(Error::TransferFailed));
-    // By now, the crashed replica has been silent for too long to count as up to date.
+    wait_until("the health report", || !follower.health().can_spare_a_voter);
+    let transfer = || follower.transfer_leadership(&down_address).wait();
+    wait_until_eq(transfer, Err(Error::NotReady(Phase::Unreachable)));
     let too_few = follower.change_members(&[&leader_address, &down_address], &[]);
     assert_eq!(too_few.wait(), Err(Error::NoQuorum));
 }

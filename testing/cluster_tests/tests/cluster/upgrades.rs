@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use little_raft_cluster::backup;
+use little_raft_cluster::health::Phase;
 use little_raft_cluster::{Config, Error, Handle, State};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
@@ -185,15 +186,19 @@ fn survives_an_early(change: second::Change) {
     keep_warnings();
     let disks = Disks::new(3, 0).calm();
     let (new, [old, other]) = half_upgraded(&disks);
-    make_leader(&new);
+    make_leader(&old);
     assert_eq!(new.submit(change).wait(), Ok(-1));
     assert!(is_outdated(old.read(|_| ()).wait()));
     assert!(is_outdated(old.read_stale(|_| ())));
     assert!(is_outdated(old.submit(first::Change::Bonus).wait()));
     wait_for_warning(&format!("{} of main has stopped applying", old.address()));
 
-    // An outdated replica can even lead, and it never takes a snapshot of what it has.
-    make_leader(&old);
+    // An outdated replica is not made the leader, but can go on leading. It never takes a snapshot.
+    wait_until("the health report", || {
+        new.health().members.iter().filter(|it| it.phase == Phase::Outdated).count() == 2
+    });
+    let transfer = new.transfer_leadership(other.address());
+    assert_eq!(transfer.wait(), Err(Error::NotReady(Phase::Outdated)));
     for balance in 0..10 {
         assert_eq!(new.submit(second::Change::Deposit { amount: 1, fee: 0 }).wait(), Ok(balance));
     }
@@ -210,4 +215,19 @@ fn a_new_command_that_comes_too_early_does_not_stop_the_cluster() {
 #[test]
 fn a_new_field_that_is_used_too_early_is_not_skipped() {
     survives_an_early(second::Change::Deposit { amount: 1, fee: 2 });
+}
+
+#[test]
+fn a_newcomer_with_the_previous_release_only_gets_its_vote_once_it_is_upgraded() {
+    let disks = Disks::new(1, 1).calm();
+    let voter = disks.try_start(1, second::Account { is_frozen: true, balance: 9 }).unwrap();
+    voter.read(|_| ()).wait().unwrap();
+    let newcomer = disks.start::<first::Account>(2);
+    assert_eq!(
+        voter.add_voter(newcomer.address()).wait(),
+        Err(Error::NotPromoted(Phase::Outdated))
+    );
+    drop(newcomer);
+    let newcomer = disks.start::<second::Account>(2);
+    wait_for_status(&voter, |status| status.membership.voters.contains(&newcomer.id()));
 }

@@ -197,6 +197,21 @@ fn a_leader_whose_store_hangs_is_replaced_within_half_a_minute() {
 }
 
 #[test]
+fn no_handover_or_removal_relies_on_a_follower_whose_store_hangs() {
+    survive(Situation::HungFollowerStore, 1);
+}
+
+#[test]
+fn a_newcomer_gets_its_vote_after_its_import_whoever_leads_by_then() {
+    survive(Situation::SlowImport, 4);
+}
+
+#[test]
+fn a_follower_behind_a_thin_link_does_not_claim_to_serve() {
+    survive(Situation::ThinFollower, 4);
+}
+
+#[test]
 fn a_learner_joins_although_a_bit_has_flipped_in_the_leaders_snapshot() {
     survive(Situation::CorruptSnapshot, 3);
 }

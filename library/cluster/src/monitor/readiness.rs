@@ -1,0 +1,123 @@
+//! Decides who is *ready*, which is the same as [`Phase::Serving`] in the leader's health report.
+//! Every planned step that relies on a member goes by this, but votes and elections never do.
+//!
+//! A member is ready if it is in touch with the leader, its store is in working order, and that
+//! store keeps up. The member knows the first two, and here the leader judges the third:
+//!
+//! * However short a member's absence was, it has to apply all that it has missed.
+//! * After that, it must not lag far behind the *fastest store*. Under full load, all stores lag
+//!   behind the commit index, but no caller has seen the outcome of those entries yet.
+//!
+//! It is harder to become ready than to stay so, or a member near the limit would flap.
+//!
+//! On a slow link, the leader's report waits behind the very entries that a follower lacks. So a
+//! follower does not take silence for good news, and keeps a [`Contact`].
+
+use crate::api::health::Phase;
+use little_raft::{Index, Term};
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// How far a member may lag, in the longest election timeouts: to become ready, to stay so while its
+/// store stands still, and to stay so at all. By default, the last is half of a call's timeout.
+const LAG_TO_BECOME_READY: u32 = 1;
+const LAG_AT_STANDSTILL: u32 = 2;
+const MAX_LAG: u32 = 5;
+
+/// When the fastest store has reached which index, oldest first.
+#[derive(Default)]
+pub(super) struct Pace {
+    reached: VecDeque<(Instant, Index)>,
+    election_timeout: Duration,
+}
+
+/// What the leader remembers of one member's store.
+pub(super) struct Standing {
+    /// The commit index when we got in touch with it.
+    missed: Index,
+    applied: Index,
+    applied_at: Instant,
+}
+
+/// What a replica has heard from the leader of one term.
+pub(crate) struct Contact {
+    pub(crate) term: Term,
+    /// The leader's commit index when we last got in touch with it. `None` while we are out of touch.
+    pub(crate) missed: Option<Index>,
+    /// When we first heard from it, or last got a report in which we kept up. Getting back in touch
+    /// does not count, because a slow link does that with every old packet.
+    pub(crate) confirmed_at: Instant,
+}
+
+impl Pace {
+    pub(super) fn record(&mut self, fastest: Index, election_timeout: Duration, now: Instant) {
+        self.election_timeout = election_timeout;
+        if self.reached.back().is_none_or(|(_, index)| *index < fastest) {
+            self.reached.push_back((now, fastest));
+        }
+        while self.reached.get(1).is_some_and(|(at, _)| now - *at > election_timeout * MAX_LAG) {
+            self.reached.pop_front();
+        }
+    }
+
+    /// For how long the fastest store has had an entry after `applied`.
+    fn lag(&self, applied: Index, now: Instant) -> Duration {
+        let overtaken = self.reached.iter().find(|(_, index)| *index > applied);
+        overtaken.map_or(Duration::ZERO, |(at, _)| now - *at)
+    }
+}
+
+impl Standing {
+    pub(super) fn new(commit: Index, now: Instant) -> Standing {
+        Standing { missed: commit, applied: 0, applied_at: now }
+    }
+
+    /// Takes note of how far the store has got, and returns whether it keeps up. `previous` is the
+    /// member's phase in the previous report.
+    pub(super) fn update(
+        &mut self, applied: Index, previous: Phase, pace: &Pace, now: Instant,
+    ) -> bool {
+        if applied != self.applied {
+            self.applied = applied;
+            self.applied_at = now;
+        }
+        let stands_still = now - self.applied_at > pace.election_timeout * LAG_AT_STANDSTILL;
+        let allowed = match previous {
+            Phase::Serving | Phase::Verifying if stands_still => LAG_AT_STANDSTILL,
+            Phase::Serving | Phase::Verifying => MAX_LAG,
+            _ => LAG_TO_BECOME_READY,
+        };
+        applied >= self.missed && pace.lag(applied, now) <= pace.election_timeout * allowed
+    }
+}
+
+impl Contact {
+    /// What our store must have applied to be ready. `None` if our news is too old to tell.
+    pub(crate) fn required(&self, election_timeout: Duration, now: Instant) -> Option<Index> {
+        let is_recent = now - self.confirmed_at <= election_timeout * MAX_LAG;
+        is_recent.then_some(self.missed?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_whose_lag_comes_and_goes_does_not_flap() {
+        let second = Duration::from_secs(1);
+        let mut now = Instant::now();
+        let mut pace = Pace::default();
+        let mut standing = Standing::new(0, now);
+        let mut phases = vec![Phase::Unknown];
+        let lags = [0, 1, 2, 3, 1, 2, 3, 3, 4, 5, 5, 6, 7, 5, 3, 4, 3, 1, 2, 3];
+        for (fastest, lag) in (1..).zip(lags) {
+            now += second;
+            pace.record(10 * fastest, second, now);
+            let keeps_up = standing.update(10 * fastest - 9 * lag, phases[fastest - 1], &pace, now);
+            phases.push(if keeps_up { Phase::Serving } else { Phase::Loading });
+        }
+        phases.dedup();
+        assert_eq!(phases[1..], [Phase::Serving, Phase::Loading, Phase::Serving]);
+    }
+}
