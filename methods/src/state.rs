@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The node's own records, which hold the idempotency keys and the position in the log. Treat the
 /// keys and values as opaque bytes.
@@ -60,6 +60,11 @@ pub trait Durable: Sized + Send + 'static {
     /// checkpoint. The returned function streams the view, without the node's records, while the
     /// state keeps changing.
     fn snapshot(&self) -> StoreResult<WriteSnapshot>;
+
+    /// As for [`Store::files`](little_raft_cluster::Store::files).
+    fn files(&self) -> Vec<PathBuf> {
+        Vec::new()
+    }
 
     /// About how many bytes a snapshot would have, as for
     /// [`with_size_hint`](little_raft_cluster::SnapshotWriter::with_size_hint). The default is 0.
@@ -124,6 +129,11 @@ pub trait Kind<S> {
     fn load(dir: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S>;
 
     fn snapshot(state: &S) -> StoreResult<WriteSnapshot>;
+
+    /// As for [`Durable::files`].
+    fn files(_state: &S) -> Vec<PathBuf> {
+        Vec::new()
+    }
 
     /// As for [`Durable::size_hint`].
     fn size_hint(_state: &S) -> u64 {
@@ -232,6 +242,10 @@ impl<S: Durable> Kind<S> for OnDisk {
 
     fn size_hint(state: &S) -> u64 {
         state.size_hint()
+    }
+
+    fn files(state: &S) -> Vec<PathBuf> {
+        state.files()
     }
 
     fn view(state: &S) -> StoreResult<S> {

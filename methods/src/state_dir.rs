@@ -64,7 +64,10 @@ impl StateDir {
     ) -> StoreResult<()> {
         let old = self.generation(self.current);
         *state = self.fill_next(fill)?;
-        Ok(fs::remove_dir_all(old)?)
+        if old.exists() {
+            fs::remove_dir_all(old)?;
+        }
+        Ok(())
     }
 
     fn fill_next<S>(&mut self, fill: impl FnOnce(&Path) -> StoreResult<S>) -> StoreResult<S> {

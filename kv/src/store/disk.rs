@@ -283,7 +283,9 @@ impl Disk {
     pub(super) fn clear(&mut self) -> Result<(), DiskError> {
         self.fuse.check()?;
         self.fuse.close();
-        std::fs::remove_file(&self.path)?;
+        if self.path.exists() {
+            std::fs::remove_file(&self.path)?;
+        }
         *self = Disk::open(self.dir())?;
         Ok(())
     }

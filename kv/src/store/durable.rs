@@ -291,6 +291,10 @@ impl little_raft_cluster::Store for DurableStore {
         Ok(self.position)
     }
 
+    fn files(&self) -> Vec<PathBuf> {
+        vec![self.disk.dir().join(super::disk::FILE)]
+    }
+
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         self.store.check()?;
         let store = self.store.clone();

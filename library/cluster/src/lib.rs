@@ -62,7 +62,7 @@ pub mod health {
     pub use crate::api::health::{
         Health, LastCheck, MemberHealth, Note, Phase, Promotion, ReleaseID, Update,
     };
-    pub use crate::api::progress::{SnapshotProgress, SnapshotTask};
+    pub use crate::api::health::{SnapshotProgress, SnapshotTask};
     pub use crate::replica::subscription::PendingUpdate;
     pub use little_raft::{LogId, Role, Status};
 }

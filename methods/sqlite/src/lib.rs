@@ -37,8 +37,8 @@ pub use rusqlite::{self, Row, named_params, params};
 pub mod macros {
     pub use crate::database::{Outcome, Savepoint};
     pub use crate::store::{
-        adopt, checkpoint, checksums, digest, engine, migrate, open, open_with, records, restore,
-        roll_back, size_hint, snapshot, unpack, view,
+        adopt, checkpoint, checksums, digest, engine, files, migrate, open, open_with, records,
+        restore, roll_back, size_hint, snapshot, unpack, view,
     };
     pub use little_raft_methods::{Digest, Durable, Records, StoreResult, WriteSnapshot};
 }
@@ -73,6 +73,10 @@ macro_rules! durable {
 
                 fn snapshot(&self) -> StoreResult<WriteSnapshot> {
                     store::snapshot(&self.db)
+                }
+
+                fn files(&self) -> Vec<::std::path::PathBuf> {
+                    store::files(&self.db)
                 }
 
                 fn size_hint(&self) -> u64 {

@@ -254,6 +254,11 @@ impl Database {
 
     /// A second connection that keeps seeing the last checkpoint, whatever this one does next.
     fn snapshot(&self) -> StoreResult<Database> {
+        if has_lost_a_file(self) {
+            return Err(
+                "a file of the database was deleted: run `wait`, and then restart this node".into(),
+            );
+        }
         let mut sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
         sandbox.file.clone_from(&self.sandbox.file);
         sandbox.connection.execute_batch("BEGIN")?;
@@ -380,6 +385,9 @@ pub fn checkpoint(
 /// The snapshot is a SQLite file. SQLite can only copy pages to another database, so they take a
 /// detour through a temporary file.
 pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
+    if has_lost_a_file(database) {
+        return rescue(database);
+    }
     let snapshot = database.snapshot()?;
     // We open all files now, because the node may delete the directory before the snapshot is
     // written.
@@ -406,6 +414,33 @@ pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
         file.as_file().sync_data()?;
         Ok(pages.copy_scrubbed(BufReader::new(file), to)?)
     }))
+}
+
+/// Without its files, only our own connection can still read the database. So the writes have to
+/// wait for this copy. It follows a checkpoint, so the open transaction is empty.
+fn rescue(database: &Database) -> StoreResult<WriteSnapshot> {
+    let dir = database.dir()?.ancestors().find(|dir| dir.exists()).ok_or("the volume is gone")?;
+    let file = tempfile::Builder::new().prefix(SNAPSHOT_PREFIX).tempfile_in(dir)?;
+    let mut copy = Connection::open(file.path())?;
+    copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
+    database.restore_transaction()?;
+    let connection = &database.sandbox.connection;
+    let pages = Pages::of(connection)?;
+    connection.execute_batch("COMMIT")?;
+    let copied = copy_pages(connection, &mut copy, || check_room(file.path()));
+    connection.execute_batch("BEGIN IMMEDIATE")?;
+    copied?;
+    file.as_file().sync_data()?;
+    Ok(Box::new(move |to| Ok(pages.copy_scrubbed(BufReader::new(file), to)?)))
+}
+
+/// See `Durable::files`.
+pub fn files(database: &Database) -> Vec<PathBuf> {
+    database.dir().map(|dir| vec![dir.join(FILE), dir.join(LOG_FILE)]).unwrap_or_default()
+}
+
+fn has_lost_a_file(database: &Database) -> bool {
+    files(database).iter().any(|file| !file.exists())
 }
 
 /// A snapshot has at least as many bytes as the database's file.

@@ -34,7 +34,7 @@ use little_raft_system::sync::Mutex;
 use std::fmt;
 use std::io::{self, Read};
 use std::mem::replace;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -196,6 +196,10 @@ impl<S: Service> Store for ServiceStore<S> {
 
     fn committed(&self) -> StoreResult<Option<Position>> {
         Ok(self.inner.lock().position)
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        S::Kind::files(&self.inner.lock().state)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

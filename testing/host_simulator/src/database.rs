@@ -2,12 +2,12 @@
 //! becomes durable when it likes, and leaves nonsense on its disk while it loads a snapshot.
 
 use crate::history::{self, CommandID, FOLLOWS_LOG, Summary};
-use crate::ledger::{Item, Ledger, New, NewCommand, Release, dawdle, hang_if_chosen};
+use crate::ledger::hang_if_chosen;
+use crate::ledger::{APPLY_PANICS_ON, Item, Ledger, New, NewCommand, Release, dawdle};
 use crate::logs;
 use crate::moments::{self, Moment};
 use crate::os::dice::chance;
 use crate::os::scheduler::{self, check, count, is_alive, machine};
-use crate::replica_loop::APPLY_PANICS_ON;
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_cluster::storage::write_atomically;
@@ -179,6 +179,10 @@ impl Store for Database {
 
     fn committed(&self) -> StoreResult<Option<Position>> {
         Ok(if scenario().kind == Kind::DurableStore { self.position } else { None })
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        Vec::from_iter(self.file.clone())
     }
 
     fn digest(&self) -> StoreResult<Option<u64>> {

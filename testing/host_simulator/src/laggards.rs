@@ -245,23 +245,26 @@ pub(crate) fn lost_files() {
         // Until the replica has noticed, an audit would rightly fail.
         disk::with(victim, |disk| disk.traps.clear());
         let ending = dice::one_of([
-            ".segment", ".segment", ".state", ".state", "meta", "identity", "g0/lock", "manifest",
+            ".segment", ".segment", ".state", ".state", "meta", "identity", "g0/lock", "g0/data",
+            "manifest",
         ]);
-        let mut files = disk::with(victim, |disk| disk.volume.files(Path::new(DATA)));
+        let mut files = disk::with(victim, |disk| disk.volume.files(Path::new("/")));
         files.retain(|(path, _)| path.to_string_lossy().ends_with(ending));
         let newest = files.last().map(|(_, file)| *file);
         let Some((path, file)) = dice::any(files) else { continue };
         count("files that were lost under a running replica");
+        let is_corrupted = !ending.starts_with("g0") && chance(0.4);
         disk::with(victim, |disk| {
-            if ending == ".state" && chance(0.5) {
-                let offset = dice::one_of([0, disk.volume.bytes(file).len() / 2]);
+            if is_corrupted {
+                let middle = disk.volume.bytes(file).len() / 2;
+                let offset = if ending == ".segment" { 0 } else { dice::one_of([0, middle]) };
                 disk.volume.write(file, offset, &[0xff]);
             } else {
                 disk.volume.remove(&path).expect("we have just seen it");
             }
             disk.volume.sync_all();
         });
-        if ending == ".segment" && Some(file) == newest {
+        if ending == ".segment" && Some(file) == newest && !is_corrupted {
             time_of_write(victim);
         } else {
             time_of(victim, 0, |client| client.passes_probe());

@@ -15,6 +15,8 @@ use std::io;
 
 thread_local! {
     static SERIALIZED: RefCell<BTreeMap<ThreadID, Content>> = RefCell::default();
+    /// The machine on which the next command is going to panic.
+    pub(crate) static APPLY_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The thread whose next command panics halfway.
     pub(crate) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
     /// The machine on which the next command makes the state differ from the others.

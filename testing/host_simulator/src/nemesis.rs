@@ -1,13 +1,13 @@
 //! The faults of processes, disks and the network. Each knows from the start when it will end.
 
 use crate::history::MISTAKES;
+use crate::ledger::APPLY_PANICS_ON;
 use crate::moments::Moment;
 use crate::os::dice::{self, chance, one_of};
 use crate::os::disk::{self, Call};
 use crate::os::network;
 use crate::os::scheduler::{self, MachineID, Time, check, count, now, trace};
 use crate::program::{self, CLUSTER};
-use crate::replica_loop::APPLY_PANICS_ON;
 use crate::scenario::{DATA, Fault, GroupID, STRANGER, is_stormy, scenario};
 use crate::{audit, logs, mistakes, operator, os};
 use little_raft_cluster::Host;

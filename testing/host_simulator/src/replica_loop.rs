@@ -1,24 +1,18 @@
 //! Looks at each core when it has loaded its log, and around each iteration.
 
-use crate::ledger::{DOOMED, PlannedPanic};
+use crate::ledger::{APPLY_PANICS_ON, DOOMED, PlannedPanic};
 use crate::logs::{self, Persisted, Raft};
-use crate::os::scheduler::{self, MachineID, Time, count, is_alive, machine, now, trace};
+use crate::os::scheduler::{self, Time, count, is_alive, machine, now, trace};
 use crate::scenario::{GroupID, STRANGER, is_stormy, scenario};
 use crate::traffic::{self, Event};
 use crate::{replicas, rules};
 use little_raft_system::simulator::{LoadedReplica, Observation};
 use little_raft_testkit::engine::replica_loop::raft_of;
 use little_raft_testkit::engine::settings::Observer;
-use std::cell::Cell;
 use std::io;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicBool;
-
-thread_local! {
-    /// The machine on which the next command is going to panic.
-    pub(crate) static APPLY_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
-}
 
 pub(crate) struct Checks;
 

@@ -12,6 +12,7 @@ use little_raft::{LogId, Term};
 use little_raft_codec::StateDigest;
 use std::any::{Any, type_name};
 use std::io::{self, ErrorKind, Read};
+use std::path::PathBuf;
 use std::slice;
 
 /// The methods of [`Store`] that can be called through a trait object.
@@ -21,6 +22,7 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
     fn restore_backup(&mut self, from: &mut dyn Read) -> io::Result<()>;
     fn committed(&self) -> io::Result<Option<Position>>;
+    fn files(&self) -> Vec<PathBuf>;
     fn digest(&self) -> io::Result<Option<u64>>;
     fn scan(&self) -> io::Result<Option<Scan>>;
     /// Whether it is a [`State`](crate::State).
@@ -55,6 +57,10 @@ impl<S: Store> DynStore for S {
 
     fn scan(&self) -> io::Result<Option<Scan>> {
         Store::scan(self).map_err(to_io)
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        Store::files(self)
     }
 
     fn is_value(&self) -> bool {

@@ -1,6 +1,5 @@
 //! What a replica tells its operator.
 
-use super::progress::SnapshotProgress;
 use little_raft::{Index, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -212,4 +211,52 @@ pub struct Update {
     /// The index up to which the log has been applied here. It grows whenever the state changes,
     /// and is 0 while [`Handle::read_stale`](crate::Handle::read_stale) has nothing to show.
     pub applied: Index,
+}
+
+/// How far a replica has got with a snapshot or a backup; see [`Health`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SnapshotProgress {
+    /// What it is doing.
+    pub task: SnapshotTask,
+    /// How many bytes are done.
+    pub bytes: u64,
+    /// The total number of bytes, which is unknown while a snapshot or a backup is being written.
+    pub total: Option<u64>,
+    /// How long ago it began.
+    pub age: Duration,
+    /// For how long `bytes` has not changed. After 15 election timeouts, the replica warns.
+    pub idle: Duration,
+}
+
+/// What a replica is doing with a snapshot or a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SnapshotTask {
+    /// It is writing its store to a snapshot.
+    Writing,
+    /// It is sending a snapshot to this member.
+    Sending(ReplicaID),
+    /// It is receiving a snapshot from the leader.
+    Receiving,
+    /// It is reading a snapshot to check its checksum.
+    Verifying,
+    /// It is replacing its data with a snapshot.
+    Restoring,
+    /// It is writing its store to a backup.
+    BackingUp,
+}
+
+impl fmt::Display for SnapshotTask {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            SnapshotTask::Writing => "writing a snapshot",
+            SnapshotTask::Sending(_) => "sending a snapshot",
+            SnapshotTask::Receiving => "receiving a snapshot",
+            SnapshotTask::Verifying => "verifying a snapshot",
+            SnapshotTask::Restoring => "restoring a snapshot",
+            SnapshotTask::BackingUp => "writing a backup",
+        })
+    }
 }

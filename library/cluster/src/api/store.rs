@@ -13,6 +13,7 @@ use std::any::Any;
 use std::fmt::{self, Display};
 use std::io::{self, ErrorKind, Read};
 use std::marker::PhantomData;
+use std::path::PathBuf;
 
 /// An object that is changed by commands, and that we never clone or replace. It may have files,
 /// caches and channels, be larger than memory, and take its time: it gets a thread of its own, so
@@ -132,6 +133,13 @@ pub trait Store: Send + Sync + 'static {
     /// is new, or keeps no position.
     fn committed(&self) -> StoreResult<Option<Position>> {
         Ok(None)
+    }
+
+    /// The files or directories without which a store that keeps its position would start empty.
+    /// Open files keep working after they were deleted, so we look for these every few seconds. If
+    /// one is gone, we warn, and save the data in a snapshot, which the next start restores.
+    fn files(&self) -> Vec<PathBuf> {
+        Vec::new()
     }
 
     /// A hash of the data, which must be the same for stores that have applied the same commands,

@@ -1,7 +1,8 @@
 //! Gets a state out of a group, so that it can become the initial state of a new one.
 
 use crate::api::dyn_store::DynStore;
-use crate::api::progress::{Meters, SnapshotTask};
+use crate::api::health::SnapshotTask;
+use crate::api::progress::Meters;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
 use crate::api::store::{Position, Store};

@@ -77,7 +77,8 @@ impl RollbackDetector {
     pub(crate) fn on_verified(&mut self, id: ReplicaID, mark: HighWaterMark) {
         let number = mark.incarnation.number;
         if let Some(known) = self.marks.get_mut(&id).filter(|it| it.incarnation.number < number) {
-            *known = mark;
+            // It has passed the check of the old mark, so it still has those entries.
+            *known = HighWaterMark { index: mark.index.max(known.index), ..mark };
         }
         if self.unverified.get(&id).is_some_and(|heard| *heard <= number) {
             self.unverified.remove(&id);

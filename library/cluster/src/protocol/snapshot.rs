@@ -9,7 +9,8 @@
 //! * A store that keeps its own position need not write out its data to compact the log. Such a
 //!   snapshot is a *checkpoint*, and only says that the store is durable up to there.
 
-use crate::api::progress::{Meter, Metered, Meters, SnapshotTask};
+use crate::api::health::SnapshotTask;
+use crate::api::progress::{Meter, Metered, Meters};
 use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotWriter};
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};

@@ -1,8 +1,7 @@
 //! What replicas tell each other about how they are doing.
 
 use super::check::Accepted;
-use crate::api::health::{LastCheck, MemberHealth, Phase, ReleaseID};
-use crate::api::progress::SnapshotProgress;
+use crate::api::health::{LastCheck, MemberHealth, Phase, ReleaseID, SnapshotProgress};
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -28,7 +27,7 @@ pub(crate) struct PeerStats {
     pub(crate) last_check: Option<LastCheck>,
     /// Set if its store needs a snapshot although its log does not: the least index that will do.
     pub(crate) wanted_snapshot: Option<Index>,
-    /// Whether it has installed a snapshot, and has not been ready since.
+    /// Whether it has installed a snapshot, and has not caught up since.
     pub(crate) has_new_snapshot: bool,
     /// Some time after this entry, it has had all that it needs to start again.
     pub(crate) files_checked: Index,

@@ -14,7 +14,7 @@ use super::router::Router;
 use super::scrubber::Scrubber;
 use super::shared::Shared;
 use crate::api::error::Error;
-use crate::api::progress::{SnapshotProgress, SnapshotTask};
+use crate::api::health::{SnapshotProgress, SnapshotTask};
 use crate::api::store::{Owner, Position};
 use crate::consistency::replica::{Purpose, Verdict};
 use crate::protocol::check::{Accepted, CheckResult, DigestOutcome, Urgency};
@@ -26,6 +26,7 @@ use crate::protocol::snapshot::SnapshotData;
 use crate::snapshot::sender::{OfferedSnapshot, SnapshotSender};
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
+use crate::storage::files::is_missing;
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::storage::space::check_room;
 use crate::storage::wal::index::Retention;
@@ -297,6 +298,7 @@ impl Driver {
             let messages = leader.let_voters_skip(status, &self.shared.log.lock(), monitor, now);
             messages.into_iter().for_each(|it| self.router.bus.send_message(it));
         }
+        leader.snapshot_sender.on_marks(self.router.bus.local_member.marks());
         let supply = self.snapshot_policy.supply(floor, may_take_snapshots);
         let base = self.shared.log.lock().base().index;
         match leader.catch_up(status, base, monitor, supply, now) {
@@ -312,21 +314,22 @@ impl Driver {
     fn check_files(&mut self, status: &Status, now: Instant) -> io::Result<()> {
         let Router { bus, monitor, leader, wal, .. } = &mut self.router;
         let stored_at = |id| bus.local_member.marks().get(&id).map_or(0, |mark| mark.index);
-        let others =
-            status.membership.members().into_iter().filter(|id| *id != self.shared.mailbox.id());
-        let after = others.map(stored_at).min().unwrap_or(status.commit);
+        let mut others = status.membership.members();
+        others.remove(&self.shared.mailbox.id());
+        let after = others.iter().copied().map(stored_at).min().unwrap_or(status.commit);
+        let base = self.shared.log.lock().base().index;
+        let is_catching_up = others.difference(&monitor.absent).any(|id| stored_at(*id) < base);
         // Up to the size of a snapshot that is on its way, entries are cheaper than starting over.
         let offered = leader.as_ref().map_or(0, |leader| leader.snapshot_sender.offered_bytes());
-        let mut max_bytes = self.snapshot_policy.retained_bytes(monitor.has_laggard).max(offered);
-        let is_needed = after < self.shared.log.lock().base().index;
-        if is_needed && self.shared.dir.as_ref().is_some_and(|dir| check_room(dir).is_err()) {
+        let mut max_bytes = self.snapshot_policy.retained_bytes(is_catching_up).max(offered);
+        if after < base && self.shared.dir.as_ref().is_some_and(|dir| check_room(dir).is_err()) {
             max_bytes = 0;
         }
         wal.with(|wal| wal.retain(Retention { after, max_bytes })).transpose()?;
 
         // The core may have yet to store the snapshot that replaces a lost one.
-        if !self.snapshot_policy.is_ahead_of(self.shared.log.lock().snapshot_file()) {
-            self.scrubber.poll(bus, status.commit, self.snapshot_policy.is_durable(), now)?;
+        if self.snapshot_policy.latest() <= self.shared.log.lock().snapshot {
+            self.scrubber.poll(bus, status.commit, now)?;
         }
         monitor.own.files_checked = self.scrubber.files_checked;
         Ok(())
@@ -366,7 +369,10 @@ impl Driver {
     fn handle_events(&mut self, now: Instant) {
         while let Ok(event) = self.events.try_recv() {
             match event {
-                Event::Durable => self.snapshot_policy.on_durable(),
+                Event::Durable(files) => {
+                    self.snapshot_policy.set_durable(!files.iter().any(|file| is_missing(file)));
+                    self.scrubber.store_files = Some(files);
+                }
                 Event::Snapshot(taken) => {
                     if matches!(taken, Taken::Done(_)) {
                         self.scrubber.on_snapshot();
@@ -499,6 +505,10 @@ impl Driver {
             self.router.verifier.on_skipped(snapshot.last_included_index);
         } else {
             self.router.verifier.on_restoring(snapshot.last_included_index);
+        }
+        // A restore may move the store to other files.
+        if snapshot.data.has_bytes() {
+            self.scrubber.store_files = None;
         }
         self.snapshot_policy.on_restored(&snapshot);
         self.worker.push(Work::Restore(snapshot));

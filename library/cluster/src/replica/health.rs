@@ -5,8 +5,7 @@ use super::lifecycle::{IS_MISSING, Lifecycle, NEEDS_REPAIR, Stage};
 use super::shared::Shared;
 use super::status::ReplicaStatus;
 use crate::api::error::{Error, FenceReason, NotMemberReason};
-use crate::api::health::{Health, MemberHealth, Phase, Promotion};
-use crate::api::progress::{SnapshotProgress, SnapshotTask};
+use crate::api::health::{Health, MemberHealth, Phase, Promotion, SnapshotProgress, SnapshotTask};
 use crate::consistency::replica::Verdict;
 use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
@@ -105,7 +104,7 @@ impl Shared {
             commit: status.as_ref().map_or(0, |status| status.commit),
             applied: published.applied,
             members: group_health.members,
-            can_spare_a_voter: group_health.can_spare_a_voter,
+            can_spare_a_voter: group_health.can_spare_a_voter && !published.has_lost_snapshot,
             progress,
             write_time: self.timers.latest_write().map_or(Duration::ZERO, |write| write.time),
             free_bytes: space.map(|space| space.free),
@@ -189,7 +188,8 @@ impl Shared {
         warnings.extend(published.snapshot_error.clone());
         if published.has_lost_snapshot {
             warnings
-                .push("could not start again: keep it running until it has a new snapshot".into());
+                .push("could not start again: keep it running until it has a new snapshot. On a release's trial, that \
+                 takes the end of the rollout, so upgrade the others, or replace this replica".into());
         }
         let members = published.group_health.iter().flat_map(|report| &report.members);
         warnings.extend(members.filter_map(|member| self.stalled_promotion(member)));

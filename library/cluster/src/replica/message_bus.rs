@@ -350,8 +350,8 @@ impl MessageBus {
         !self.shared.has_failed()
     }
 
-    pub(super) fn restore_missing_files(&self) -> io::Result<()> {
-        self.storage.restore_missing(self.local_member.meta())
+    pub(super) fn repair_small_files(&self) -> io::Result<()> {
+        self.storage.repair(self.local_member.meta())
     }
 
     /// Stores the metadata while we stop. If that fails, we are no worse off than after a crash.

@@ -3,12 +3,13 @@
 
 use super::io_timers::LogWrite;
 use super::shared::Shared;
-use crate::api::health::{MemberHealth, Phase};
+use crate::api::health::Phase;
 use crate::monitor::peer_stats::StatsByPeer;
 use crate::monitor::readiness::Contact;
 use crate::monitor::timeouts::Timeouts;
 use crate::protocol::stats::{GroupHealth, Measurement, PeerStats};
 use little_raft::{Hint, Index, ReplicaID, Role, Status};
+use std::collections::BTreeSet;
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,8 +30,10 @@ pub(super) struct Monitor {
     has_written_since_check: bool,
     /// Our [longest round trip](PeerStats::max_rtt), and when we last measured it.
     max_rtt: Option<(Duration, Instant)>,
-    /// Whether some member was catching up in the latest health report, whichever leader sent it.
-    pub(super) has_laggard: bool,
+    /// The members that were unreachable in the latest health report, whichever leader sent it.
+    pub(super) absent: BTreeSet<ReplicaID>,
+    /// The commit index when we were first ready after a snapshot. We have caught up once we are there.
+    catch_up_goal: Option<Index>,
     /// A busy replica runs thousands of iterations a second, but only checks its health twice per
     /// heartbeat. `None` if it should do so at once.
     check_at: Option<Instant>,
@@ -50,7 +53,8 @@ impl Monitor {
             write: None,
             has_written_since_check: false,
             max_rtt: None,
-            has_laggard: false,
+            absent: BTreeSet::new(),
+            catch_up_goal: None,
             check_at: None,
             shared,
         }
@@ -80,11 +84,13 @@ impl Monitor {
         {
             contact.confirmed_at = now;
         }
-        let is_catching_up =
-            |it: &MemberHealth| matches!(it.phase, Phase::Joining | Phase::Loading);
-        self.has_laggard = group_health.members.iter().any(is_catching_up);
-        if group_health.member(self.shared.mailbox.id()).is_some_and(MemberHealth::is_ready) {
-            self.own.has_new_snapshot = false;
+        let absent = group_health.members.iter().filter(|it| it.phase == Phase::Unreachable);
+        self.absent = absent.map(|member| member.id).collect();
+        if self.own.has_new_snapshot && phase == Phase::Serving {
+            let furthest = group_health.members.iter().map(|member| member.stored).max();
+            self.catch_up_goal = self.catch_up_goal.or(furthest);
+            self.own.has_new_snapshot =
+                self.catch_up_goal.take_if(|goal| self.own.applied >= *goal).is_none();
         }
         self.shared.status.edit(|status| status.group_health = Some(group_health));
     }

@@ -2,14 +2,13 @@
 //!
 //! A running replica hardly reads its files, so it would not notice if somebody deleted them, or
 //! if they went bad. But it still has all that was in them, and can write them again. So we often
-//! check that they exist. Now and then, and for each probe, we also verify the snapshot.
+//! check that they exist. Now and then, and for each probe, we also verify their checksums.
 
 use super::message_bus::MessageBus;
 use super::shared::Shared;
 use crate::consistency::REST_FACTOR;
 use crate::storage::files::is_missing;
 use crate::storage::log::WalHandle;
-use crate::storage::paced::STEP;
 use crate::storage::snapshot_files::SnapshotFiles;
 use little_raft::{Index, LogId};
 use little_raft_system as system;
@@ -17,20 +16,23 @@ use little_raft_system::sync::Latch;
 use little_raft_system::thread;
 use std::io;
 use std::mem::take;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often we look for the files, in the longest election timeouts.
 const LOOK_IN_ELECTIONS: u32 = 2;
-/// We verify a snapshot this often, unless that would take more than 2 % of the time.
+/// We verify them this often, unless that would take more than 2 % of the time.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
-/// If it takes longer than this, a probe makes do with the latest result, or it would time out.
-const SLOW_VERIFICATION: Duration = Duration::from_secs(1);
+/// If it takes more than this fraction of a call's timeout, a probe makes do with the latest result.
+const SLOW_FRACTION: u32 = 4;
 
 pub(super) struct Scrubber {
     shared: Arc<Shared>,
     files: Option<SnapshotFiles>,
     wal: WalHandle,
+    /// Set if the store keeps its position.
+    pub(super) store_files: Option<Vec<PathBuf>>,
     look_at: Instant,
     verify_at: Instant,
     is_slow: bool,
@@ -42,12 +44,19 @@ pub(super) struct Scrubber {
     pub(super) files_checked: Index,
 }
 
-/// Another thread is reading the snapshot.
+/// Another thread is reading the files.
 struct Verification {
-    snapshot: LogId,
-    began_at: Instant,
+    /// The snapshot or checkpoint that we had when it began.
+    latest: LogId,
     began_after: Index,
-    result: Arc<Latch<io::Result<()>>>,
+    findings: Arc<Latch<Findings>>,
+}
+
+#[derive(Clone, Copy)]
+struct Findings {
+    is_log_corrupt: bool,
+    is_snapshot_bad: bool,
+    cost: Duration,
 }
 
 impl Scrubber {
@@ -59,6 +68,7 @@ impl Scrubber {
             shared,
             files,
             wal,
+            store_files: None,
             look_at: now,
             verify_at: now + VERIFY_INTERVAL,
             is_slow: false,
@@ -75,83 +85,112 @@ impl Scrubber {
 
     /// We have written or received a snapshot.
     pub(super) fn on_snapshot(&mut self) {
-        if take(&mut self.needs_snapshot) {
+        if self.needs_snapshot {
+            self.set_needs_snapshot(false);
+            self.verification = None;
             self.is_probed = true;
-            self.shared.status.edit(|status| status.has_lost_snapshot = false);
         }
     }
 
-    /// Does what is due. We have got as far as the entry `index`. A store that `is_durable` can do
-    /// without a snapshot.
-    pub(super) fn poll(
-        &mut self, bus: &MessageBus, index: Index, is_durable: bool, now: Instant,
-    ) -> io::Result<()> {
+    /// Does what is due. We have got as far as the entry `index`.
+    pub(super) fn poll(&mut self, bus: &MessageBus, index: Index, now: Instant) -> io::Result<()> {
         let Some(files) = self.files.clone() else {
             self.files_checked = index;
             return Ok(());
         };
-        self.end_verification(now);
-        let is_probed = self.verification.is_none() && take(&mut self.is_probed);
-        if now < self.look_at && !is_probed {
+        self.end_verification(now)?;
+        if self.verification.is_some() || (now < self.look_at && !self.is_probed) {
             return Ok(());
         }
+        let is_probed = take(&mut self.is_probed);
         self.look_at = now + self.shared.config.longest_election_timeout() * LOOK_IN_ELECTIONS;
         let has_lost_a_segment =
             self.wal.with(|wal| wal.check_dir().and_then(|()| wal.has_lost_a_segment()));
         if has_lost_a_segment.transpose()? == Some(true) {
             rewrite_log(&self.shared, &self.wal)?;
         }
-        bus.restore_missing_files()?;
+        bus.repair_small_files()?;
 
-        let snapshot = self.shared.log.lock().snapshot_file();
-        match snapshot {
-            None => self.files_checked = index,
-            Some(last) if is_durable => {
-                files.delete_if_malformed(last)?;
-                self.on_snapshot();
-                self.files_checked = index;
-            }
-            Some(_) if self.needs_snapshot || self.verification.is_some() => {}
-            Some(last) if is_missing(&files.path(last)) => self.on_damage(),
-            Some(last) if now >= self.verify_at || (is_probed && !self.is_slow) => {
-                self.verify(files, last, index, now)
-            }
-            Some(_) if self.is_slow => self.files_checked = index,
-            Some(_) => {}
+        let has_store = self.look_for_store();
+        let mut snapshot = self.shared.log.lock().snapshot_file();
+        if has_store == Some(true)
+            && let Some(unneeded) = snapshot.take()
+        {
+            files.delete_if_malformed(unneeded)?;
+        }
+        let is_lost =
+            snapshot.map_or(has_store == Some(false), |last| is_missing(&files.path(last)));
+        if is_lost {
+            self.set_needs_snapshot(true);
+        } else if now >= self.verify_at || (is_probed && !self.is_slow) {
+            self.verify(files, snapshot, index, now);
+        } else if self.is_slow && !self.needs_snapshot {
+            self.files_checked = index;
         }
         Ok(())
     }
 
-    fn verify(&mut self, files: SnapshotFiles, snapshot: LogId, began_after: Index, now: Instant) {
-        let result = Arc::new(Latch::default());
-        let verification =
-            Verification { snapshot, began_at: now, began_after, result: result.clone() };
-        // If we have no thread, we try again when we next look.
+    /// `None` unless the store keeps its position.
+    fn look_for_store(&self) -> Option<bool> {
+        let missing = self.store_files.as_ref()?.iter().find(|file| is_missing(file));
+        if let Some(file) = missing {
+            let file = file.display();
+            self.shared.mailbox.logger.warn(&format!(
+                "has lost {file}, and saves its data in snapshots: run `wait`, and then restart it"
+            ));
+        }
+        Some(missing.is_none())
+    }
+
+    fn verify(
+        &mut self, files: SnapshotFiles, snapshot: Option<LogId>, began_after: Index, now: Instant,
+    ) {
+        let is_log_corrupt = self.wal.with(|wal| wal.corruption_check());
+        let findings = Arc::new(Latch::default());
+        let latest = self.shared.log.lock().snapshot;
+        let verification = Verification { latest, began_after, findings: findings.clone() };
+        let read = move || {
+            let is_log_corrupt = is_log_corrupt.is_some_and(|check| check());
+            let is_snapshot_bad = snapshot.is_some_and(|last| files.verify(last).is_err());
+            findings.set(Findings { is_log_corrupt, is_snapshot_bad, cost: system::now() - now });
+        };
+        // If we get no thread, we try again when we next look.
         self.verify_at = now;
-        if thread::spawn("raft scrub", move || result.set(files.verify(snapshot))).is_ok() {
+        if thread::spawn("raft scrub", read).is_ok() {
             self.verification = Some(verification);
         }
     }
 
-    fn end_verification(&mut self, now: Instant) {
-        let Some(ended) = self.verification.take_if(|it| it.result.get().is_some()) else { return };
-        let is_replaced = self.shared.log.lock().snapshot_file() != Some(ended.snapshot);
-        if ended.result.wait().is_err() && !is_replaced {
-            return self.on_damage();
-        }
-        let cost = now - ended.began_at;
-        self.is_slow =
-            cost > SLOW_VERIFICATION && self.shared.status.read(|it| it.snapshot_bytes) > STEP;
+    fn end_verification(&mut self, now: Instant) -> io::Result<()> {
+        let Some(ended) = self.verification.take_if(|it| it.findings.get().is_some()) else {
+            return Ok(());
+        };
+        let Findings { is_log_corrupt, is_snapshot_bad, cost } = *ended.findings.wait();
+        self.is_slow = cost > self.shared.config.call_timeout / SLOW_FRACTION;
         self.verify_at = now + VERIFY_INTERVAL.max(cost * REST_FACTOR);
-        self.files_checked = ended.began_after;
+        // A compaction may have deleted or reused the files while we were reading them.
+        if self.shared.log.lock().snapshot != ended.latest && (is_log_corrupt || is_snapshot_bad) {
+            self.is_probed = true;
+            return Ok(());
+        }
+        if is_log_corrupt {
+            rewrite_log(&self.shared, &self.wal)?;
+        }
+        self.set_needs_snapshot(is_snapshot_bad);
+        if !is_snapshot_bad {
+            self.files_checked = ended.began_after;
+        }
+        Ok(())
     }
 
-    fn on_damage(&mut self) {
-        self.needs_snapshot = true;
-        self.shared.mailbox.logger.warn(
-            "has found its snapshot missing or corrupt, and writes another: check the disk, and what else uses its directory",
-        );
-        self.shared.status.edit(|status| status.has_lost_snapshot = true);
+    fn set_needs_snapshot(&mut self, needs_snapshot: bool) {
+        if needs_snapshot {
+            self.shared.mailbox.logger.warn(
+                "lacks an intact snapshot, and writes another: check the disk, and what else uses its directory",
+            );
+        }
+        self.needs_snapshot = needs_snapshot;
+        self.shared.status.edit(|status| status.has_lost_snapshot = needs_snapshot);
     }
 }
 
@@ -160,7 +199,8 @@ pub(super) fn rewrite_log(shared: &Shared, wal: &WalHandle) -> io::Result<()> {
     let Some(log) = shared.log.lock().to_update() else { return Ok(()) };
     wal.with(|wal| wal.rewrite(log)).transpose()?;
     shared.mailbox.logger.warn(
-        "has found a file of its log missing, and has written it again: check what else uses its directory",
+        "has found a file of its log missing or corrupt, and has written it again: check the \
+         disk, and what else uses its directory",
     );
     Ok(())
 }

@@ -12,6 +12,8 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(crate) struct LogCache {
     log: Option<LogUpdate<Transition, ()>>,
+    /// The last entry of the latest snapshot, and the same unless that is a checkpoint.
+    pub(crate) snapshot: LogId,
     snapshot_file: Option<LogId>,
     /// It is about a committed entry, so it is true even if its own entry never gets committed.
     latest_reference: Option<Reference>,
@@ -21,6 +23,7 @@ impl LogCache {
     /// Merges in what the storage has just loaded or persisted.
     pub(crate) fn on_update(&mut self, update: LogUpdate<Transition, SnapshotData>) {
         if let Some(snapshot) = &update.snapshot {
+            self.snapshot = snapshot.last();
             self.snapshot_file = snapshot.data.has_bytes().then(|| snapshot.last());
         }
         for transition in update.entries.iter().flat_map(|entry| entry.transitions.iter()) {
@@ -60,6 +63,10 @@ impl LogCache {
     /// The last entry of the snapshot that a start would load. A checkpoint does not count.
     pub(crate) fn snapshot_file(&self) -> Option<LogId> {
         self.snapshot_file
+    }
+
+    pub(crate) fn set_snapshot_file(&mut self, last: LogId) {
+        self.snapshot_file = Some(last);
     }
 
     /// The last entry that was compacted.

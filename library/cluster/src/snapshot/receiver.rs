@@ -5,7 +5,8 @@
 //! while, we ask for an empty chunk. Asking for the missing ones instead would clog a link that is
 //! merely slow.
 
-use crate::api::progress::{Meter, Meters, SnapshotTask};
+use crate::api::health::SnapshotTask;
+use crate::api::progress::{Meter, Meters};
 use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use crate::storage::snapshot_files::{PartialFile, Prefix, SnapshotFiles};

@@ -9,9 +9,11 @@
 
 use super::log_cache::LogCache;
 use crate::api::config::Config;
-use crate::api::progress::{Meter, Meters, SnapshotTask};
+use crate::api::health::SnapshotTask;
+use crate::api::progress::{Meter, Meters};
 use crate::protocol::entry::snapshot_at;
 use crate::protocol::message::{RaftBody, RaftMessage};
+use crate::protocol::meta::HighWaterMarks;
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use crate::storage::log::WalHandle;
 use little_raft::{Body, Index, Membership, Progress, ReplicaID, Snapshot};
@@ -164,7 +166,7 @@ impl SnapshotSender {
             self.followers.entry(message.from_id).or_insert_with(|| Follower::new(now));
         }
         let Some(follower) = self.followers.get_mut(&message.from_id) else { return };
-        follower.matched = commit;
+        follower.matched = follower.matched.max(commit);
         follower.heard_at = now;
         if has_new_snapshot {
             follower.route = Route::Log;
@@ -180,6 +182,13 @@ impl SnapshotSender {
             if success { last.index == batch.last } else { sent_at > batch.sent_at }
         };
         follower.batch.take_if(is_over);
+    }
+
+    /// A follower may have more than it knows to be committed, and we only keep what it lacks.
+    pub(crate) fn on_marks(&mut self, marks: &HighWaterMarks) {
+        for (id, follower) in &mut self.followers {
+            follower.matched = follower.matched.max(marks.get(id).map_or(0, |mark| mark.index));
+        }
     }
 
     /// Remembers the core's latest snapshot, if it is one that we can send.

@@ -1,7 +1,7 @@
 //! The top of a data directory. Its *manifest* has what must outlive a group's own directory.
 
-use super::files::{Lock, create_dir, is_missing, lock_dir, sync_dir};
-use super::format::{read_value, write_value};
+use super::files::{Lock, create_dir, lock_dir, sync_dir};
+use super::format::{is_damaged, read_value, write_value};
 use super::wal::identity::create_empty;
 use crate::protocol::meta::GroupID;
 use little_raft_system::sync::Mutex;
@@ -82,10 +82,10 @@ impl DataDir {
         Ok(())
     }
 
-    /// Writes the manifest again if it was deleted.
-    pub(crate) fn restore_manifest(&self) -> io::Result<()> {
+    /// Writes the manifest again if it is missing or corrupt.
+    pub(crate) fn repair_manifest(&self) -> io::Result<()> {
         let path = self.path.join(MANIFEST);
-        if !is_missing(&path) {
+        if !is_damaged(read_value::<Manifest>(&path, MAGIC)) {
             return Ok(());
         }
         self.write(|| write_value(&path, MAGIC, &*self.manifest.lock()))

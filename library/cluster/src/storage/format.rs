@@ -66,3 +66,11 @@ pub(crate) fn read_value<V: DeserializeOwned>(path: &Path, magic: &str) -> io::R
     }
     postcard::from_bytes(encoded).map(Some).map_err(|_| corrupt(path))
 }
+
+/// Whether reading a file has shown that it is missing or corrupt.
+pub(crate) fn is_damaged<V>(read: io::Result<Option<V>>) -> bool {
+    match read {
+        Ok(value) => value.is_none(),
+        Err(error) => matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData),
+    }
+}

@@ -5,9 +5,10 @@
 //! out of it: to join, we create the log first, and to erase, we delete it afterwards.
 
 use super::data_dir::{DataDir, Reservation, settle};
-use super::files::{is_missing, list_dir, remove, sync_dir};
-use super::format::{read_value, write_value};
+use super::files::{list_dir, remove, sync_dir};
+use super::format::{is_damaged, read_value, write_value};
 use super::wal::create_beside;
+use super::wal::identity::{read_identity, write_identity};
 use crate::api::error::FenceReason;
 use crate::protocol::identity::Identity;
 use crate::protocol::meta::{GroupID, MemberMeta, ReplicaMeta};
@@ -106,11 +107,15 @@ impl GroupDir {
         })
     }
 
-    pub(crate) fn restore_missing(&self, member_meta: &MemberMeta) -> io::Result<()> {
-        if is_missing(&self.path.join(META)) {
+    pub(crate) fn repair(&self, member_meta: &MemberMeta) -> io::Result<()> {
+        let data_dir = &self.reservation.data_dir;
+        if is_damaged(read_value::<MetaFile>(&self.path.join(META), MAGIC)) {
             self.store(&ReplicaMeta::Initialized(member_meta.clone()))?;
         }
-        self.reservation.data_dir.restore_manifest()
+        if is_damaged(read_identity(&self.path).map(Some)) {
+            data_dir.write(|| write_identity(&self.path, self.log_dir(member_meta).identity))?;
+        }
+        data_dir.repair_manifest()
     }
 
     /// Creates an empty log. Fails if the stored metadata is already initialized.

@@ -5,7 +5,8 @@ use super::log::{GroupStorage, WalHandle};
 use super::snapshot_files::SnapshotFiles;
 use crate::api::address::Address;
 use crate::api::dyn_store::DynStore;
-use crate::api::progress::{Meter, Meters, SnapshotTask};
+use crate::api::health::SnapshotTask;
+use crate::api::progress::{Meter, Meters};
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::protocol::entry::{Transition, snapshot_at};
 use crate::protocol::meta::ReplicaMeta;
@@ -83,10 +84,10 @@ impl ReplicaStorage {
         Ok(())
     }
 
-    /// Writes the metadata and the manifest again if they were deleted.
-    pub(crate) fn restore_missing(&self, member_meta: &MemberMeta) -> io::Result<()> {
+    /// Writes the small files again if they are missing or corrupt.
+    pub(crate) fn repair(&self, member_meta: &MemberMeta) -> io::Result<()> {
         let ReplicaStorage::Disk(group_dir) = self else { return Ok(()) };
-        group_dir.restore_missing(member_meta)
+        group_dir.repair(member_meta)
     }
 
     pub(crate) fn create_log(&self, member_meta: &MemberMeta) -> io::Result<()> {

@@ -67,13 +67,15 @@ impl SnapshotFiles {
         self.write(&path, last, writer, Encoder::Buffered, meter, &check).map(drop)
     }
 
-    /// `None` unless there is one that goes with this log.
+    /// `None` unless there is an intact one that goes with this log.
     pub(crate) fn fallback_in<D>(
         &self, log: &LogUpdate<Transition, D>,
     ) -> Option<Snapshot<SnapshotData>> {
         let name = list_dir(&self.dir.path).ok()?.into_iter().find(|it| it.ends_with(FALLBACK))?;
         let last = last_of(&name).filter(|last| contains(log, *last))?;
-        Some(snapshot_at(last, self.open(&self.dir.path.join(name), last).ok()?))
+        let data = self.open(&self.dir.path.join(name), last).ok()?;
+        data.restore(&Meters::default(), "", |_| Ok(())).ok()?;
+        Some(snapshot_at(last, data))
     }
 
     fn write(

@@ -225,3 +225,22 @@ fn the_digest_never_changes_and_can_be_cancelled() {
     assert_ne!(digest(&[ROWS, "CREATE INDEX i ON t (a)"]), digest(&[ROWS]));
     assert!(macros::digest(&Database::in_memory(&[ROWS]).unwrap(), &|| true).is_err());
 }
+
+#[test]
+fn a_database_that_is_deleted_under_its_node_is_saved_for_the_next_start() {
+    let mut cluster = Cluster::new(1);
+    cluster.config.consistency_check_interval = None;
+    for (round, name) in (1..).zip(["db.sqlite", "db.sqlite-wal", ""]) {
+        let node = cluster.start::<Plain>(0);
+        node.client().deposit(10).wait().unwrap().unwrap();
+        node.handle().snapshot().wait().unwrap();
+        let mut entries =
+            cluster.path("0/state/main").read_dir().unwrap().map(|it| it.unwrap().path());
+        let path = entries.find(|it| it.is_dir()).unwrap().join(name);
+        std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path)).unwrap();
+        node.client().deposit(1).wait().unwrap().unwrap();
+        node.handle().probe_voters().wait().unwrap();
+        assert_eq!(node.client().balance().wait(), Ok(Ok(11 * round)));
+    }
+    assert_eq!(cluster.start::<Plain>(0).client().balance().wait(), Ok(Ok(33)));
+}

@@ -4,6 +4,7 @@ use crate::rows::{Group, Rows, rows_at, write_and_compact};
 use crate::support::{insist, wait_until};
 use little_raft_cluster::Handle;
 use std::fs;
+use std::io::Write;
 use std::path::PathBuf;
 
 /// In the order of their names.
@@ -18,7 +19,7 @@ fn files(group: &Group, ending: &str) -> Vec<PathBuf> {
 /// A lone replica with three rows, of which the last is only in its log.
 fn start() -> (Group, Handle<Rows>) {
     let mut group = Group::new(1, 0, false);
-    group.disks.config.snapshot_bytes = 64 << 10;
+    group.disks.config.snapshot_bytes = usize::MAX;
     let [replica] = group.bootstrap();
     write_and_compact(&replica);
     replica.submit("row".into()).wait().unwrap();
@@ -45,13 +46,15 @@ fn a_probe_only_succeeds_once_the_replica_could_start_again() {
         replica = group.start(1);
         assert_eq!(rows_at(&replica), 3, "without {ending}");
     }
-    let path = files(&group, ".state").pop().unwrap();
-    let mut bytes = fs::read(&path).unwrap();
-    *bytes.last_mut().unwrap() ^= 1;
-    fs::write(path, bytes).unwrap();
-    insist(|| replica.probe_voters().wait());
-    drop(replica);
-    assert_eq!(rows_at(&group.start(1)), 3);
+    for ending in [".state", ".segment", "meta", "identity"] {
+        let mut file =
+            fs::File::options().write(true).open(files(&group, ending).pop().unwrap()).unwrap();
+        file.write_all(b"rot").unwrap();
+        insist(|| replica.probe_voters().wait());
+        drop(replica);
+        replica = group.start(1);
+        assert_eq!(rows_at(&replica), 3, "with a bad {ending}");
+    }
 }
 
 #[test]
@@ -80,7 +83,8 @@ fn compacted_segments_are_freed_at_once_and_nobody_misses_them() {
     write_and_compact(&replica);
     wait_until("the space", || files(&group, ".segment").len() <= 3);
 
-    fs::remove_file(&files(&group, ".segment")[0]).unwrap();
+    // The replica may be deleting it too.
+    let _ = fs::remove_file(&files(&group, ".segment")[0]);
     write();
     write();
     drop(replica);

@@ -132,7 +132,7 @@ fn cost_of_absence(
 ) -> (usize, usize) {
     let mut group = Group::new(1, 1, keeps_position);
     group.disks.config.snapshot_bytes = snapshot_bytes;
-    group.disks.config.catch_up_bytes = 64 * MIB;
+    group.disks.config.catch_up_bytes = 512 * MIB;
     let [leader] = group.bootstrap();
     let mut setup = Setup::with(group, leader, |_, _| ());
     let write = |text: &str, count| {

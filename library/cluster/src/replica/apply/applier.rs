@@ -11,7 +11,8 @@ use super::mode::ApplyMode;
 use super::snapshot_policy::Taken;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, to_io};
-use crate::api::progress::{Meters, SnapshotTask};
+use crate::api::health::SnapshotTask;
+use crate::api::progress::Meters;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::store::{AnyOutcome, Owner, Position, outdated};
 use crate::consistency::REST_FACTOR;
@@ -23,6 +24,7 @@ use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use crate::replica::lifecycle::Stage;
 use crate::replica::shared::{Shared, message_of};
 use crate::storage::crash_marker::CrashMarker;
+use crate::storage::files::is_missing;
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::util::stack::STACK_BYTES;
 use crossbeam_channel::Sender;
@@ -35,6 +37,7 @@ use little_raft_system::thread::{self, JoinHandle};
 use std::io;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
@@ -46,8 +49,9 @@ const MAX_WAIT_AT_STOP: Duration = Duration::from_secs(5);
 
 /// What the applier tells the replica's thread, in the order in which it happened.
 pub(crate) enum Event {
-    /// The store keeps its own position, so a checkpoint is enough to compact the log.
-    Durable,
+    /// The store keeps its own position, so a checkpoint is enough to compact the log, as long as
+    /// these files exist.
+    Durable(Vec<PathBuf>),
     /// The result of [`Applier::snapshot`].
     Snapshot(Taken),
     /// The result of [`Applier::snapshot_for_follower`].
@@ -135,7 +139,7 @@ impl Applier {
 
     /// Continues with a store that has everything up to this position.
     pub(crate) fn resume(&mut self, position: Position) {
-        self.send(Event::Durable);
+        self.send(Event::Durable(self.shared.state.inspect(|store| store.files())));
         self.advance_to(position.last, position.commands);
     }
 
@@ -399,10 +403,13 @@ impl Applier {
                 "`committed` must return the position of the latest batch, even if that was empty",
             ));
         }
-        if committed.is_some() {
-            self.send(Event::Durable);
+        if committed.is_none() {
+            return Ok(false);
         }
-        Ok(committed.is_some())
+        let files = self.shared.state.inspect(|store| store.files());
+        let has_its_files = !files.iter().any(|file| is_missing(file));
+        self.send(Event::Durable(files));
+        Ok(has_its_files)
     }
 
     /// Takes a snapshot for the core. We must be between two entries.

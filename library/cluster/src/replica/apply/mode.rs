@@ -1,7 +1,7 @@
 //! The two ways of applying the log.
 
 use crate::api::dyn_store::DynStore;
-use crate::api::progress::SnapshotTask;
+use crate::api::health::SnapshotTask;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ApplyMode {

@@ -26,8 +26,9 @@ use std::time::Instant;
 /// The least interval between snapshots while a follower catches up. It has to reach the start of
 /// the log before that moves on, so this covers a round trip of 100 ms at 40 MB/s.
 const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
-/// For a member that is down, we keep at least this much log, however small a snapshot would be.
-const MIN_RETAINED_BYTES: usize = 8 << 20;
+/// For a member that is down, we keep at least this fraction of `catch_up_bytes`, however small a
+/// snapshot would be. By default, that is 16 MiB.
+const RETAINED_FRACTION: usize = 32;
 /// A log that is shorter than this is not worth a warning.
 const LONG_LOG_BYTES: usize = 64 << 20;
 /// Each attempt at a snapshot for a follower may fill the disk that the log needs too, so we double
@@ -111,8 +112,8 @@ impl SnapshotPolicy {
         self.count_bytes(ENTRY_BYTES);
     }
 
-    pub(crate) fn on_durable(&mut self) {
-        self.is_durable = true;
+    pub(crate) fn set_durable(&mut self, is_durable: bool) {
+        self.is_durable = is_durable;
     }
 
     pub(crate) fn is_durable(&self) -> bool {
@@ -189,9 +190,8 @@ impl SnapshotPolicy {
         }
     }
 
-    /// Whether we have a later snapshot than the one in this file.
-    pub(crate) fn is_ahead_of(&self, file: Option<LogId>) -> bool {
-        file.is_some_and(|last| last < self.latest)
+    pub(crate) fn latest(&self) -> LogId {
+        self.latest
     }
 
     pub(crate) fn supply(&self, floor: Index, may_take_snapshots: bool) -> Supply {
@@ -209,7 +209,7 @@ impl SnapshotPolicy {
     pub(crate) fn retained_bytes(&self, is_catching_up: bool) -> u64 {
         let mut bytes = self.shared.config.catch_up_bytes;
         if !self.is_durable && !is_catching_up {
-            bytes = bytes.min(self.latest_size.max(MIN_RETAINED_BYTES));
+            bytes = bytes.min(self.latest_size.max(bytes / RETAINED_FRACTION));
         }
         bytes as u64
     }
@@ -252,6 +252,13 @@ impl SnapshotPolicy {
             Taken::Done(snapshot) if snapshot.last() > self.latest => {
                 self.set_latest(&snapshot);
                 return Some(snapshot);
+            }
+            // The core has no use for a second one at the same entry, but a start would find it.
+            Taken::Done(snapshot)
+                if snapshot.last() == self.latest && snapshot.data.has_bytes() =>
+            {
+                self.record_success(&snapshot);
+                self.shared.log.lock().set_snapshot_file(self.latest);
             }
             Taken::Done(_) | Taken::Skipped | Taken::TooLarge => {}
             Taken::Failed(error) if self.needs_buffered_encoder(&error) => {

@@ -2,7 +2,7 @@
 
 use super::identity::{check_owner, read_identity, write_identity};
 use super::index::{EntryIndex, Place, Retention};
-use super::record::{RecordOwner, SECTOR, read_record, write_record};
+use super::record::{RecordOwner, SECTOR, has_bad_sector, read_record, write_record};
 use super::segment::Segment;
 use crate::protocol::identity::Identity;
 use crate::protocol::packet::{BATCH_BYTES, encode_sized, encoded_size};
@@ -90,10 +90,13 @@ impl<T, D> Wal<T, D> {
     /// identity is missing, we put that back.
     pub(crate) fn check_dir(&mut self) -> io::Result<()> {
         let is_ours = |segment: &Segment| segment.is_lost().is_ok_and(|is_lost| !is_lost);
-        if is_missing(&self.dir.join("lock")) && self.segments.back().is_some_and(is_ours) {
+        if let Some(Err(error)) = self.lock.as_ref().map(|lock| lock.check_not_replaced(&self.dir))
+        {
+            if !is_missing(&self.dir.join("lock")) || !self.segments.back().is_some_and(is_ours) {
+                return Err(error);
+            }
             self.lock = Some(lock_dir(&self.dir)?);
         }
-        self.lock.as_ref().map_or(Ok(()), |lock| lock.check_not_replaced(&self.dir))?;
         if is_missing(&self.dir.join(super::identity::NAME)) {
             write_identity(&self.dir, self.identity)?;
         }
@@ -108,6 +111,18 @@ impl<T, D> Wal<T, D> {
             }
         }
         Ok(false)
+    }
+
+    /// Returns a function for another thread, which says whether a start would find a corrupt record.
+    pub(crate) fn corruption_check(&self) -> Box<dyn FnOnce() -> bool + Send> {
+        let needed = self.segments.range(self.compacted_segments()..);
+        let segments = Vec::from_iter(needed.map(|segment| (segment.path.clone(), segment.end)));
+        let owner = self.owner;
+        let is_corrupt = move |(path, end): &(PathBuf, u64)| {
+            let file = files().open(path, Access::Read);
+            file.and_then(|file| has_bad_sector(file, *end, owner)).unwrap_or(false)
+        };
+        Box::new(move || segments.iter().any(is_corrupt))
     }
 
     fn lost_segment(&self) -> io::Error {

@@ -24,7 +24,7 @@
 
 use crate::protocol::identity::Identity;
 use crate::storage::files::{corrupt, other_version};
-use std::io::{self, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
 
 pub(crate) const SECTOR: usize = 512;
@@ -140,6 +140,19 @@ pub(crate) fn latest_record(bytes: &[u8], start: usize, owner: RecordOwner) -> u
     let offsets = (start..bytes.len()).step_by(SECTOR);
     let sectors = offsets.filter_map(|offset| read_sector(bytes, offset, owner).ok().flatten());
     sectors.map(|sector| sector.number).max().unwrap_or(0)
+}
+
+/// Whether any sector in the first `length` bytes is corrupt or empty.
+pub(crate) fn has_bad_sector(file: impl Read, length: u64, owner: RecordOwner) -> io::Result<bool> {
+    let mut file = BufReader::with_capacity(128 * SECTOR, file);
+    let mut sector = [0; SECTOR];
+    for _ in 0..length / SECTOR as u64 {
+        file.read_exact(&mut sector)?;
+        if !matches!(read_sector(&sector, 0, owner), Ok(Some(_))) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Reads a sector. `None` if it was never written.

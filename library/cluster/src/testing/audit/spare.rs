@@ -3,7 +3,8 @@
 use super::mistake::Mistake;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::StoreResult;
-use crate::api::progress::{Meters, SnapshotTask};
+use crate::api::health::SnapshotTask;
+use crate::api::progress::Meters;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::store::{Owner, Position};
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
@@ -12,7 +13,8 @@ use crate::util::stack::with_large_stack;
 use bytes::Bytes;
 use little_raft::{LogId, ReplicaID, Term};
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// A command from the test's log.
 pub(crate) type Recorded = (Bytes, Term);
