@@ -58,6 +58,7 @@ pub(crate) trait AnyClient {
 
     fn read_locally(&self);
     fn is_rotten(&self) -> bool;
+    fn accept_release(&self) -> bool;
 
     fn take_snapshot(&self);
 
@@ -417,6 +418,10 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn is_rotten(&self) -> bool {
         self.handle.read_stale(S::is_rotten) == Ok(true)
+    }
+
+    fn accept_release(&self) -> bool {
+        self.handle.accept_release().wait().is_ok()
     }
 
     fn take_snapshot(&self) {

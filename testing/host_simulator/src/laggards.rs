@@ -325,14 +325,13 @@ pub(crate) fn troubled_catch_ups() {
 }
 
 fn disturb_catch_up(leader: MachineID) {
-    let trouble = dice::within(0..4);
+    let trouble = dice::within(0..5);
     for _ in 0..dice::within(4..12) {
         match trouble {
             0 => disk::with(leader, |disk| disk.low_until = now() + millis(200)),
             1 => compact(&[leader]),
             2 if chance(0.3) => trap_anywhere(SPARE, || os::cut_power(SPARE)),
-            _ if chance(0.5) => network::with(|wires| wires.reset_some(SPARE)),
-            _ => {}
+            _ => network::with(|wires| wires.reset_some(SPARE)),
         }
         scheduler::sleep(millis(dice::within(50..400)));
     }

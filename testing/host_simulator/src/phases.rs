@@ -182,6 +182,7 @@ fn play(situation: Situation) {
         Situation::TroubledCatchUps => laggards::troubled_catch_ups(),
         Situation::ChangedQuorum => laggards::changed_quorum(),
         Situation::LaggardOnTrial => rollouts::laggard_on_trial(),
+        Situation::AcceptedDifference => rollouts::accepted_difference(),
         Situation::BadRelease => rollouts::bad_release(),
         Situation::RetiredCommands => rollouts::retired_commands(),
         Situation::Dispute => laggards::dispute(),

@@ -7,9 +7,10 @@ use crate::laggards::{compact, lose_packets_now_and_then, wait_until_caught_up};
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, check};
 use crate::service::{expect, expect_service};
-use crate::situations::{keep_writing, make_leader_of_all, millis, seconds, time_of_write};
+use crate::situations::time_of_write;
+use crate::situations::{keep_writing, make_leader_of_all, millis, seconds, time_of};
 use crate::stories::{rot, switch_off, switch_on};
-use crate::{audit, logs, program, rules};
+use crate::{audit, logs, program, replicas, rules};
 use little_raft_cluster::health::Phase;
 use std::collections::BTreeSet;
 
@@ -73,13 +74,7 @@ pub(crate) fn bad_release() {
         check!(snapshot() == before, FOLLOWS_LOG, "m{victim} takes a snapshot on its trial");
     }
     make_leader_of_all(dice::within(1..=3));
-    // What the trial changes is as good as lost.
-    logs::with(0, |logs| logs.has_lost_a_store = true);
-    rot(1);
-    expect(MISTAKES, || {
-        let phase = program::ask(1, 0, |client| client.health().phase);
-        Vec::from_iter((phase != Some(Phase::Rejected)).then(|| format!("m1 is {phase:?}")))
-    });
+    differ_on_trial();
     keep_writing(3, seconds(2));
     for machines in [vec![1, 3], vec![3, 2, 1]] {
         audit::begin_recovery_from(machines, 0);
@@ -96,4 +91,36 @@ pub(crate) fn bad_release() {
         MISTAKES,
         "going back has not repaired m1"
     );
+}
+
+/// Returns once machine 1 is rejected.
+fn differ_on_trial() {
+    // What the trial changes is as good as lost.
+    logs::with(0, |logs| logs.has_lost_a_store = true);
+    rot(1);
+    expect(MISTAKES, || {
+        let phase = program::ask(1, 0, |client| client.health().phase);
+        Vec::from_iter((phase != Some(Phase::Rejected)).then(|| format!("m1 is {phase:?}")))
+    });
+    let is_shown = program::ask(1, 0, |client| client.is_rotten() || client.write_one());
+    check!(is_shown == Some(false), MISTAKES, "m1 is rejected, but answers calls");
+}
+
+pub(crate) fn accepted_difference() {
+    change_release(1);
+    wait_until_caught_up(1);
+    differ_on_trial();
+    rules::with(0, |evidence| evidence.may_spread = true);
+    time_of(1, 0, |client| client.accept_release());
+    for machine in 2..=3 {
+        (1..=3).for_each(|it| _ = time_of_write(it));
+        replicas::with(0, |replicas| replicas.dir(machine).is_rotten = true);
+        change_release(machine);
+        expect(MISTAKES, || {
+            let has_it = program::ask(machine, 0, |client| client.is_rotten()) == Some(true);
+            Vec::from_iter((!has_it).then(|| format!("m{machine} lacks the accepted state")))
+        });
+    }
+    expect_service(&BTreeSet::new());
+    check!(scheduler::counted(rules::FENCE) == 0, MISTAKES, "a replica was fenced");
 }

@@ -95,6 +95,8 @@ pub enum Situation {
     LaggardOnTrial,
     /// A release on trial changes some states. Neither `recover` nor a rollback keeps that.
     BadRelease,
+    /// The operator accepts such a release, and all replicas end up with its state.
+    AcceptedDifference,
     /// A release cannot read the commands in the log, and is rolled out all the same.
     RetiredCommands,
     /// The voters change, and `recover` knows which directories are a quorum now.
@@ -236,7 +238,7 @@ pub(crate) fn scenario() -> Rc<Scenario> {
 pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
     use Situation::*;
     let mut scenario = Scenario::usual();
-    // The first is always the same,  and the others take as long as dozens of runs.
+    // The first is always the same, and the others take as long as dozens of runs.
     let left_out =
         [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart, LargeWrites, SlowCommits];
     let situations = Situation::value_variants().iter().copied();
@@ -255,9 +257,12 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
         LaggardOnTrial,
         BadRelease,
         RetiredCommands,
+        AcceptedDifference,
+        UnwitnessedDivergence,
+        CorruptSnapshot,
         FatalCommand,
     ];
-    let drawn = drawn.or(maybe(any(cheap), if is_recorded { 0.1 } else { 0.4 }));
+    let drawn = drawn.or(maybe(any(cheap), if is_recorded { 0.1 } else { 0.7 }));
     // The specification knows of no disk that goes back, and of no second group.
     let drawn = drawn.filter(|it| {
         !is_recorded || ![RolledBackDisk, ReturningVolume, Restore, LeftoverBackup].contains(it)

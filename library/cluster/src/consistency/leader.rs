@@ -14,7 +14,7 @@ use crate::api::health::{MemberHealth, Phase, ReleaseID};
 use crate::protocol::check::{Accepted, CheckResult, DigestReport, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
-use crate::protocol::meta::{Addresses, ORIGIN};
+use crate::protocol::meta::ORIGIN;
 use crate::protocol::stats::GroupHealth;
 use little_raft::{Index, ReplicaID, Role, Status};
 use std::collections::BTreeMap;
@@ -57,7 +57,7 @@ struct Round {
 pub(crate) struct Group<'a> {
     pub(crate) status: &'a Status,
     pub(crate) health: &'a GroupHealth,
-    pub(crate) addresses: &'a Addresses,
+    pub(crate) is_displaced: &'a dyn Fn(ReplicaID) -> bool,
     pub(crate) accepted: Accepted,
     /// Whether a member's store needs a snapshot, although its log does not.
     pub(crate) needs_repair: &'a dyn Fn(ReplicaID) -> bool,
@@ -225,15 +225,9 @@ impl ConsistencyCheck {
 }
 
 impl Group<'_> {
-    /// Leaves out a member that is gone for good, because its replacement answers at its address.
+    /// Leaves out a member that is gone, because another replica answers at its address.
     fn members(&self) -> impl Iterator<Item = &MemberHealth> {
-        let all = &self.health.members;
-        all.iter().filter(|member| {
-            let is_in_its_place = |it: &MemberHealth| {
-                it.release.is_some() && self.addresses.get(&it.id) == self.addresses.get(&member.id)
-            };
-            member.release.is_some() || !all.iter().any(is_in_its_place)
-        })
+        self.health.members.iter().filter(|it| it.release.is_some() || !(self.is_displaced)(it.id))
     }
 
     fn awaits_snapshot(&self, id: ReplicaID) -> bool {

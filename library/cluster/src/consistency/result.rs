@@ -106,8 +106,10 @@ impl<'a> Reports<'a> {
                 && self.by_id.values().all(|it| it.release == *release)
                 && !self.differs(*release, None)
         });
-        let reference_of =
-            |release| self.reference(release, &digests(self.of(release)), Trust::Confirmed);
+        // The other members may be gone, or waiting for a snapshot.
+        let is_quorum = self.membership.reached_by_quorum(|id| self.has(id));
+        let trust = if is_quorum { Trust::Confirmed } else { Trust::Unconfirmed };
+        let reference_of = |release| self.reference(release, &digests(self.of(release)), trust);
         CheckResult {
             round: self.round,
             reference: successor.map_or(reference, reference_of),

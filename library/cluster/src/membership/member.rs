@@ -43,6 +43,8 @@ pub(crate) struct LocalMember {
     nonce: u64,
     detector: RollbackDetector,
     quorum: QuorumTracker,
+    /// Who has last sent us a packet from each address that we know.
+    senders: BTreeMap<Address, ReplicaID>,
     /// The latest committed membership that we know, from our own log or from a discovery response.
     committed: CommittedMembership,
     /// The membership from which we have built `committed`, so that we need not do that each time.
@@ -79,6 +81,7 @@ impl LocalMember {
             ),
             member_meta,
             has_changed: false,
+            senders: BTreeMap::new(),
             quorum: QuorumTracker::new(config.longest_election_timeout()),
             seeds,
             joining: config.joining,
@@ -107,6 +110,14 @@ impl LocalMember {
     /// `None` also for the member that we are replacing, because we would only dial ourselves.
     pub(crate) fn address_of_peer(&self, id: ReplicaID) -> Option<&Address> {
         self.addresses().get(&id).filter(|address| **address != self.member_meta.address)
+    }
+
+    /// Whether another replica runs at this member's address, even if only an empty one.
+    pub(crate) fn is_displaced(&self, id: ReplicaID) -> bool {
+        match self.address_of_peer(id) {
+            Some(address) => self.senders.get(address).is_some_and(|sender| *sender != id),
+            None => id != self.id(),
+        }
     }
 
     pub(crate) fn marks(&self) -> &HighWaterMarks {
@@ -223,6 +234,9 @@ impl LocalMember {
         now: Instant,
     ) -> Origin {
         self.quorum.on_time(now);
+        if self.senders.get(from) != Some(&header.from) && self.member_at(from).is_some() {
+            self.senders.insert(from.clone(), header.from);
+        }
         let Some(group) = group_id else { return Origin::Stranger };
         if group != self.member_meta.group {
             return if header.to.is_some() { Origin::Rival(group) } else { Origin::Stranger };

@@ -87,7 +87,7 @@ impl Leader {
         let group = Group {
             status,
             health: &self.health_tracker.group_health,
-            addresses,
+            is_displaced: &|id| member.is_displaced(id),
             accepted,
             needs_repair,
         };

@@ -17,7 +17,7 @@ fn pass(seeds: Range<u64>) -> BTreeSet<&'static str> {
 
 #[test]
 fn hosts_keep_their_promises() {
-    let mut events = pass(0..25);
+    let mut events = pass(0..40);
     events.extend(survive(Situation::Dispute, 3));
     events.extend(survive(Situation::DivergedLeader, 2));
     for event in ["writes", "reads", "changes", "installed snapshots", "power cuts", "audits"] {
@@ -31,7 +31,7 @@ fn hosts_keep_their_promises() {
 #[test]
 #[ignore = "scripts/long-tests runs it"]
 fn hosts_keep_their_promises_under_rare_faults() {
-    let events = pass(25..150);
+    let events = pass(40..300);
     for event in [
         "audits of damaged disks",
         "bits flipped on the wire",
@@ -307,6 +307,7 @@ fn a_follower_that_diverges_is_fenced_even_if_it_is_new_or_slow() {
 fn a_trial_spreads_nothing_and_leaves_nobody_stuck() {
     survive(Situation::LaggardOnTrial, 2);
     survive(Situation::BadRelease, 2);
+    survive(Situation::AcceptedDifference, 2);
     assert!(survive(Situation::RetiredCommands, 2).contains("retired commands"));
 }
 
