@@ -73,6 +73,7 @@ impl StateDir {
     fn fill_next<S>(&mut self, fill: impl FnOnce(&Path) -> StoreResult<S>) -> StoreResult<S> {
         let next = self.current + 1;
         let dir = self.generation(next);
+        create_dir(&self.path)?;
         File::create(self.marker(next))?;
         sync_dir(&self.path)?;
         create_dir(&dir)?;

@@ -286,6 +286,7 @@ impl Disk {
         if self.path.exists() {
             std::fs::remove_file(&self.path)?;
         }
+        little_raft_cluster::store::create_dir(self.dir())?;
         *self = Disk::open(self.dir())?;
         Ok(())
     }

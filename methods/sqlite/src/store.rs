@@ -419,7 +419,8 @@ pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
 /// Without its files, only our own connection can still read the database. So the writes have to
 /// wait for this copy. It follows a checkpoint, so the open transaction is empty.
 fn rescue(database: &Database) -> StoreResult<WriteSnapshot> {
-    let dir = database.dir()?.ancestors().find(|dir| dir.exists()).ok_or("the volume is gone")?;
+    let dir = database.dir()?;
+    fs::create_dir_all(dir)?;
     let file = tempfile::Builder::new().prefix(SNAPSHOT_PREFIX).tempfile_in(dir)?;
     let mut copy = Connection::open(file.path())?;
     copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;

@@ -136,7 +136,8 @@ impl Scrubber {
         if let Some(file) = missing {
             let file = file.display();
             self.shared.mailbox.logger.warn(&format!(
-                "has lost {file}, and saves its data in snapshots: run `wait`, and then restart it"
+                "has lost {file}, and saves its data in snapshots: restart it, unless it also \
+                 warns that it could not start again"
             ));
         }
         Some(missing.is_none())

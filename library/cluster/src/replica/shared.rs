@@ -255,7 +255,8 @@ impl Timed for Shared {
     }
 
     fn is_stuck(&self, now: Instant) -> bool {
-        self.status.read(|status| status.is_stuck(now))
+        // A replica that is stopping runs no iterations while it saves its state.
+        self.status.read(|status| status.is_stuck(now) && !status.lifecycle.is_stopped())
     }
 
     fn warn_stuck(&self) {
