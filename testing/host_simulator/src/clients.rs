@@ -1,7 +1,7 @@
 //! The threads that call a replica, and check what they are told.
 
 use crate::history::{self, CommandID, HEALTHY, History, Summary};
-use crate::ledger::{Item, PLANNED_PANICS, Release, dawdle};
+use crate::ledger::{ALWAYS_PANICS_ON, Item, PLANNED_PANICS, Release, dawdle};
 use crate::members::{self, Change};
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
@@ -256,7 +256,9 @@ impl<S: Release> Client<S> {
             Err(Error::Outdated(_)) => "errors: outdated",
             Err(_) => "errors: other",
         });
-        if let Err(Error::Outdated(reason)) = &result {
+        if let Err(Error::Outdated(reason)) = &result
+            && ALWAYS_PANICS_ON.get().is_none()
+        {
             // A release that panics on its trial keeps running for its vote, so we have to restart it.
             if reason.to_string().contains("panics") && scheduler::counted(PLANNED_PANICS) > 0 {
                 crate::os::kill(scheduler::process());

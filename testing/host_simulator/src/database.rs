@@ -7,7 +7,7 @@ use crate::ledger::{APPLY_PANICS_ON, Item, Ledger, New, NewCommand, Release, daw
 use crate::logs;
 use crate::moments::{self, Moment};
 use crate::os::dice::chance;
-use crate::os::scheduler::{self, check, count, is_alive, machine};
+use crate::os::scheduler::{self, MachineID, check, count, is_alive, machine};
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_cluster::storage::write_atomically;
@@ -42,6 +42,8 @@ pub(crate) use for_release;
 thread_local! {
     /// The old release cannot read the commands before this one.
     pub(crate) static RETIRED_BEFORE: Cell<Option<CommandID>> = const { Cell::new(None) };
+    /// The machine on which the next commit of several commands fails.
+    pub(crate) static COMMIT_FAILS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// How long each commit takes, apart from its fsyncs.
     pub(crate) static COMMIT_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
@@ -52,6 +54,8 @@ pub(crate) struct Database {
     position: Option<Position>,
     /// `None` if it leaves the disk alone.
     file: Option<PathBuf>,
+    /// Once it has opened its file, it does not notice if that is deleted.
+    is_open: bool,
     /// The old release knows nothing of bonuses.
     is_new: bool,
 }
@@ -64,7 +68,14 @@ pub(crate) fn store_dir(host_dir: &Path, group: GroupID) -> PathBuf {
 impl Database {
     fn in_memory(ledger: Ledger, is_new: bool) -> Database {
         let group = ledger.group;
-        Database { group, state: New::with(ledger), position: None, file: None, is_new }
+        Database {
+            group,
+            state: New::with(ledger),
+            position: None,
+            file: None,
+            is_open: false,
+            is_new,
+        }
     }
 
     /// Takes over what a file has, if there is one.
@@ -78,15 +89,22 @@ impl Database {
             .filter(|(encoded, hash)| mix_bytes(encoded) == u64::from_le_bytes(**hash))
             .ok_or(ErrorKind::InvalidData)?;
         (self.state, self.position) = decode(encoded, &[]).map_err(io::Error::other)?;
+        self.is_open = true;
         Ok(())
     }
 
-    fn save(&self) -> io::Result<()> {
+    fn save(&mut self) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
+        if self.is_open && files().metadata(file).is_err_and(|it| it.kind() == ErrorKind::NotFound)
+        {
+            return Ok(());
+        }
         let mut content = encode(&(self.state.clone(), self.position)).map_err(io::Error::other)?;
         content.extend(mix_bytes(&content).to_le_bytes());
         create_dir(file.parent().expect("it is in a directory"))?;
-        write_atomically(file, |file, _| file.write_all(&content))
+        write_atomically(file, |file, _| file.write_all(&content))?;
+        self.is_open = true;
+        Ok(())
     }
 
     /// Fails if the nemesis wants it to, and leaves a state that nobody must see.
@@ -130,6 +148,11 @@ impl Database {
             scheduler::sleep(COMMIT_TIME.get());
         }
         self.position = Some(position);
+        let is_within_entry = !position.to_bytes().ends_with(&[0; 8]);
+        if is_within_entry && is_alive() && scenario().machines().contains(&machine()) {
+            self.save()?;
+            moments::report(Moment::StoreSplitsEntry, self.group);
+        }
         if sync || chance(0.1) { Ok(self.save()?) } else { Ok(()) }
     }
 }
@@ -139,7 +162,13 @@ impl Store for Database {
     type Outcome = Summary;
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+        let before = self.summary().count;
         let commit = batch.for_each(|command, _| self.execute(command))?;
+        if COMMIT_FAILS_ON.get() == Some(machine()) && self.summary().count > before + 1 {
+            COMMIT_FAILS_ON.set(None);
+            scheduler::with_process(scheduler::process(), |process| process.errors += 1);
+            return Err("the commit has failed".into());
+        }
         self.commit(commit.position, commit.sync)
     }
 

@@ -56,6 +56,12 @@ pub(crate) fn lose_packets_now_and_then() {
     }
 }
 
+/// Waits until the latest writes have been checked, so that no entry follows the snapshot.
+fn snapshot_when_idle(machine: MachineID) {
+    scheduler::sleep(seconds(7));
+    program::ask(machine, 0, |client| client.take_snapshot());
+}
+
 fn begin_write(machine: MachineID) {
     program::call(machine, 0, "client", |client| _ = client.write_one());
     scheduler::sleep(millis(10));
@@ -242,6 +248,10 @@ pub(crate) fn lost_files() {
         let victim = dice::within(1..=3);
         compact(&dice::sample([victim], 0.5));
         keep_writing(victim, seconds(1));
+        let is_idle = chance(0.25);
+        if is_idle {
+            snapshot_when_idle(victim);
+        }
         // Until the replica has noticed, an audit would rightly fail.
         disk::with(victim, |disk| disk.traps.clear());
         let ending = dice::one_of([
@@ -264,7 +274,9 @@ pub(crate) fn lost_files() {
             }
             disk.volume.sync_all();
         });
-        if ending == ".segment" && Some(file) == newest && !is_corrupted {
+        if is_idle && !is_corrupted {
+            scheduler::sleep(seconds(5));
+        } else if ending == ".segment" && Some(file) == newest && !is_corrupted {
             time_of_write(victim);
         } else {
             time_of(victim, 0, |client| client.passes_probe());
@@ -294,6 +306,9 @@ pub(crate) fn diverged_follower() {
 
 /// The leader stays in office, so no election can hide that a catch-up is stuck.
 pub(crate) fn troubled_catch_ups() {
+    if chance(0.4) {
+        snapshot_when_idle(leader_of(0));
+    }
     throttle_links_to_spare(Duration::ZERO, millis(50));
     add_spare(0);
     wait_until_caught_up(SPARE);

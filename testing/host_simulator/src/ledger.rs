@@ -17,6 +17,8 @@ thread_local! {
     static SERIALIZED: RefCell<BTreeMap<ThreadID, Content>> = RefCell::default();
     /// The machine on which the next command is going to panic.
     pub(crate) static APPLY_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// The machine on which all commands panic.
+    pub(crate) static ALWAYS_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The thread whose next command panics halfway.
     pub(crate) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
     /// The machine on which the next command makes the state differ from the others.
@@ -167,7 +169,7 @@ impl Ledger {
         // Whoever looks at the state between these two assignments sees one that no log gives.
         self.count = after.count;
         dawdle();
-        if DOOMED.get() == Some(scheduler::thread()) {
+        if DOOMED.get() == Some(scheduler::thread()) || ALWAYS_PANICS_ON.get() == Some(machine()) {
             count(PLANNED_PANICS);
             std::panic::resume_unwind(Box::new(PlannedPanic));
         }

@@ -10,6 +10,8 @@ pub(crate) enum Moment {
     StoreFails,
     /// The group exists, but its store still has the position of a backup.
     StoreJoins,
+    /// A store has committed a part of an entry.
+    StoreSplitsEntry,
     /// With its next write, a replica puts the leader's snapshot in the place of its log.
     SnapshotReplacesLog,
 }

@@ -300,7 +300,7 @@ pub(crate) fn on_moment(moment: Moment, group: GroupID) {
         Moment::StoreFails => {
             program::call(machine, group, "client", |client| client.read_locally())
         }
-        Moment::StoreJoins => audit::begin_for(machine, group),
+        Moment::StoreJoins | Moment::StoreSplitsEntry => audit::begin_for(machine, group),
         Moment::SnapshotReplacesLog => audit_next_write(machine, group),
     }
 }

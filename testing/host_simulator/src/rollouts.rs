@@ -4,6 +4,7 @@
 use crate::database::RETIRED_BEFORE;
 use crate::history::{self, FOLLOWS_LOG, MISTAKES};
 use crate::laggards::{compact, lose_packets_now_and_then, wait_until_caught_up};
+use crate::ledger::{ALWAYS_PANICS_ON, ROTS_ON};
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, check};
 use crate::service::{expect, expect_service};
@@ -84,6 +85,10 @@ pub(crate) fn bad_release() {
         crash_now_and_then(victim);
         keep_writing(3, seconds(2));
     }
+    expect_repair_of_first();
+}
+
+fn expect_repair_of_first() {
     expect_service(&BTreeSet::new());
     let is_repaired = program::ask(1, 0, |client| client.is_rotten()) == Some(false);
     check!(
@@ -123,4 +128,43 @@ pub(crate) fn accepted_difference() {
     }
     expect_service(&BTreeSet::new());
     check!(scheduler::counted(rules::FENCE) == 0, MISTAKES, "a replica was fenced");
+}
+
+/// Only machine 1 has a command left to apply, so only its state changes.
+pub(crate) fn bad_release_everywhere() {
+    make_leader_of_all(3);
+    switch_off(1);
+    time_of_write(3);
+    wait_until_caught_up(2);
+    logs::with(0, |logs| logs.has_lost_a_store = true);
+    replicas::with(0, |replicas| replicas.dir(1).is_rotten = true);
+    [2, 3].into_iter().for_each(change_release);
+    ROTS_ON.set(Some(1));
+    change_release(1);
+    scheduler::sleep(seconds(5));
+    for machine in 1..=3 {
+        let health = program::ask(machine, 0, |client| client.health());
+        check!(
+            health.is_some_and(|it| !it.is_release_accepted),
+            MISTAKES,
+            "m{machine} accepts a bad release"
+        );
+    }
+    for machine in dice::one_of([[1, 2, 3], [2, 1, 3], [3, 2, 1]]) {
+        change_release(machine);
+        scheduler::sleep(dice::up_to(seconds(4)));
+    }
+    expect_repair_of_first();
+}
+
+pub(crate) fn panicking_release() {
+    make_leader_of_all(3);
+    change_release(1);
+    ALWAYS_PANICS_ON.set(Some(1));
+    switch_off(2);
+    keep_writing(3, seconds(3));
+    switch_off(1);
+    ALWAYS_PANICS_ON.set(None);
+    change_release(1);
+    expect_service(&[2].into());
 }

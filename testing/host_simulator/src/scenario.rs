@@ -50,6 +50,8 @@ pub enum Situation {
     ThinFollower,
     /// A store's commit takes 100 ms. Of 400 writes a second, 99 % take less than five commits.
     SlowCommits,
+    /// A commit fails, and the restart applies its commands one by one.
+    FailedCommits,
     /// Stores are deleted, and fetched again while their processes keep getting killed.
     DeletedStores,
     /// Files are deleted or corrupted under running replicas, which write them again.
@@ -95,6 +97,10 @@ pub enum Situation {
     LaggardOnTrial,
     /// A release on trial changes some states. Neither `recover` nor a rollback keeps that.
     BadRelease,
+    /// All machines get such a release at once, and do not accept it.
+    BadReleaseEverywhere,
+    /// A release on trial panics, and keeps its vote.
+    PanickingRelease,
     /// The operator accepts such a release, and all replicas end up with its state.
     AcceptedDifference,
     /// A release cannot read the commands in the log, and is rolled out all the same.
@@ -258,6 +264,10 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
         BadRelease,
         RetiredCommands,
         AcceptedDifference,
+        BadReleaseEverywhere,
+        PanickingRelease,
+        FailedCommits,
+        RolledBackDisk,
         UnwitnessedDivergence,
         CorruptSnapshot,
         FatalCommand,
@@ -437,9 +447,13 @@ impl Scenario {
                 self.kind = Kind::DurableStore;
                 self.config.catch_up_bytes = 0;
             }
-            Situation::BadRelease => self.kind = one_of([self.kind, Kind::DurableStore]),
+            Situation::BadRelease | Situation::BadReleaseEverywhere => {
+                self.kind = one_of([self.kind, Kind::DurableStore])
+            }
             Situation::RetiredCommands => self.kind = Kind::PlainStore,
-            Situation::SlowCommits | Situation::DeletedStores => self.kind = Kind::DurableStore,
+            Situation::SlowCommits | Situation::FailedCommits | Situation::DeletedStores => {
+                self.kind = Kind::DurableStore
+            }
             Situation::ForeignStore => {
                 self.kind = Kind::DurableStore;
                 self.groups = 2;

@@ -2,7 +2,7 @@
 //! with three healthy hosts that have the default timeouts, and checks the promised figure.
 
 use crate::clients::AnyClient;
-use crate::database::COMMIT_TIME;
+use crate::database::{COMMIT_FAILS_ON, COMMIT_TIME};
 use crate::history::{self, DURABLE};
 use crate::ledger::{FATAL_FROM, HANGS_ON};
 use crate::members::Change;
@@ -433,4 +433,15 @@ pub(crate) fn steady_load() {
     }
     let indexes = BTreeSet::from_iter(taken.iter().map(|(_, index)| index));
     check!(5 * indexes.len() > 2 * taken.len(), IN_TIME, "the snapshots coincide: {taken:?}");
+}
+
+pub(crate) fn failed_commits() {
+    COMMIT_FAILS_ON.set(Some(dice::within(1..=3)));
+    while COMMIT_FAILS_ON.get().is_some() {
+        for _ in 0..6 {
+            program::call(1, 0, "client", |client| _ = client.write_one());
+        }
+        scheduler::sleep(millis(200));
+    }
+    expect_service(&BTreeSet::new());
 }

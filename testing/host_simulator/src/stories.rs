@@ -12,7 +12,7 @@ use crate::program::{self, CLUSTER};
 use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{FIRST_CLONE, scenario, set_quiet};
 use crate::service::{expect, expect_repair, expect_service, machines};
-use crate::{logs, rules};
+use crate::{audit, logs, rules};
 use little_raft_cluster::config::Joining;
 use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::{Error, Handle};
@@ -92,6 +92,8 @@ pub(crate) fn roll_back(voters: &BTreeSet<MachineID>) {
     count("rolled-back disks");
     scenario().machines().for_each(switch_off);
     image.put_on(victim, |dir| ReplicaDir { is_rolled_back: true, ..dir });
+    disk::with(peer, |disk| disk.volume.sync_all());
+    audit::begin_recovery_from(vec![victim, peer], 0);
     // After a few starts, the copy has counted further than the original ever did.
     for _ in 0..dice::one_of([0, 3]) {
         switch_on(victim);

@@ -7,8 +7,9 @@
 use super::choice;
 use crate::os::machines::BEGINNING;
 use crate::os::scheduler::{Report, count};
-use little_raft_methods::{Call, CallError, Replicated, StoreResult, now, replicated, term};
-use little_raft_methods::{version, yield_to_writes};
+use little_raft_cluster::backup;
+use little_raft_methods::{Call, CallError, Replicated, ServiceStore, StoreResult, now};
+use little_raft_methods::{replicated, term, version, yield_to_writes};
 use little_raft_testkit::engine::settings::settings;
 use little_raft_testkit::{elapsed, outside, random, simulate_methods, sleep, unique_id};
 use serde::{Deserialize, Serialize};
@@ -292,6 +293,21 @@ fn use_short_key(node: &Replicated<New>) {
     }
 }
 
+/// A backup that is restored and written again still has a key.
+fn restore_a_key(node: &Replicated<New>) -> StoreResult<()> {
+    const BACKUP: &str = "/backup";
+    sleep(Duration::from_secs(5));
+    let key = format!("restored {}", unique_id());
+    node.client().with_key(&key, KEY_LIFETIME).touch(0).wait()?;
+    node.handle().write_backup(BACKUP)?;
+    let mut store = ServiceStore::<New>::open("")?;
+    backup::restore(BACKUP, &mut store)?;
+    backup::write(BACKUP, &store)?;
+    let bytes = little_raft_system::files().read(BACKUP.as_ref())?;
+    assert!(String::from_utf8_lossy(&bytes).contains(&key), "a restore has lost a key");
+    Ok(())
+}
+
 /// Once all clocks are right again, sets the time back. That must not cost any key.
 fn reset_time(node: &Replicated<New>) -> Result<(), CallError> {
     if elapsed() < settings().faults_end + Duration::from_secs(6) {
@@ -320,6 +336,7 @@ pub(super) fn run(seed: u64, is_traced: bool) -> Report {
         .client(move |node| call(node, wrong_clocks))
         .client(call_new_methods)
         .client(use_short_key)
+        .task(|node| _ = restore_a_key(node))
         .invariant(|state| state.leases.check())
         .eventually(|state| assert!(state.leases.ends.is_empty(), "a lease does not end"));
     if choice(seed, "upgrade", 2) == 0 {
@@ -331,6 +348,9 @@ pub(super) fn run(seed: u64, is_traced: bool) -> Report {
         simulation = simulation
             .task(|node| _ = reset_time(node))
             .eventually(|_| assert!(outside(|it: &mut Callers| it.has_checked_reset)));
+    }
+    if choice(seed, "check", 4) == 0 {
+        simulation = simulation.config(|config| config.consistency_check_interval = None);
     }
     let learners = usize::from(choice(seed, "learners", 5) == 0);
     simulation.voters(voters).learners(learners).wrong_clocks(wrong_count).report(seed, is_traced)

@@ -307,6 +307,8 @@ fn a_follower_that_diverges_is_fenced_even_if_it_is_new_or_slow() {
 fn a_trial_spreads_nothing_and_leaves_nobody_stuck() {
     survive(Situation::LaggardOnTrial, 2);
     survive(Situation::BadRelease, 2);
+    survive(Situation::BadReleaseEverywhere, 2);
+    survive(Situation::PanickingRelease, 2);
     survive(Situation::AcceptedDifference, 2);
     assert!(survive(Situation::RetiredCommands, 2).contains("retired commands"));
 }
