@@ -6,13 +6,15 @@ use crate::history::{self, FOLLOWS_LOG, MISTAKES};
 use crate::laggards::{compact, lose_packets_now_and_then, wait_until_caught_up};
 use crate::ledger::{ALWAYS_PANICS_ON, ROTS_ON};
 use crate::os::dice::{self, chance};
+use crate::os::disk::Call;
 use crate::os::scheduler::{self, MachineID, check};
 use crate::service::{expect, expect_service};
 use crate::situations::time_of_write;
 use crate::situations::{keep_writing, make_leader_of_all, millis, seconds, time_of};
 use crate::stories::{rot, switch_off, switch_on};
-use crate::{audit, logs, program, replicas, rules};
+use crate::{audit, logs, os, program, replicas, rules};
 use little_raft_cluster::health::Phase;
+use little_raft_testkit::engine::faults::trap;
 use std::collections::BTreeSet;
 
 /// Stops a machine cleanly if it is running, and starts it with the release that it did not have.
@@ -55,6 +57,10 @@ pub(crate) fn retired_commands() {
     lose_packets_now_and_then();
     for machine in 1..=3 {
         change_release(machine);
+        if machine == 3 {
+            // The next files that machine 1 creates are those of the acceptance and of its snapshot.
+            trap(1, Some(Call::Create), dice::within(6..14), || os::cut_power(1));
+        }
         crash_now_and_then(machine);
         time_of_write(machine);
     }

@@ -134,8 +134,12 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     let crash_marker = dir.and_then(|dir| {
         open_crash_marker(shared, dir, applied_record.survived.saturating_add(1)..=shown.index)
     });
+    // We may have crashed between the acceptance of our release and the snapshot that follows it.
+    let snapshot = stored.as_ref().and_then(snapshot_end).unwrap_or_default();
+    let replays_other_release = verifier.is_on_trial()
+        || verifier.meta().accepted.is_some_and(|it| snapshot.index < it.index);
     let fallback = match (&files, &stored) {
-        (Some(files), Some(stored)) if verifier.is_on_trial() => files.fallback_in(stored),
+        (Some(files), Some(stored)) if replays_other_release => files.fallback_in(stored),
         _ => None,
     };
     let router = Router::new(shared.clone(), bus, verifier, files.clone(), wal.clone());

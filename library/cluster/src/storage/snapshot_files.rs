@@ -61,17 +61,18 @@ impl SnapshotFiles {
     pub(crate) fn create_fallback(
         &self, last: LogId, writer: SnapshotWriter, meter: Meter,
     ) -> io::Result<()> {
-        self.delete(|name| name.ends_with(FALLBACK))?;
         let path = self.path(last).with_extension(FALLBACK);
         let check = || check_room(&self.dir.path);
-        self.write(&path, last, writer, Encoder::Buffered, meter, &check).map(drop)
+        self.write(&path, last, writer, Encoder::Buffered, meter, &check)?;
+        self.delete(|name| name.ends_with(FALLBACK) && last_of(name) != Some(last))
     }
 
     /// `None` unless there is an intact one that goes with this log.
     pub(crate) fn fallback_in<D>(
         &self, log: &LogUpdate<Transition, D>,
     ) -> Option<Snapshot<SnapshotData>> {
-        let name = list_dir(&self.dir.path).ok()?.into_iter().find(|it| it.ends_with(FALLBACK))?;
+        let name =
+            list_dir(&self.dir.path).ok()?.into_iter().filter(|it| it.ends_with(FALLBACK)).max()?;
         let last = last_of(&name).filter(|last| contains(log, *last))?;
         let data = self.open(&self.dir.path.join(name), last).ok()?;
         data.restore(&Meters::default(), "", |_| Ok(())).ok()?;

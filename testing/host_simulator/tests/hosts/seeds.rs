@@ -310,7 +310,7 @@ fn a_trial_spreads_nothing_and_leaves_nobody_stuck() {
     survive(Situation::BadReleaseEverywhere, 2);
     survive(Situation::PanickingRelease, 2);
     survive(Situation::AcceptedDifference, 2);
-    assert!(survive(Situation::RetiredCommands, 2).contains("retired commands"));
+    assert!(survive(Situation::RetiredCommands, 8).contains("retired commands"));
 }
 
 #[test]
