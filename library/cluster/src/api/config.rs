@@ -54,8 +54,9 @@ pub struct Config {
     /// over with a new snapshot. Default: 512 MiB.
     pub catch_up_bytes: usize,
     /// How long after a change the replicas check that their states agree, or `None` if they should
-    /// not. A state that takes long to hash is checked less often. A replica that differs from a
-    /// quorum is [fenced](crate::error::FenceReason::Diverged). If no quorum agrees, they all warn.
+    /// not. A state that takes long to hash is checked less often, and so is one on a slow disk. A
+    /// replica that differs from a quorum is [fenced](crate::error::FenceReason::Diverged). If no
+    /// quorum agrees, they all warn.
     /// A [`Store`](crate::Store) is only compared if it has a [digest](crate::Store::digest).
     /// `None` also switches off all that [`release`](Self::release) describes. Default: 5 s.
     pub consistency_check_interval: Option<Duration>,

@@ -469,8 +469,12 @@ impl DigestVerifier {
     }
 
     /// Whether we should ask the leader for a round now. We repeat that until we see one.
-    pub(crate) fn take_request(&mut self, now: Instant) -> bool {
-        let is_due = self.ask_at.take_if(|at| now >= *at).is_some();
+    ///
+    /// A round costs several fsyncs, which would hold up the elections of other groups on a slow
+    /// disk. So the interval is stretched by the same factor as the election timeout.
+    pub(crate) fn take_request(&mut self, now: Instant, stretch: u32) -> bool {
+        let delay = self.interval.unwrap_or_default().saturating_mul(stretch - 1);
+        let is_due = self.ask_at.take_if(|at| now >= *at && now - *at >= delay).is_some();
         if is_due {
             self.want_round(now);
         }
@@ -497,8 +501,8 @@ mod tests {
         let now = Instant::now();
         for factor in [1, 2, 4] {
             verifier.want_round(now);
-            assert!(!verifier.take_request(now + interval * factor / 2));
-            assert!(verifier.take_request(now + interval * factor));
+            assert!(!verifier.take_request(now + interval * factor / 2, 1));
+            assert!(verifier.take_request(now + interval * factor, 1));
             verifier.on_own_digest(0, DigestOutcome::NoDigest, now);
         }
     }

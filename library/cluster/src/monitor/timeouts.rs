@@ -40,6 +40,10 @@ impl Timeouts {
         Timeouts { shortest, longest: config.longest_election_timeout(), factor: 1 }
     }
 
+    pub(crate) fn factor(&self) -> u32 {
+        self.factor
+    }
+
     pub(crate) fn shortest(&self) -> Duration {
         self.shortest * self.factor
     }

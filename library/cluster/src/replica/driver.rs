@@ -604,7 +604,7 @@ impl Driver {
         if take(&mut self.has_changed) {
             self.router.verifier.want_round(now);
         }
-        if self.router.verifier.take_request(now) {
+        if self.router.verifier.take_request(now, self.router.monitor.timeouts.factor()) {
             self.router.send_to_leader(PeerMessage::CheckRequest(Urgency::Routine));
         }
     }
