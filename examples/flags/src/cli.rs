@@ -34,6 +34,7 @@ async fn run(arguments: &[String]) -> Result<()> {
     let mut config = Config::new(seeds).bootstrapping();
     config.call_timeout = Duration::from_secs(5);
     config.snapshot_bytes = setting("SNAPSHOT_BYTES", config.snapshot_bytes)?;
+    config.catch_up_bytes = setting("CATCH_UP_BYTES", config.catch_up_bytes)?;
     let host = Host::open(dir, "flags", address)?;
     let shards = shards::start(&host, setting("GROUPS", 4)?, &config)?;
     let failure = try_join_all(shards.iter().cloned().map(shards::stopped));

@@ -54,7 +54,10 @@ impl Cluster {
         let mut command = Command::new(program);
         command.arg(self.dir.path().join(id.to_string())).arg(&self.web.0[id - 1]);
         command.arg(&self.seeds[id - 1]).args(&self.seeds);
-        command.env("SNAPSHOT_BYTES", "4000").env("RUST_LOG", "error");
+        command
+            .env("SNAPSHOT_BYTES", "4000")
+            .env("CATCH_UP_BYTES", "4000")
+            .env("RUST_LOG", "error");
         self.running.insert(id, Process(command.spawn().unwrap()));
     }
 }
