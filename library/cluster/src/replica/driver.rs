@@ -29,7 +29,7 @@ use crate::storage::crash_marker::CrashMarker;
 use crate::storage::files::is_missing;
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::storage::space::check_room;
-use crate::storage::wal::index::Retention;
+use crate::storage::wal::index::{Keep, Retention};
 use crossbeam_channel::{Receiver, unbounded};
 use little_raft::TransitionAbandonedReason::NotLeader;
 use little_raft::{Cluster, Hint, Index, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
@@ -37,6 +37,7 @@ use little_raft::{Request, Snapshot, StateMachine, Status, TransitionState};
 use little_raft_system as system;
 use little_raft_system::simulator::{Action, Observation, observe, simulator};
 use little_raft_system::thread;
+use std::collections::BTreeSet;
 use std::io;
 use std::mem::take;
 use std::sync::Arc;
@@ -316,16 +317,21 @@ impl Driver {
         let stored_at = |id| bus.local_member.marks().get(&id).map_or(0, |mark| mark.index);
         let mut others = status.membership.members();
         others.remove(&self.shared.mailbox.id());
-        let after = others.iter().copied().map(stored_at).min().unwrap_or(status.commit);
-        let base = self.shared.log.lock().base().index;
-        let is_catching_up = others.difference(&monitor.absent).any(|id| stored_at(*id) < base);
         // Up to the size of a snapshot that is on its way, entries are cheaper than starting over.
         let offered = leader.as_ref().map_or(0, |leader| leader.snapshot_sender.offered_bytes());
-        let mut max_bytes = self.snapshot_policy.retained_bytes(is_catching_up).max(offered);
-        if after < base && self.shared.dir.as_ref().is_some_and(|dir| check_room(dir).is_err()) {
-            max_bytes = 0;
+        let keep = |members: &BTreeSet<ReplicaID>, bytes: usize| Keep {
+            after: members.iter().copied().map(stored_at).min().unwrap_or(status.commit),
+            max_bytes: offered.max(bytes as u64),
+        };
+        let mut retention = Retention {
+            for_all: keep(&others, self.snapshot_policy.bytes_for_absent_members()),
+            for_reachable: keep(&(&others - &monitor.absent), self.shared.config.catch_up_bytes),
+        };
+        let is_keeping = retention.for_all.after < self.shared.log.lock().base().index;
+        if is_keeping && self.shared.dir.as_ref().is_some_and(|dir| check_room(dir).is_err()) {
+            retention = Retention::default();
         }
-        wal.with(|wal| wal.retain(Retention { after, max_bytes })).transpose()?;
+        wal.with(|wal| wal.retain(retention)).transpose()?;
 
         // The core may have yet to store the snapshot that replaces a lost one.
         if self.snapshot_policy.latest() <= self.shared.log.lock().snapshot {

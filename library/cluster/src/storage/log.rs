@@ -1,7 +1,7 @@
 //! The [`Storage`] of one group: a write-ahead log, and snapshots in files beside it.
 
 use super::snapshot_files::SnapshotFiles;
-use super::wal::index::Retention;
+use super::wal::index::{Keep, Retention};
 use super::wal::log::Wal;
 use crate::protocol::entry::{Transition, with_snapshot};
 use crate::protocol::snapshot::SnapshotData;
@@ -50,7 +50,8 @@ impl GroupStorage {
     ) -> io::Result<GroupStorage> {
         let mut wal = Wal::open(&snapshots.dir.path, snapshots.dir.identity)?;
         // We don't know yet what the other members need.
-        wal.retain(Retention { after: 0, max_bytes: u64::MAX })?;
+        let everything = Keep { after: 0, max_bytes: u64::MAX };
+        wal.retain(Retention { for_all: everything, for_reachable: everything })?;
         Ok(GroupStorage { wal: Arc::new(Mutex::new(wal)), snapshots, snapshot_bytes })
     }
 

@@ -205,13 +205,13 @@ impl SnapshotPolicy {
         }
     }
 
-    /// How much of the compacted log may be of use to another member.
-    pub(crate) fn retained_bytes(&self, is_catching_up: bool) -> u64 {
-        let mut bytes = self.shared.config.catch_up_bytes;
-        if !self.is_durable && !is_catching_up {
-            bytes = bytes.min(self.latest_size.max(bytes / RETAINED_FRACTION));
+    /// How much of the compacted log may be of use to a member that is down.
+    pub(crate) fn bytes_for_absent_members(&self) -> usize {
+        let bytes = self.shared.config.catch_up_bytes;
+        if self.is_durable {
+            return bytes;
         }
-        bytes as u64
+        self.latest_size.clamp(bytes / RETAINED_FRACTION, bytes)
     }
 
     /// The size of a log that is far too long, rounded down to a power of two.

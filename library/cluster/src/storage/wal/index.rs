@@ -43,9 +43,19 @@ struct Sizes {
 }
 
 /// Which compacted entries a log keeps. By default, none.
+///
+/// The log applies this at each compaction, so it must not depend on how far the log was compacted
+/// when it was made. A member that is in no danger now may need the very next entries to go.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Retention {
-    /// Every member has the log up to here.
+    pub(crate) for_all: Keep,
+    /// We keep more for the members that are up, because they are about to fetch it.
+    pub(crate) for_reachable: Keep,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Keep {
+    /// Each of these members has the log up to here.
     pub(crate) after: Index,
     pub(crate) max_bytes: u64,
 }
@@ -53,7 +63,12 @@ pub(crate) struct Retention {
 impl Retention {
     /// We cannot keep less than an extent.
     pub(super) fn has_room(self) -> bool {
-        self.max_bytes >= EXTENT_BYTES
+        self.for_reachable.max_bytes >= EXTENT_BYTES
+    }
+
+    /// Whether to keep the oldest extent, which ends at `end`, among this many compacted bytes.
+    fn keeps(self, end: Index, bytes: u64) -> bool {
+        [self.for_all, self.for_reachable].iter().any(|it| end > it.after && bytes <= it.max_bytes)
     }
 }
 
@@ -90,8 +105,7 @@ impl EntryIndex {
     pub(super) fn trim(&mut self, retention: Retention) {
         while let Some(oldest) = self.extents.front()
             && oldest.entries.end <= self.base.index
-            && (oldest.entries.end <= retention.after
-                || self.compacted_bytes() > retention.max_bytes)
+            && !retention.keeps(oldest.entries.end, self.compacted_bytes())
         {
             self.extents.pop_front();
         }
