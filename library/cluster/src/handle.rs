@@ -147,7 +147,7 @@ impl<S: Store> Handle<S> {
         }
     }
 
-    /// A place in the log that covers all that this replica has returned so far, from writes and
+    /// A position in the log that covers all that this replica has returned so far, from writes and
     /// from reads.
     pub fn bookmark(&self) -> Bookmark {
         let index = self.applied_index();

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 use std::{fmt, io};
 
-/// A place in the log of one group, for [`Handle::read_at`](crate::Handle::read_at). An index alone
+/// A position in the log of one group, for [`Handle::read_at`](crate::Handle::read_at). An index alone
 /// would not do, because a restored group counts its entries from the beginning.
 ///
 /// Later ones are greater, and the default is the beginning of any log. As text, it fits into a

@@ -6,7 +6,7 @@
 //! * `dyn_store`: a store with its type erased, as the rest of the library sees it.
 //! * `config`: the settings of a replica.
 //! * `address`: the addresses of hosts, and the names of groups.
-//! * `pending`, `error`, `bookmark`: the result of a call, and its place in the log.
+//! * `pending`, `error`, `bookmark`: the result of a call, and its position in the log.
 //! * `health`, `progress`: what a replica reports about itself and its snapshots.
 
 pub(crate) mod address;

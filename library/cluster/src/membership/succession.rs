@@ -42,7 +42,8 @@ impl QuorumTracker {
     }
 
     pub(super) fn since(&self) -> Option<u64> {
-        self.streak.as_ref().filter(|_| self.has_leader).map(|streak| streak.since)
+        let streak = self.streak.as_ref()?;
+        self.has_leader.then_some(streak.since)
     }
 
     /// Call this before anything else, because our machine may have been suspended.

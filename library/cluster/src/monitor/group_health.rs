@@ -1,7 +1,7 @@
 //! Only the leader hears from all members. It sums up how they are doing in a [`GroupHealth`]
 //! report, and sends that to each of them, so that an operator can ask any replica.
 
-use super::readiness::{Pace, Standing};
+use super::readiness::{ApplyHistory, ApplyProgress};
 use crate::api::health::{MemberHealth, Phase, Promotion};
 use crate::protocol::meta::Addresses;
 use crate::protocol::nomination::Nominees;
@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 pub(crate) struct HealthTracker {
     /// The latest report.
     pub(crate) group_health: GroupHealth,
-    pace: Pace,
-    standings: BTreeMap<ReplicaID, Standing>,
+    history: ApplyHistory,
+    stores: BTreeMap<ReplicaID, ApplyProgress>,
     /// When each nominee has last got closer to its vote.
     advanced_at: BTreeMap<ReplicaID, Instant>,
     /// We send a report this often even if it has no news.
@@ -29,8 +29,8 @@ impl HealthTracker {
     pub(crate) fn new(interval: Duration, now: Instant) -> HealthTracker {
         HealthTracker {
             group_health: GroupHealth::default(),
-            pace: Pace::default(),
-            standings: BTreeMap::new(),
+            history: ApplyHistory::default(),
+            stores: BTreeMap::new(),
             advanced_at: BTreeMap::new(),
             interval,
             due_at: now + interval,
@@ -52,7 +52,7 @@ impl HealthTracker {
         // A store that does not serve may be skipping the entries.
         let stats = members.iter().filter_map(|id| stats_of(*id));
         let fastest = stats.filter(|it| it.phase == Phase::Serving).map(|it| it.applied).max();
-        self.pace.record(fastest.unwrap_or(status.commit), election_timeout, now);
+        self.history.record(fastest.unwrap_or(status.commit), election_timeout, now);
         let mut group_health = GroupHealth::default();
         for id in members {
             let address = addresses.get(&id).map(ToString::to_string).unwrap_or_default();
@@ -84,12 +84,12 @@ impl HealthTracker {
             phase, applied, progress, release, last_check, files_checked, ..
         }) = stats
         else {
-            self.standings.remove(&id);
+            self.stores.remove(&id);
             let unknown = MemberHealth::unknown(id, address, is_voter);
             return MemberHealth { phase: Phase::Unreachable, stored, ..unknown };
         };
-        let standing = self.standings.entry(id).or_insert(Standing::new(status.commit, now));
-        let keeps_up = standing.update(applied, self.group_health.phase_of(id), &self.pace, now);
+        let store = self.stores.entry(id).or_insert(ApplyProgress::new(status.commit, now));
+        let keeps_up = store.update(applied, self.group_health.phase_of(id), &self.history, now);
         let is_behind = !keeps_up
             || peer.is_some_and(|peer| peer.snapshot_sent_at.is_some() || peer.matched == 0);
         let phase = if is_behind && matches!(phase, Phase::Serving | Phase::Verifying) {

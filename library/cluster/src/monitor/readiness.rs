@@ -26,13 +26,13 @@ const MAX_LAG: u32 = 5;
 
 /// When the fastest store has reached which index, oldest first.
 #[derive(Default)]
-pub(super) struct Pace {
+pub(super) struct ApplyHistory {
     reached: VecDeque<(Instant, Index)>,
     election_timeout: Duration,
 }
 
 /// What the leader remembers of one member's store.
-pub(super) struct Standing {
+pub(super) struct ApplyProgress {
     /// The commit index when we got in touch with it.
     missed: Index,
     applied: Index,
@@ -49,7 +49,7 @@ pub(crate) struct Contact {
     pub(crate) confirmed_at: Instant,
 }
 
-impl Pace {
+impl ApplyHistory {
     pub(super) fn record(&mut self, fastest: Index, election_timeout: Duration, now: Instant) {
         self.election_timeout = election_timeout;
         if self.reached.back().is_none_or(|(_, index)| *index < fastest) {
@@ -67,27 +67,27 @@ impl Pace {
     }
 }
 
-impl Standing {
-    pub(super) fn new(commit: Index, now: Instant) -> Standing {
-        Standing { missed: commit, applied: 0, applied_at: now }
+impl ApplyProgress {
+    pub(super) fn new(commit: Index, now: Instant) -> ApplyProgress {
+        ApplyProgress { missed: commit, applied: 0, applied_at: now }
     }
 
     /// Takes note of how far the store has got, and returns whether it keeps up. `previous` is the
     /// member's phase in the previous report.
     pub(super) fn update(
-        &mut self, applied: Index, previous: Phase, pace: &Pace, now: Instant,
+        &mut self, applied: Index, previous: Phase, history: &ApplyHistory, now: Instant,
     ) -> bool {
         if applied != self.applied {
             self.applied = applied;
             self.applied_at = now;
         }
-        let stands_still = now - self.applied_at > pace.election_timeout * LAG_AT_STANDSTILL;
+        let stands_still = now - self.applied_at > history.election_timeout * LAG_AT_STANDSTILL;
         let allowed = match previous {
             Phase::Serving | Phase::Verifying if stands_still => LAG_AT_STANDSTILL,
             Phase::Serving | Phase::Verifying => MAX_LAG,
             _ => LAG_TO_BECOME_READY,
         };
-        applied >= self.missed && pace.lag(applied, now) <= pace.election_timeout * allowed
+        applied >= self.missed && history.lag(applied, now) <= history.election_timeout * allowed
     }
 }
 
@@ -107,14 +107,14 @@ mod tests {
     fn a_store_whose_lag_comes_and_goes_does_not_flap() {
         let second = Duration::from_secs(1);
         let mut now = Instant::now();
-        let mut pace = Pace::default();
-        let mut standing = Standing::new(0, now);
+        let mut history = ApplyHistory::default();
+        let mut store = ApplyProgress::new(0, now);
         let mut phases = vec![Phase::Unknown];
         let lags = [0, 1, 2, 3, 1, 2, 3, 3, 4, 5, 5, 6, 7, 5, 3, 4, 3, 1, 2, 3];
         for (fastest, lag) in (1..).zip(lags) {
             now += second;
-            pace.record(10 * fastest, second, now);
-            let keeps_up = standing.update(10 * fastest - 9 * lag, phases[fastest - 1], &pace, now);
+            history.record(10 * fastest, second, now);
+            let keeps_up = store.update(10 * fastest - 9 * lag, phases[fastest - 1], &history, now);
             phases.push(if keeps_up { Phase::Serving } else { Phase::Loading });
         }
         phases.dedup();

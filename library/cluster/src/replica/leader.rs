@@ -151,7 +151,7 @@ impl Leader {
         let voters = group_health.members.iter().filter(|it| it.is_voter);
         let working = voters.filter(|it| !matches!(it.phase, Phase::Stuck | Phase::Unreachable));
         let best = working.max_by_key(|it| (it.is_ready(), it.stored)).map(|it| it.id);
-        let last_resort = best.filter(|_| monitor.own.phase == Phase::Stuck);
+        let is_stuck = monitor.own.phase == Phase::Stuck;
         let mut candidates = Vec::new();
         let mut round_trips = BTreeMap::new();
         for member in group_health.members.iter().filter(|it| it.is_voter) {
@@ -162,7 +162,7 @@ impl Leader {
                 round_trips.insert(id, round_trip);
             }
             let is_on_trial = stats.accepted.is_some_and(|it| it.release != stats.release);
-            let will_do = member.is_ready() || last_resort == Some(id);
+            let will_do = member.is_ready() || (is_stuck && best == Some(id));
             if will_do && !(fails_a_follower && is_on_trial && is_ready) {
                 candidates.push(Candidate { id, stats, round_trip });
             }
