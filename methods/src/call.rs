@@ -4,12 +4,12 @@
 //! query runs, or a blocking query is pending, does not count.
 
 use crate::command::{Action, Command, Outcome};
-use crate::context::as_query;
+use crate::context::{as_query, failed_in};
 use crate::error::CallError;
 use crate::header::Header;
 use crate::maintenance::TICK;
 use crate::service::Service;
-use crate::service_store::{ServiceStore, failed_in};
+use crate::service_store::ServiceStore;
 use crate::shared::{Shared, Summary};
 use crate::views;
 use little_raft_cluster::{Bookmark, Error, Handle, Pending, STACK_BYTES};
@@ -56,9 +56,19 @@ pub(crate) struct Node<S: Service> {
 
 /// A read of the user's.
 pub(crate) struct Query<S, R> {
-    /// `None` for a closure, which we cannot hold back until it is enabled.
-    pub(crate) method: Option<&'static str>,
+    pub(crate) source: Source,
     pub(crate) run: Box<QueryFn<S, R>>,
+}
+
+/// What a query comes from, which decides when it may run.
+#[derive(Clone, Copy)]
+pub(crate) enum Source {
+    /// It runs once it is enabled.
+    Method(&'static str),
+    /// It runs once any program is enabled.
+    Closure,
+    /// An operator also needs to see the data that a first migration has failed on.
+    Console,
 }
 
 type QueryFn<S, R> = dyn Fn(&S) -> Poll<Result<R, CallError>> + Send + Sync;
@@ -117,7 +127,7 @@ impl<S: Service> Node<S> {
                 match outcome {
                     Outcome::TooEarly => {}
                     // The stamp before it has made some keys expire.
-                    Outcome::NoRoomForKey if node.shared.summary.lock().has_room_for_keys => {}
+                    Outcome::NoRoomForKey if node.shared.summary.lock().keys.has_room() => {}
                     outcome => {
                         node.wait_for_witnesses(&before, began)
                             .await
@@ -253,6 +263,7 @@ impl<S: Service> Node<S> {
 
     /// Waits until a blocking query should run again. It only fails if the replica stops.
     async fn wait_for_change(&self, changes: u64) -> Result<(), Error> {
+        let _blocked = self.shared.blocked_queries.enter();
         let ran_at = system::now();
         let has_changed = || self.shared.summary.lock().changes != changes;
         let is_due = || has_changed() || system::now() - ran_at >= RERUN_INTERVAL;
@@ -280,10 +291,12 @@ impl<S: Service> Node<S> {
             return Ok(run);
         }
         let has_room = || self.shared.views.lock().try_begin(system::now()).then_some(());
+        let queued = self.shared.queued_queries.enter();
         match self.in_time(*began, self.shared.wait_for(has_room)).await {
             Err(Error::Timeout) => return Err(Error::Busy),
             result => result??,
         }
+        drop(queued);
         let slot = ViewSlot { shared: self.shared.clone() };
         let (sender, receiver) = oneshot::async_channel();
         let (has_view, view_taken) = oneshot::async_channel();
@@ -333,16 +346,17 @@ impl<S, R> Query<S, R> {
         if shared.failure.get().is_some() {
             return stopped;
         }
-        let Some(program) = &header.enabled else { return Run::StateIsNew };
-        if let Some(method) = self.method.filter(|method| !program.queries.contains(*method)) {
-            return Run::Over(Err(CallError::not_enabled(method)));
-        }
+        let name = match (self.source, &header.enabled) {
+            (Source::Console, _) => "sql",
+            (_, None) => return Run::StateIsNew,
+            (Source::Closure, _) => "read",
+            (Source::Method(method), Some(program)) if program.queries.contains(method) => method,
+            (Source::Method(method), _) => return Run::Over(Err(CallError::not_enabled(method))),
+        };
         let (result, signs) = as_query(must_yield, || header.context().run(|| (self.run)(state)));
         match result {
             Err(failure) => {
-                let _ = shared
-                    .failure
-                    .set(failed_in(self.method.unwrap_or("read"), failure).to_string());
+                let _ = shared.failure.set(failed_in(name, failure).to_string());
                 stopped
             }
             _ if signs.has_asked_for_time && header.time < min_time => Run::TimeIsOld,

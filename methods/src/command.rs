@@ -28,6 +28,8 @@ pub(crate) enum Action<'a> {
     ResetTime(Stamp),
     /// A step of an upgrade. `after` is the header's number of steps that its author has seen.
     Upgrade { after: u64, step: Step },
+    /// An operator's statement, for the state's console.
+    Statement(&'a str),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

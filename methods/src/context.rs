@@ -4,7 +4,8 @@
 //! node. It can also tell the node that the machine has failed, or that a query is slow. All of
 //! this goes through thread-locals, so that methods keep their ordinary signatures.
 
-use little_raft_cluster::Term;
+use little_raft_cluster::{StoreError, Term};
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, Location, catch_unwind, resume_unwind};
@@ -34,6 +35,20 @@ pub(crate) struct Context {
 
 /// The error that a method has given to [`OrStop::or_stop`].
 pub(crate) struct MachineFailure(pub(crate) String);
+
+pub(crate) fn failed_in(method: &str, MachineFailure(error): MachineFailure) -> StoreError {
+    format!(
+        "this machine has failed in `{method}`: {error}. Nothing is lost: remove the cause, and \
+         restart this node"
+    )
+    .into()
+}
+
+pub(crate) fn describe_panic(panic: &(dyn Any + Send)) -> String {
+    let owned = panic.downcast_ref::<String>().map(String::as_str);
+    let message = owned.or_else(|| panic.downcast_ref().copied());
+    format!("it panicked: {}", message.unwrap_or("see the log"))
+}
 
 impl Context {
     /// Runs code of the user's. The inner error is its panic.

@@ -18,6 +18,8 @@ pub(crate) struct Header {
     pub(crate) time: u64,
     /// How often an operator has set that time back.
     pub(crate) era: u64,
+    /// By how much in all.
+    pub(crate) set_back_by: u64,
     /// The term of the latest stamp, unless its leader did not know the time.
     pub(crate) stamped_in: Option<Term>,
     /// What `term()` returns, which is the term of the latest command.
@@ -29,6 +31,8 @@ pub(crate) struct Header {
     /// explains why we count them.
     pub(crate) commands: u64,
     pub(crate) firings: Arc<BTreeMap<String, u64>>,
+    /// The timers that are overdue, by their names.
+    pub(crate) timer_failures: Arc<BTreeMap<String, TimerFailure>>,
     /// The cluster version, which says what the data means.
     pub(crate) version: u32,
     /// That of the [`Program`] that was last enabled, even if that was before a restore.
@@ -66,16 +70,25 @@ pub(crate) struct Trial {
     pub(crate) term: Term,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TimerFailure {
+    pub(crate) since: u64,
+    pub(crate) retry_at: u64,
+    pub(crate) error: String,
+}
+
 impl Header {
     pub(crate) fn new(version: u32) -> Header {
         Header {
             time: 0,
             era: 0,
+            set_back_by: 0,
             stamped_in: None,
             term: 0,
             checksum_of_backup: 0,
             commands: 0,
             firings: Arc::default(),
+            timer_failures: Arc::default(),
             version,
             checksum: None,
             enabled: None,
@@ -90,6 +103,7 @@ impl Header {
     pub(crate) fn restored(&self, checksum_of_backup: u32) -> Header {
         Header {
             time: self.time,
+            set_back_by: self.set_back_by,
             checksum_of_backup,
             checksum: self.checksum,
             ..Header::new(self.version)
@@ -101,6 +115,12 @@ impl Header {
         let mut hasher = FnvHasher::default();
         hasher.write(&encode(&(self.version, self.checksum_of_backup, &self.firings)));
         hasher.finish()
+    }
+
+    /// The time by which idempotency keys expire. A reset does not set it back, so they keep their
+    /// remaining lifetime.
+    pub(crate) fn monotonic_time(&self) -> u64 {
+        self.time.saturating_add(self.set_back_by)
     }
 
     pub(crate) fn firings_of(&self, timer: &str) -> u64 {

@@ -3,13 +3,22 @@
 //! The library applies a command at most once. But a caller that gets no answer repeats its
 //! request, perhaps at another node, and that is a new command. So the caller can attach a key, and
 //! the replicated state remembers what the first call with that key returned until the key expires.
+//!
+//! Keys live in memory, up to a limit. But if the state has a [`KeyTable`], each checkpoint moves
+//! them there. All times here are the header's monotonic ones.
 
+use crate::header::encode;
+use crate::state::KeyTable;
+use little_raft_cluster::StoreResult;
 use little_raft_cluster::store::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A rough estimate of the memory that a key takes on top of its text and its result, in bytes.
 const OVERHEAD: usize = 300;
+/// A checkpoint deletes at most this many more keys than it adds. After a long outage, millions may
+/// have expired, and the writes must not wait for them all.
+const EXTRA_DELETIONS: u64 = 2000;
 
 /// A key as it travels with its call.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -33,9 +42,11 @@ pub(crate) struct Keys {
     expiries: BTreeSet<(u64, Bytes)>,
     /// A rough estimate of the memory that all of this takes.
     bytes: usize,
-    /// For a durable state, the names that have been added, changed or removed since its last
-    /// checkpoint.
+    /// For a durable state without a table, the names that have been added or removed since its
+    /// last checkpoint.
     changed: Option<BTreeSet<Bytes>>,
+    /// How many more are in the state's table, if it has one.
+    in_table: Option<u64>,
 }
 
 /// What we remember about the first call with a key.
@@ -44,7 +55,6 @@ pub(crate) struct FirstCall {
     /// A digest of its arguments.
     pub(crate) arguments: u64,
     pub(crate) ending: Ending,
-    /// In microseconds since 1970.
     expires_at: u64,
 }
 
@@ -68,13 +78,37 @@ fn size(name: &Bytes, first: &FirstCall) -> usize {
 }
 
 impl Keys {
-    pub(crate) fn get(&self, method: &str, key: &Key<'_>) -> Option<&FirstCall> {
-        self.first_calls.get(&name(method, key))
+    /// A key that has expired may still be in one node's table, and gone from another's.
+    pub(crate) fn get(
+        &self, method: &str, key: &Key<'_>, table: Option<&dyn KeyTable>, now: u64,
+    ) -> StoreResult<Option<FirstCall>> {
+        let name = name(method, key);
+        let mut first = self.first_calls.get(&name).cloned();
+        if let (None, Some(table)) = (&first, table) {
+            first = table.get(&name)?.map(|value| postcard::from_bytes(&value)).transpose()?;
+        }
+        Ok(first.filter(|first| first.expires_at > now))
+    }
+
+    /// From now on, the keys only wait here until [`move_to`](Self::move_to) is called.
+    pub(crate) fn attach(&mut self, table: &dyn KeyTable) -> StoreResult<()> {
+        self.in_table = Some(table.count()?);
+        Ok(())
+    }
+
+    pub(crate) fn move_to(&mut self, table: &dyn KeyTable, now: u64) -> StoreResult<()> {
+        let deleted = table.delete_expired(now, self.first_calls.len() as u64 + EXTRA_DELETIONS)?;
+        let mut count = self.in_table.unwrap_or_default().saturating_sub(deleted);
+        for (name, first) in &self.first_calls {
+            count += u64::from(table.insert(name, first.expires_at, &encode(first))?);
+        }
+        *self = Keys { in_table: Some(count), ..Keys::default() };
+        Ok(())
     }
 
     /// Remembers the outcome of the first call with a key.
     pub(crate) fn remember(&mut self, method: &str, key: &Key<'_>, ending: Ending, now: u64) {
-        let expires_at = now.saturating_add(key.lifetime);
+        let expires_at = now.saturating_add(key.lifetime.max(1));
         self.insert(name(method, key), FirstCall { arguments: key.arguments, ending, expires_at });
     }
 
@@ -100,19 +134,6 @@ impl Keys {
         }
     }
 
-    /// Adjusts for the cluster time being set back by `step`, so that each key keeps its remaining
-    /// lifetime.
-    pub(crate) fn set_time_back(&mut self, step: u64) {
-        self.expiries.clear();
-        for (name, first) in &mut self.first_calls {
-            first.expires_at = first.expires_at.saturating_sub(step);
-            self.expiries.insert((first.expires_at, name.clone()));
-        }
-        if let Some(changed) = &mut self.changed {
-            changed.extend(self.first_calls.keys().cloned());
-        }
-    }
-
     /// From now on, [`take_changes`](Self::take_changes) works.
     pub(crate) fn track_changes(&mut self) {
         self.changed = Some(BTreeSet::new());
@@ -128,8 +149,34 @@ impl Keys {
         self.first_calls.iter()
     }
 
+    pub(crate) fn first_expiry(&self) -> Option<u64> {
+        self.expiries.first().map(|(expires_at, _)| *expires_at)
+    }
+
+    pub(crate) fn usage(&self, max_bytes: usize) -> KeyUsage {
+        KeyUsage {
+            count: self.in_table.unwrap_or_default() + self.first_calls.len() as u64,
+            bytes: self.bytes,
+            max_bytes: self.in_table.is_none().then_some(max_bytes),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct KeyUsage {
+    pub(crate) count: u64,
     /// A rough estimate of the memory that the keys and their results take.
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+    pub(crate) bytes: usize,
+    /// `None` if they are in a table, so that only the disk limits them.
+    pub(crate) max_bytes: Option<usize>,
+}
+
+impl KeyUsage {
+    pub(crate) fn has_room(self) -> bool {
+        self.max_bytes.is_none_or(|max_bytes| self.bytes < max_bytes)
+    }
+
+    pub(crate) fn is_half_full(self) -> bool {
+        self.max_bytes.is_some_and(|max_bytes| self.bytes > max_bytes / 2)
     }
 }

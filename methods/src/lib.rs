@@ -10,10 +10,11 @@
 // This package only uses the documented API of the library. Time, threads and locks come from
 // `little_raft_system`, so that the simulator can replace them. Read the modules in this order:
 //
-// 1. `context`, `state`, `service` and `error` are what a user's methods see and provide.
+// 1. `context`, `state`, `service`, `console` and `error` are what a user's methods see and provide.
 // 2. `header`, `keys`, `records` and `command` are what we add to the state and to the log.
 // 3. `timers`, `migration`, `clock`, `upgrade` and `views` make decisions, and do no I/O.
-// 4. `service_store` is the `Store`. `state_dir` has its files, and `shared` its status.
+// 4. `service_store` is the `Store`. `state_dir` has its files, and `shared` its status, which
+//    `health` explains to an operator.
 // 5. `maintenance` is the thread that publishes notes, and submits what the cluster does by itself.
 // 6. `replicated` starts all that, and `call` carries out the user's calls.
 // 7. `offline`, `cli` and `check` are tools.
@@ -28,6 +29,7 @@ mod command;
 mod context;
 mod error;
 mod header;
+mod health;
 mod keys;
 mod maintenance;
 mod migration;
@@ -47,6 +49,7 @@ mod witnesses;
 pub mod check;
 #[cfg(all(feature = "cli", unix))]
 pub mod cli;
+pub mod console;
 pub mod offline;
 
 pub use call::{Call, Consistency};
@@ -57,7 +60,7 @@ pub use little_raft_methods_macros::replicated;
 pub use replicated::Replicated;
 pub use service::Service;
 pub use service_store::ServiceStore;
-pub use state::{Digest, Durable, Records, WriteSnapshot};
+pub use state::{Digest, Durable, KeyTable, Records, WriteSnapshot};
 
 /// Lets you test your methods on a plain value, by setting what they would get from the cluster.
 pub mod testing {
@@ -73,6 +76,6 @@ pub mod macros {
     pub use crate::replicated::Caller;
     pub use crate::service::{Methods, Migrate, NoResult, Reply, decode};
     pub use crate::state::{InMemory, OnDisk};
-    pub use crate::timers::timer;
+    pub use crate::timers::{DueTime, TimerResult};
     pub use serde_bytes::ByteBuf;
 }

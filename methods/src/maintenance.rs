@@ -6,6 +6,7 @@ use crate::clock::TOLERANCE;
 use crate::command::{Action, Command, Outcome, Stamp};
 use crate::context::microseconds;
 use crate::header::{Header, Program, encode};
+use crate::health;
 use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::shared::Shared;
@@ -60,6 +61,8 @@ pub(crate) struct Maintenance<S: Service> {
     snapshot: Option<SnapshotRequest>,
     /// The summary's number of `enables` that our latest snapshot covers.
     saved_enables: u64,
+    /// The store's current warnings.
+    logged: Vec<String>,
 }
 
 struct SnapshotRequest {
@@ -98,6 +101,7 @@ impl<S: Service> Maintenance<S> {
             step: None,
             snapshot: None,
             saved_enables: 0,
+            logged: Vec::new(),
         }
     }
 
@@ -158,7 +162,7 @@ impl<S: Service> Maintenance<S> {
         let is_leader = status.leader == Some(self.handle.id());
         // The store can only tell the library that it is outdated when it gets a command.
         let is_outdated = self.shared.testimony.lock().objection(&header, S::TIMERS).is_some();
-        if is_outdated || (is_leader && self.is_timer_due(now)) {
+        if is_outdated || (is_leader && self.is_tick_due(now)) {
             submit_unless_pending(&self.handle, &mut self.tick, &Action::Tick);
         }
         if header.running() != Some(&self.program) {
@@ -244,23 +248,25 @@ impl<S: Service> Maintenance<S> {
         members
     }
 
-    fn is_timer_due(&self, now: Instant) -> bool {
-        let due = self.shared.summary.lock().next_timer;
+    fn is_tick_due(&self, now: Instant) -> bool {
+        let due = self.shared.summary.lock().next_tick;
         let stamp = self.shared.clock.lock().stamp(now);
         due.zip(stamp).is_some_and(|(due, stamp)| due <= stamp.time)
     }
 
+    fn log_new_warnings(&mut self) {
+        let warnings = health::warnings(&self.shared.summary.lock(), &self.program);
+        for warning in warnings.iter().filter(|warning| !self.logged.contains(warning)) {
+            log::warn!("{} {warning}", self.handle.address());
+        }
+        self.logged = warnings;
+    }
+
     /// The library logs each text once in a while, so these must not have figures that keep
     /// changing.
-    fn warn(&self, header: &Header, notes: &BTreeMap<ReplicaID, Note>, quorum: Option<u64>) {
+    fn warn(&mut self, header: &Header, notes: &BTreeMap<ReplicaID, Note>, quorum: Option<u64>) {
         let version = header.version;
-        if let Some(error) = &header.migration_error
-            && version < S::VERSION
-        {
-            self.handle.warn(&format!(
-                "stays at version {version}, because {error}. Once the cause is gone, run `migrate`"
-            ));
-        }
+        self.log_new_warnings();
         if self.shared.clock.lock().lead() > LARGE_LEAD {
             self.handle.warn(
                 "has a cluster time that is more than a minute ahead of the clocks: if those are \

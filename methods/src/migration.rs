@@ -1,7 +1,7 @@
 //! Runs the user's migration, either for real or as a trial. `upgrade.rs` explains why we need
 //! both.
 
-use crate::context::{at_version, migrating_to, take_failure};
+use crate::context::{at_version, describe_panic, migrating_to, take_failure};
 use crate::service::Service;
 use crate::state::Kind;
 use little_raft_cluster::StoreResult;
@@ -25,11 +25,7 @@ pub(crate) fn migrate<S: Service>(state: &mut S, versions: RangeInclusive<u32>) 
             (Some(failure), _) => failure,
             (None, Ok(Ok(()))) => continue,
             (None, Ok(Err(error))) => error.to_string(),
-            (None, Err(panic)) => {
-                let owned = panic.downcast_ref::<String>().map(String::as_str);
-                let message = owned.or_else(|| panic.downcast_ref().copied());
-                format!("it panicked: {}", message.unwrap_or("see the log"))
-            }
+            (None, Err(panic)) => describe_panic(&*panic),
         };
         return Err(format!("the migration to version {version} failed: {error}"));
     }

@@ -1,13 +1,17 @@
 //! What a program holds of its node.
 
-use crate::call::{Call, Consistency, Node, Query};
+use crate::call::{Call, Consistency, Node, Query, Source};
 use crate::clock::TOLERANCE;
 use crate::command::{Action, Command, Outcome, Step};
+use crate::console::Table;
 use crate::error::CallError;
+use crate::header::Program;
+use crate::health;
 use crate::keys::Key;
 use crate::maintenance::Maintenance;
 use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
+use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
 use little_raft_cluster::{Config, Error, Handle, Host, Term};
 use little_raft_codec::{decode, digest_exactly, encode_command};
@@ -22,7 +26,7 @@ use std::task::Poll;
 use std::time::Duration;
 use std::{fmt, io};
 
-/// A key is kept in memory, and often comes from a stranger. This is plenty for any ID.
+/// A key is stored, and often comes from a stranger. This is plenty for any ID.
 const MAX_KEY_BYTES: usize = 256;
 
 /// A running replica of a `#[replicated]` state. See the front page for an example.
@@ -70,6 +74,9 @@ impl<S: Service> Replicated<S> {
         let wall_clock = store.wall_clock;
         let call_timeout = config.call_timeout;
         let handle = start(config, store)?.into();
+        let for_health = shared.clone();
+        let program = Program::of::<S>();
+        handle.amend_health(move |health| health::amend(health, &for_health, &program));
         let maintenance = Maintenance::new(handle.clone(), shared.clone(), wall_clock);
         let maintenance = thread::spawn("maintenance", || maintenance.run())?;
         let node = Arc::new(Node { handle, shared, call_timeout });
@@ -88,7 +95,8 @@ impl<S: Service> Replicated<S> {
         Caller { replica: self.clone(), key: None, consistency: Consistency::default() }.into()
     }
 
-    /// The library's handle, for members, backups and health. Leave its notes and its stamps to us.
+    /// The library's handle, for members, backups and health. Leave its notes, its stamps and
+    /// `amend_health` to us.
     pub fn handle(&self) -> &Handle<ServiceStore<S>> {
         &self.node().handle
     }
@@ -108,7 +116,39 @@ impl<S: Service> Replicated<S> {
     ) -> Call<R> {
         let run =
             move |state: &S| find(state).map_or(Poll::Pending, |found| Poll::Ready(Ok(found)));
-        self.node().read(consistency, Query { method: None, run: Box::new(run) })
+        self.node().read(consistency, Query { source: Source::Closure, run: Box::new(run) })
+    }
+
+    /// Runs an operator's query as a linearizable read, which is what the command `sql` does.
+    ///
+    /// # Errors
+    /// [`CallError::Invalid`] if the query fails or would write, or if the state has no
+    /// [console](crate::Durable::CONSOLE).
+    pub fn query(&self, statement: &str) -> Call<Table> {
+        let Some(console) = S::Kind::CONSOLE else { return no_console() };
+        let statement = statement.to_string();
+        let run = move |state: &S| {
+            Poll::Ready((console.query)(state, &statement).map_err(CallError::Invalid))
+        };
+        let query = Query { source: Source::Console, run: Box::new(run) };
+        self.node().read(Consistency::Linearizable, query)
+    }
+
+    /// Like [`query`](Self::query), but every node runs the statement, under the rules for a method
+    /// with `&mut self`. This is `sql --write`. Never pass it text from your own users.
+    pub fn execute(&self, statement: &str) -> Call<Table> {
+        if S::Kind::CONSOLE.is_none() {
+            return no_console();
+        }
+        let command = Command::new(&Action::Statement(statement));
+        let write = self.node().write(move || command.clone());
+        Call::new(async move {
+            match write.await? {
+                Outcome::Returned(table) => Ok(downcast(table)),
+                Outcome::Failed(error) => Err(error),
+                _ => unreachable!("a statement has no key, and this is its last attempt"),
+            }
+        })
     }
 
     /// If this node believes that it leads, the [`term`](crate::term) that its writes would see.
@@ -260,9 +300,7 @@ impl<S: Service> Caller<S> {
                     .map_err(|reason| CallError::Unreadable(reason.to_string())),
                 Outcome::Failed(error) => Err(error),
                 Outcome::NoRoomForKey => Err(CallError::NotDone(
-                    "there is no room for more idempotency keys: keep them for a shorter time, or \
-                     raise `max_key_bytes`"
-                        .into(),
+                    "there is no room for more idempotency keys: see `status` at this node".into(),
                 )),
                 Outcome::Applied | Outcome::TooEarly => {
                     unreachable!("this is a call's last attempt")
@@ -288,7 +326,7 @@ impl<S: Service> Caller<S> {
                 text,
                 lifetime: lifetime.as_micros().try_into().unwrap_or(u64::MAX),
                 arguments: digest,
-                must_be_known: !shared.summary.lock().has_room_for_keys,
+                must_be_known: !shared.summary.lock().keys.has_room(),
             });
             Command::new(&Action::Call { method, arguments: &arguments, key })
         }))
@@ -309,7 +347,7 @@ impl<S: Service> Caller<S> {
             Err(NoResult::NotYet) => Poll::Pending,
             Err(error) => Poll::Ready(Err(CallError::Invalid(format!("`{method}`: {error:?}")))),
         };
-        let query = Query { method: Some(method), run: Box::new(run) };
+        let query = Query { source: Source::Method(method), run: Box::new(run) };
         self.replica.node().read(self.consistency, query)
     }
 }
@@ -318,6 +356,10 @@ impl<S: Service> Clone for Caller<S> {
     fn clone(&self) -> Self {
         Caller { replica: self.replica.clone(), key: self.key.clone(), ..*self }
     }
+}
+
+fn no_console() -> Call<Table> {
+    Call::new(async { Err(CallError::Invalid("this program's state is no SQL database".into())) })
 }
 
 fn encode_arguments<A: Serialize + DeserializeOwned>(

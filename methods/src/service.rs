@@ -6,7 +6,6 @@ use little_raft_cluster::store::CodecError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::any::Any;
-use std::sync::LazyLock;
 use std::time::SystemTime;
 
 /// A state with `#[replicated]` methods. Use this as a bound in code that works with any such
@@ -69,14 +68,17 @@ pub trait Service: Sized + Send + 'static {
     #[doc(hidden)]
     fn query(&self, method: &str, arguments: &[u8]) -> Result<Box<dyn Reply>, NoResult>;
 
-    /// Returns when the next timer is due, and the name of the method that the cluster should call
-    /// then. That method must be one of [`COMMANDS`](Self::COMMANDS), and take no arguments. Every
-    /// node calls this for every log entry, so it should be fast.
-    ///
-    /// Skip the methods for which `is_enabled` is false, because some nodes don't have them yet.
+    /// When one of the [`TIMERS`](Self::TIMERS) is due. Every node calls this after every command,
+    /// so it should be fast.
     #[doc(hidden)]
-    fn next_timer(&self, _is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
-        None
+    fn due_time(&self, _timer: &str) -> Result<Option<SystemTime>, String> {
+        Ok(None)
+    }
+
+    /// Calls one of the [`TIMERS`](Self::TIMERS).
+    #[doc(hidden)]
+    fn call_timer(&mut self, _timer: &str) -> Result<(), String> {
+        Ok(())
     }
 
     /// Lists all methods with their types. Tests need this to call them with random arguments.
@@ -138,11 +140,4 @@ pub fn decode<A: Serialize + DeserializeOwned>(
     arguments: &[u8], unchecked: &[&str],
 ) -> Result<A, NoResult> {
     little_raft_codec::decode(arguments, unchecked).map_err(NoResult::Arguments)
-}
-
-/// The arguments of a timer.
-pub(crate) fn no_arguments() -> &'static [u8] {
-    static UNIT: LazyLock<Vec<u8>> =
-        LazyLock::new(|| little_raft_codec::encode(&()).expect("any format can hold `()`"));
-    &UNIT
 }

@@ -3,6 +3,7 @@
 
 use crate::clock::Clock;
 use crate::header::Header;
+use crate::keys::KeyUsage;
 use crate::migration::Verdict;
 use crate::views::Views;
 use crate::witnesses::Testimony;
@@ -10,7 +11,8 @@ use event_listener::Event;
 use little_raft_cluster::Error;
 use little_raft_system as system;
 use little_raft_system::sync::{Condvar, Mutex};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 pub(crate) struct Shared {
     /// It is random, and tells this machine from all others, including those before a restart.
@@ -18,6 +20,11 @@ pub(crate) struct Shared {
     pub(crate) summary: Mutex<Summary>,
     /// The verdict of our latest trial, with the header's number of steps during it.
     pub(crate) verdict: Mutex<Option<(u64, Verdict)>>,
+    /// Set while this node runs a migration, on trial or for real.
+    pub(crate) migrating_since: Mutex<Option<Instant>>,
+    /// How many queries wait for the state to change, and how many for a view.
+    pub(crate) blocked_queries: Count,
+    pub(crate) queued_queries: Count,
     pub(crate) clock: Mutex<Clock>,
     pub(crate) views: Mutex<Views>,
     /// What the notes of all nodes have said about their timers.
@@ -38,23 +45,43 @@ pub(crate) struct Shared {
 #[derive(Clone)]
 pub(crate) struct Summary {
     pub(crate) header: Header,
-    /// When the next timer is due, in microseconds since 1970.
-    pub(crate) next_timer: Option<u64>,
-    pub(crate) has_room_for_keys: bool,
+    /// When the store needs another entry, usually for a timer, in microseconds since 1970.
+    pub(crate) next_tick: Option<u64>,
+    pub(crate) keys: KeyUsage,
     /// It grows whenever the user's state may have changed.
     pub(crate) changes: u64,
     /// How many programs this store has enabled since it was opened, which includes a replay.
     pub(crate) enables: u64,
 }
 
+/// Counts the calls that are in some state, even if they are dropped there.
+#[derive(Default)]
+pub(crate) struct Count {
+    token: Arc<()>,
+}
+
+impl Count {
+    /// Counts one more for as long as the result lives.
+    pub(crate) fn enter(&self) -> Arc<()> {
+        self.token.clone()
+    }
+
+    pub(crate) fn get(&self) -> usize {
+        Arc::strong_count(&self.token) - 1
+    }
+}
+
 impl Shared {
     pub(crate) fn new(header: Header) -> Shared {
         let summary =
-            Summary { header, next_timer: None, has_room_for_keys: true, changes: 0, enables: 0 };
+            Summary { header, next_tick: None, keys: KeyUsage::default(), changes: 0, enables: 0 };
         Shared {
             incarnation: system::random(),
             summary: Mutex::new(summary),
             verdict: Mutex::default(),
+            migrating_since: Mutex::default(),
+            blocked_queries: Count::default(),
+            queued_queries: Count::default(),
             clock: Mutex::default(),
             views: Mutex::default(),
             testimony: Mutex::default(),

@@ -1,5 +1,6 @@
 //! The two kinds of state: one that lives in memory, and one that stores its own data on disk.
 
+use crate::console::Console;
 use fnv::FnvHasher;
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::store::{Scan, outdated};
@@ -43,6 +44,9 @@ pub trait Durable: Sized + Send + 'static {
     /// A node runs it on a [`view`](Self::view), and `check` on the state itself.
     const DIGEST: Option<Digest<Self>> = None;
 
+    /// Implements the command `sql`.
+    const CONSOLE: Option<Console<Self>> = None;
+
     /// Opens the state in a directory that it has to itself. If the directory is empty, create a
     /// new state.
     fn open(dir: &Path) -> StoreResult<Self>;
@@ -60,6 +64,11 @@ pub trait Durable: Sized + Send + 'static {
     /// checkpoint. The returned function streams the view, without the node's records, while the
     /// state keeps changing.
     fn snapshot(&self) -> StoreResult<WriteSnapshot>;
+
+    /// Without a table for the idempotency keys, they are among the records, and also in memory.
+    fn key_table(&self) -> Option<&dyn KeyTable> {
+        None
+    }
 
     /// As for [`Store::files`](little_raft_cluster::Store::files).
     fn files(&self) -> Vec<PathBuf> {
@@ -111,6 +120,26 @@ pub trait Durable: Sized + Send + 'static {
     }
 }
 
+/// Where a [`Durable`] state keeps idempotency keys that need not fit into memory.
+///
+/// The node changes it right before a checkpoint, which must make that durable along with the rest.
+/// Unlike the records, it has to be in the state's snapshots. It differs a little between nodes, so
+/// you need a [`DIGEST`](Durable::DIGEST) that leaves it out. Any error stops this node.
+#[allow(clippy::missing_errors_doc)]
+pub trait KeyTable {
+    /// The value of a key, even if that has expired.
+    fn get(&self, name: &[u8]) -> StoreResult<Option<Vec<u8>>>;
+
+    /// Adds or replaces a key, and returns whether it is new. Times are in microseconds.
+    fn insert(&self, name: &[u8], expires_at: u64, value: &[u8]) -> StoreResult<bool>;
+
+    /// Deletes up to `limit` keys that expire at `now` or earlier, and returns how many.
+    fn delete_expired(&self, now: u64, limit: u64) -> StoreResult<u64>;
+
+    /// The number of keys. The node asks once after it has opened or restored the state.
+    fn count(&self) -> StoreResult<u64>;
+}
+
 const NO_PLAIN_FILES: &str = "the state of this program has no file format other than its backups";
 
 /// What we need from either kind of state. See [`Durable`] for most of these. A state in memory has
@@ -122,6 +151,7 @@ const NO_PLAIN_FILES: &str = "the state of this program has no file format other
 )]
 pub trait Kind<S> {
     const IS_DURABLE: bool;
+    const CONSOLE: Option<Console<S>> = None;
 
     fn open(dir: &Path) -> StoreResult<S>;
 
@@ -152,6 +182,10 @@ pub trait Kind<S> {
     #[cfg(feature = "check")]
     fn describe(_state: &S) -> String {
         String::new()
+    }
+
+    fn key_table(_state: &S) -> Option<&dyn KeyTable> {
+        None
     }
 
     fn records(_state: &S) -> StoreResult<Records> {
@@ -225,6 +259,7 @@ pub struct OnDisk;
 
 impl<S: Durable> Kind<S> for OnDisk {
     const IS_DURABLE: bool = true;
+    const CONSOLE: Option<Console<S>> = S::CONSOLE;
 
     fn open(dir: &Path) -> StoreResult<S> {
         S::open(dir)
@@ -267,6 +302,10 @@ impl<S: Durable> Kind<S> for OnDisk {
             write(&mut to)?;
             Ok(header ^ to.hasher.finish())
         }))
+    }
+
+    fn key_table(state: &S) -> Option<&dyn KeyTable> {
+        state.key_table()
     }
 
     fn records(state: &S) -> StoreResult<Records> {

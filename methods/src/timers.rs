@@ -4,39 +4,207 @@
 //! clocks. Before an entry, and again after each of its commands, every node fires the timers that
 //! are due at that entry's time. If there is nothing else to write, the leader appends an empty
 //! entry when the next timer is due.
+//!
+//! A timer that fails usually stays due. If we called it again at once, it would keep the others
+//! from their turn, and the leader would append entries without end. So it backs off. That decides
+//! when it fires next, which makes it a part of the replicated [`Header`].
 
-use crate::context::now;
-use crate::service::{Service, no_arguments};
+use crate::context::{describe_panic, failed_in, microseconds, now};
+use crate::header::{Header, TimerFailure};
+use crate::service::Service;
+use little_raft_cluster::StoreResult;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::SystemTime;
 
-/// The most timer calls that we make in a row. The value is arbitrary. Without a limit, a
+/// The most calls of one timer that we make in a row. The value is arbitrary. Without a limit, a
 /// timer that stays due would hang every node.
 const MAX_CALLS: usize = 100;
+/// A timer waits for as long as it has been failing, but within these bounds, in microseconds. The
+/// upper one is how long an operator has to wait after a repair.
+const MIN_BACKOFF: u64 = 1_000_000;
+const MAX_BACKOFF: u64 = 10_000_000;
+/// An error may quote any amount of data, and we write it at every checkpoint.
+const MAX_ERROR_CHARS: usize = 500;
 
-/// Pairs a timer's due time, if it has one, with the name of the method to call.
-pub fn timer(
-    time: Option<impl Into<SystemTime>>, method: &'static str,
-) -> Option<(SystemTime, &'static str)> {
-    Some((time?.into(), method))
+/// What the method in `#[call_at(…)]` may return.
+#[diagnostic::on_unimplemented(note = "return an `Option<SystemTime>`, or a `Result` of that")]
+pub trait DueTime {
+    /// Converts the time, and describes the error.
+    fn into_result(self) -> Result<Option<SystemTime>, String>;
 }
 
-/// Calls timer methods for as long as one is due. If one is still due after [`MAX_CALLS`] calls,
-/// returns its name.
-pub(crate) fn call_due<T, E>(
-    target: &mut T, due: impl Fn(&mut T) -> Result<Option<&'static str>, E>,
-    mut call: impl FnMut(&mut T, &'static str) -> Result<(), E>,
-) -> Result<Option<&'static str>, E> {
-    for _ in 0..MAX_CALLS {
-        let Some(method) = due(target)? else { return Ok(None) };
-        call(target, method)?;
+impl<T: Into<SystemTime>> DueTime for Option<T> {
+    fn into_result(self) -> Result<Option<SystemTime>, String> {
+        Ok(self.map(Into::into))
     }
-    due(target)
+}
+
+impl<T: Into<SystemTime>, E: Debug> DueTime for Result<Option<T>, E> {
+    fn into_result(self) -> Result<Option<SystemTime>, String> {
+        self.map_err(|error| format!("{error:?}"))?.into_result()
+    }
+}
+
+/// What a timer may return.
+#[diagnostic::on_unimplemented(note = "a timer has no caller: return nothing, or a `Result`")]
+pub trait TimerResult {
+    /// Describes the error.
+    fn into_result(self) -> Result<(), String>;
+}
+
+impl TimerResult for () {
+    fn into_result(self) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+impl<T, E: Debug> TimerResult for Result<T, E> {
+    fn into_result(self) -> Result<(), String> {
+        self.map(drop).map_err(|error| format!("{error:?}"))
+    }
+}
+
+/// Fires the timers at one point of the log. Its methods only fail if the machine does.
+pub(crate) struct Timers<'a, S> {
+    state: &'a mut S,
+    header: &'a mut Header,
+    calls: BTreeMap<&'static str, Calls>,
+}
+
+/// The calls of one timer at that point.
+struct Calls {
+    count: usize,
+    /// When the first and the latest of them were due.
+    first_due: u64,
+    latest_due: u64,
+    /// That of the latest one.
+    error: Option<String>,
+}
+
+/// What a timer needs. The times are in microseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Next {
+    /// It has been due since then.
+    Fire(u64),
+    /// It needs another entry then.
+    Wait(u64),
+}
+
+impl<'a, S: Service> Timers<'a, S> {
+    pub(crate) fn new(state: &'a mut S, header: &'a mut Header) -> Self {
+        Timers { state, header, calls: BTreeMap::new() }
+    }
+
+    /// Fires those that are due, the earliest first, and returns when the next one is.
+    pub(crate) fn fire_due(&mut self) -> StoreResult<Option<u64>> {
+        loop {
+            match self.earliest()? {
+                Some((Next::Fire(due), timer)) => self.fire(timer, due)?,
+                Some((Next::Wait(time), _)) => return Ok(Some(time)),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// When the next one is due. This fires none, but may record a failure in the header.
+    pub(crate) fn next_time(&mut self) -> StoreResult<Option<u64>> {
+        Ok(self.earliest()?.map(|(Next::Fire(time) | Next::Wait(time), _)| time))
+    }
+
+    pub(crate) fn has_fired(&self) -> bool {
+        !self.calls.is_empty()
+    }
+
+    fn earliest(&mut self) -> StoreResult<Option<(Next, &'static str)>> {
+        let mut earliest = None;
+        for &timer in S::TIMERS {
+            if self.header.running().is_some_and(|program| program.timers.contains(timer))
+                && let Some(next) = self.poll(timer)?
+                && earliest.is_none_or(|earliest| (next, timer) < earliest)
+            {
+                earliest = Some((next, timer));
+            }
+        }
+        Ok(earliest)
+    }
+
+    fn poll(&mut self, timer: &'static str) -> StoreResult<Option<Next>> {
+        let now = self.header.time;
+        let retry_at = self.header.timer_failures.get(timer).map(|failure| failure.retry_at);
+        if retry_at > Some(now) {
+            return Ok(retry_at.map(Next::Wait));
+        }
+        let due = match self.run(timer, |state| state.due_time(timer))? {
+            Ok(due) => due.map(microseconds),
+            Err(error) => {
+                // A node that lacks this timer misses the backoff, and has to find that out.
+                self.header.count_firing(timer);
+                return Ok(Some(self.back_off(timer, &format!("its time is unknown: {error}"))));
+            }
+        };
+        if let Some(due) = due.filter(|due| *due <= now) {
+            return Ok(Some(self.on_due(timer, due)));
+        }
+        if retry_at.is_some() {
+            Arc::make_mut(&mut self.header.timer_failures).remove(timer);
+        }
+        Ok(due.map(Next::Wait))
+    }
+
+    fn on_due(&mut self, timer: &'static str, due: u64) -> Next {
+        let Some(calls) = self.calls.get(timer) else { return Next::Fire(due) };
+        match calls.error.clone() {
+            Some(error) if due <= calls.latest_due => self.back_off(timer, &error),
+            _ if calls.count < MAX_CALLS => Next::Fire(due),
+            // It is working off a backlog, so it goes on after the next command.
+            _ if due > calls.first_due => self.retry_after(0, timer, &stays_due(timer)),
+            _ => self.back_off(timer, &stays_due(timer)),
+        }
+    }
+
+    fn fire(&mut self, timer: &'static str, due: u64) -> StoreResult<()> {
+        self.header.count_firing(timer);
+        let error = self.run(timer, |state| state.call_timer(timer))?.err();
+        let earlier = self.calls.get(timer);
+        let count = earlier.map_or(1, |earlier| earlier.count + 1);
+        let first_due = earlier.map_or(due, |earlier| earlier.first_due);
+        self.calls.insert(timer, Calls { count, first_due, latest_due: due, error });
+        Ok(())
+    }
+
+    /// Runs code of the user's. A panic happens on all nodes alike, so it counts as its error.
+    fn run<R>(
+        &mut self, timer: &str, code: impl FnOnce(&mut S) -> Result<R, String>,
+    ) -> StoreResult<Result<R, String>> {
+        let ran = self.header.context().run(|| code(self.state));
+        let result = ran.map_err(|failure| failed_in(timer, failure))?;
+        Ok(result.unwrap_or_else(|panic| Err(describe_panic(&*panic))))
+    }
+
+    fn failing_since(&self, timer: &str) -> u64 {
+        self.header.timer_failures.get(timer).map_or(self.header.time, |failure| failure.since)
+    }
+
+    fn back_off(&mut self, timer: &str, error: &str) -> Next {
+        let age = self.header.time.saturating_sub(self.failing_since(timer));
+        self.retry_after(age.clamp(MIN_BACKOFF, MAX_BACKOFF), timer, error)
+    }
+
+    fn retry_after(&mut self, delay: u64, timer: &str, error: &str) -> Next {
+        let retry_at = self.header.time.saturating_add(delay);
+        let error = error.chars().take(MAX_ERROR_CHARS).collect();
+        let failure = TimerFailure { since: self.failing_since(timer), retry_at, error };
+        Arc::make_mut(&mut self.header.timer_failures).insert(timer.into(), failure);
+        Next::Wait(retry_at)
+    }
 }
 
 /// The message for a timer that stays due however often we call it.
-pub(crate) fn stays_due(method: &str) -> String {
+fn stays_due(timer: &str) -> String {
     format!(
-        "`{method}` was called {MAX_CALLS} times, and is still due. It must change the state so \
+        "`{timer}` was called {MAX_CALLS} times, and is still due. It must change the state so \
          that it is next due at a later time, or not at all"
     )
 }
@@ -45,31 +213,38 @@ pub(crate) fn stays_due(method: &str) -> String {
 /// names. Use this together with [`at`](crate::testing::at) to test your methods.
 ///
 /// # Panics
-/// If a timer stays due however often it is called, or if its method cannot be called.
+/// Where the cluster would warn: if a timer stays due, or its time is an error.
 pub fn run_timers<S: Service>(state: &mut S) -> Vec<&'static str> {
-    try_timers(state, S::COMMANDS).unwrap_or_else(|error| panic!("{error}"))
+    try_timers(state, S::TIMERS).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Like [`run_timers`], but for a cluster in which only the `known` methods are enabled.
-///
-/// # Errors
-/// If a timer stays due however often it is called, or if its method cannot be called.
+/// Like [`run_timers`], but for a cluster in which only these timers are enabled.
 pub(crate) fn try_timers<S: Service>(
-    state: &mut S, known: &[&'static str],
+    state: &mut S, enabled: &[&'static str],
 ) -> Result<Vec<&'static str>, String> {
     let mut called = Vec::new();
-    let due = |state: &mut S| {
-        let next = state.next_timer(&|method| known.contains(&method));
-        Ok(next.and_then(|(time, method)| (time <= now()).then_some(method)))
-    };
-    let call = |state: &mut S, method| {
-        called.push(method);
-        state.apply(method, no_arguments()).map(drop).map_err(|unknown| {
-            format!("`Service::next_timer` names `{method}`, which cannot be called: {unknown:?}")
-        })
-    };
-    match call_due(state, due, call)? {
-        Some(method) => Err(stays_due(method)),
-        None => Ok(called),
+    let mut last_error = None;
+    while let Some((due, timer)) = first_due(state, enabled)?
+        && due <= now()
+    {
+        if called.len() == MAX_CALLS {
+            return Err(last_error.unwrap_or_else(|| stays_due(timer)));
+        }
+        called.push(timer);
+        let error = state.call_timer(timer).err();
+        last_error = error.map(|error| format!("`{timer}` fails, and is still due: {error}"));
     }
+    Ok(called)
+}
+
+/// For tests, the earliest of these timers with its time.
+pub(crate) fn first_due<S: Service>(
+    state: &S, timers: &[&'static str],
+) -> Result<Option<(SystemTime, &'static str)>, String> {
+    let mut all = Vec::new();
+    for &timer in timers {
+        let unknown = |error| format!("the time of `{timer}` is unknown: {error}");
+        all.extend(state.due_time(timer).map_err(unknown)?.map(|due| (due, timer)));
+    }
+    Ok(all.into_iter().min())
 }

@@ -32,6 +32,10 @@ impl Views {
         has_room
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
     pub(crate) fn end(&mut self) {
         self.count -= 1;
         if self.count == 0 {

@@ -3,16 +3,20 @@
 //! ```text
 //! admin/socket          where the running program takes commands
 //! admin/GROUP.backup    a backup from which the next start bootstraps this group
+//! admin/GROUP.saved     an empty file, which is as old as the last backup that was taken here
+//! admin/scratch/        temporary files, which each start deletes
 //! ```
 //!
 //! Its permissions are our only access control.
 
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use tempfile::TempDir;
 
 const ONLY_OWNER: u32 = 0o700;
 
@@ -51,14 +55,34 @@ impl AdminDir {
         self.path.join(format!("{group}.backup"))
     }
 
-    /// Durably stores the backup of a group, in the place of any earlier one.
-    pub(crate) fn stage_backup(&self, group: &str, mut backup: impl Read) -> io::Result<()> {
-        let partial = self.backup(group).with_extension("new");
-        let mut copy = File::create(&partial)?;
-        io::copy(&mut backup, &mut copy)?;
-        copy.sync_all()?;
-        fs::rename(partial, self.backup(group))?;
+    /// Durably makes a file in our scratch directory the backup of a group.
+    pub(crate) fn stage_backup(&self, group: &str, file: &Path) -> io::Result<()> {
+        File::open(file)?.sync_all()?;
+        fs::rename(file, self.backup(group))?;
         self.sync()
+    }
+
+    /// A temporary directory on the data's disk, which has more room than the system's.
+    pub(crate) fn scratch(&self) -> io::Result<TempDir> {
+        fs::create_dir_all(self.path.join("scratch"))?;
+        TempDir::new_in(self.path.join("scratch"))
+    }
+
+    /// Deletes what a killed process has left behind. If that fails, we only lose some space.
+    pub(crate) fn clear_scratch(&self) {
+        let _ = fs::remove_dir_all(self.path.join("scratch"));
+    }
+
+    pub(crate) fn record_backup(&self, group: &str, taken_at: SystemTime) -> io::Result<()> {
+        File::create(self.backup_record(group))?.set_modified(taken_at)
+    }
+
+    pub(crate) fn last_backup(&self, group: &str) -> Option<SystemTime> {
+        self.backup_record(group).metadata().ok()?.modified().ok()
+    }
+
+    fn backup_record(&self, group: &str) -> PathBuf {
+        self.path.join(format!("{group}.saved"))
     }
 
     pub(crate) fn groups_with_backups(&self) -> io::Result<Vec<String>> {

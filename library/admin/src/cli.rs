@@ -1,7 +1,7 @@
 //! Parses a command line, and prints the result.
 
 use crate::display::Report;
-use crate::offline;
+use crate::offline::{self, is_dash};
 use crate::online::Client;
 use crate::protocol::Action;
 use clap::{CommandFactory, Parser, Subcommand};
@@ -67,11 +67,12 @@ enum Command {
     AcceptRelease,
     /// Lets an obsolete group serve again. Stop the restored group that has replaced it first
     KeepGroup,
-    /// Writes the state of a group to a file on this machine
+    /// Writes the state of a group to a file on this machine, or with `-` to standard output
     Backup { file: PathBuf },
     /// Prepares an empty directory, so that its next start bootstraps the group from a backup
     ///
     /// Do this for every initial member, with the same backup, and keep the old replicas off.
+    /// With `-`, the backup is read from standard input.
     Restore { file: PathBuf },
     /// Writes a backup from the directories of stopped replicas
     ///
@@ -103,9 +104,10 @@ pub fn command() -> clap::Command {
 /// Carries out an operator's command, and prints its result. `arguments` begins with the program's
 /// name, as [`std::env::args`] does. Return the exit code from `main`.
 ///
-/// `open` is only called by `recover`. It gets a host's directory, and returns the store that goes
-/// with it. For a [`State`](little_raft_cluster::State), any value will do. `recover` changes
-/// that store, so return a copy if its replica should be able to run again.
+/// `open` gets a host's directory, and returns the store that goes with it. For a
+/// [`State`](little_raft_cluster::State), any value will do. `recover` changes that store, so return
+/// a copy if its replica should be able to run again. `restore` passes an empty, temporary directory,
+/// and tests the backup on the new store that you create there.
 pub fn run<S: Store>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
     open: impl FnMut(&Path) -> StoreResult<S>,
@@ -124,7 +126,10 @@ pub fn run_to<S: Store>(
         Err(help) if !help.use_stderr() => return print(out, help, 0),
         Err(error) => return print(errors, error, 2),
     };
-    match (carry_out(&arguments, open), arguments.json) {
+    let result = carry_out(&arguments, open, out);
+    let is_out_taken = matches!(&arguments.command, Command::Backup { file } if is_dash(file));
+    let out: &mut dyn Write = if is_out_taken { &mut *errors } else { out };
+    match (result, arguments.json) {
         (Ok(report), false) => print(out, report.text, (!report.is_success).into()),
         (Ok(report), true) => print(out, report.json, (!report.is_success).into()),
         (Err(error), false) => print(errors, format!("error: {error}"), 1),
@@ -139,7 +144,7 @@ fn print(to: &mut dyn Write, text: impl ToString, code: u8) -> ExitCode {
 }
 
 fn carry_out<S: Store>(
-    arguments: &Arguments, open: impl FnMut(&Path) -> StoreResult<S>,
+    arguments: &Arguments, open: impl FnMut(&Path) -> StoreResult<S>, out: &mut dyn Write,
 ) -> StoreResult<Report> {
     let group = arguments.group.as_deref();
     let dir = || arguments.data.as_deref().ok_or("name the host's directory with --data");
@@ -159,9 +164,10 @@ fn carry_out<S: Store>(
         Command::Check => client()?.check(),
         Command::AcceptRelease => client()?.accept_release(),
         Command::KeepGroup => client()?.keep_group(),
+        Command::Backup { file } if is_dash(file) => client()?.stream_backup(out),
         Command::Backup { file } => client()?.backup(file),
         Command::Restore { file } => {
-            offline::restore(dir()?, group.ok_or("name the group with --group")?, file)
+            offline::restore(dir()?, group.ok_or("name the group with --group")?, file, open)
         }
         Command::Recover { file, dirs, accept_loss, before_fatal_command } => {
             let mut recovery = Recovery::from_quorum();

@@ -1,10 +1,12 @@
 //! What a command prints.
 
+use humantime::format_rfc3339_seconds;
 use indicatif::{DecimalBytes, ProgressBar, ProgressStyle};
-use little_raft_cluster::backup::Inspection;
+use little_raft_cluster::backup::{BackupInfo, Inspection};
 use little_raft_cluster::health::{Health, MemberHealth, SnapshotProgress};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// The result of a command, as text for people and as JSON for programs.
 pub(crate) struct Report {
@@ -94,6 +96,7 @@ pub(crate) fn describe_health(group: &str, health: &Health) -> String {
     }
     lines.extend(health.members.iter().filter_map(describe_promotion));
     lines.extend(describe_rollout(health));
+    lines.extend(health.details.iter().map(|detail| format!("  {detail}")));
     lines.extend(health.progress.iter().map(|it| format!("  it is {}", describe_progress(it))));
     lines.extend(health.warnings.iter().map(|warning| format!("  warning: it {warning}")));
     lines.join("\n")
@@ -151,4 +154,18 @@ pub(crate) fn describe_inspection(group: &str, found: &Inspection) -> String {
         found.fatal_command.as_ref().map(|command| format!("  it died while it applied {command}")),
     );
     lines.join("\n")
+}
+
+pub(crate) fn describe_backup(path: &Path, info: BackupInfo, bytes: u64) -> Report {
+    /// The end of the year 9999, beyond which RFC 3339 has no dates.
+    const LATEST: Duration = Duration::from_secs(253_402_300_799);
+    let date = format_rfc3339_seconds(UNIX_EPOCH + info.taken_at.min(LATEST)).to_string();
+    let mut lines = vec![
+        format!("{} is an intact backup", path.display()),
+        format!("  taken at: {date}"),
+        format!("  size: {}", DecimalBytes(bytes)),
+    ];
+    lines.extend(info.version.map(|version| format!("  version: {version}")));
+    let json = json!({ "taken_at": date, "bytes": bytes, "version": info.version });
+    Report { text: lines.join("\n"), json, is_success: true }
 }

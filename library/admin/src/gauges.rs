@@ -62,6 +62,9 @@ fn report(group: &str, health: &Health) {
     set("little_raft_release_is_accepted", health.is_release_accepted.into());
     set("little_raft_warnings", health.warnings.len() as f64);
     set("little_raft_log_write_duration_seconds", health.write_time.as_secs_f64());
+    for (name, value) in &health.gauges {
+        gauge!(name.clone(), labels(group, health)).set(*value as f64);
+    }
     if let Some(bytes) = health.free_bytes {
         set("little_raft_disk_free_bytes", bytes as f64);
     }

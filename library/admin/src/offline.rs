@@ -1,25 +1,48 @@
 //! The commands that work on files.
 
 use crate::admin_dir::{AdminDir, has_data};
-use crate::display::{Bar, Report, describe_inspection};
+use crate::display::{Bar, Report, describe_backup, describe_inspection};
 use little_raft_cluster::backup::{self, Recovery, list_groups};
 use little_raft_cluster::{Store, StoreResult};
 use rustix::process::geteuid;
 use serde_json::{Map, json};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Puts a copy of the backup where [`Admin::start`](crate::Admin::start) looks for one.
-pub(crate) fn restore(dir: &Path, group: &str, backup: &Path) -> StoreResult<Report> {
+/// Whether a path stands for standard input or output.
+pub(crate) fn is_dash(path: &Path) -> bool {
+    path == Path::new("-")
+}
+
+/// Puts a copy of the backup where [`Admin::start`](crate::Admin::start) looks for one, provided
+/// that a new store can load it.
+pub(crate) fn restore<S: Store>(
+    dir: &Path, group: &str, backup: &Path, mut open: impl FnMut(&Path) -> StoreResult<S>,
+) -> StoreResult<Report> {
     check_restorable(dir, group).map_err(|reason| format!("{} {reason}", dir.display()))?;
     let bar = Bar::new("verifying the backup".into());
-    backup::verify(backup)?;
-    let original = File::open(backup)?;
-    bar.show("copying the backup".into(), Some((0, Some(original.metadata()?.len()))));
-    let stage = || AdminDir::create(dir)?.stage_backup(group, bar.inner.wrap_read(original));
-    stage().map_err(|error| format!("cannot copy the backup into {}: {error}", dir.display()))?;
+    let original: Box<dyn Read> = if is_dash(backup) {
+        Box::new(io::stdin())
+    } else {
+        backup::verify(backup)?;
+        Box::new(File::open(backup)?)
+    };
+    let cannot_copy = |error| format!("cannot copy the backup into {}: {error}", dir.display());
+    let admin_dir = AdminDir::create(dir).map_err(cannot_copy)?;
+    let scratch = admin_dir.scratch().map_err(cannot_copy)?;
+    let copy = scratch.path().join("backup");
+    bar.show("copying the backup".into(), Some((0, None)));
+    let mut file = File::create(&copy).map_err(cannot_copy)?;
+    io::copy(&mut bar.inner.wrap_read(original), &mut file).map_err(cannot_copy)?;
+
+    bar.show("loading the backup as a test".into(), None);
+    let test_dir = admin_dir.scratch()?;
+    backup::restore(&copy, &mut open(test_dir.path())?).map_err(|error| {
+        format!("nothing was restored, because this release cannot load the backup: {error}")
+    })?;
+    admin_dir.stage_backup(group, &copy).map_err(cannot_copy)?;
     Ok(Report::done(format!("the next start in {} restores {group}", dir.display())))
 }
 
@@ -63,8 +86,7 @@ pub(crate) fn recover<S: Store>(
 pub(crate) fn inspect(path: &Path, group: Option<&str>) -> StoreResult<Report> {
     let _bar = Bar::new(format!("verifying {}", path.display()));
     if !path.is_dir() {
-        backup::verify(path)?;
-        return Ok(Report::done(format!("{} is an intact backup", path.display())));
+        return Ok(describe_backup(path, backup::verify(path)?, path.metadata()?.len()));
     }
     let mut lines = Vec::new();
     let mut json = Map::new();

@@ -3,11 +3,12 @@
 use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
+use indicatif::DecimalBytes;
 use little_raft_cluster::health::{Health, MemberHealth, Phase, SnapshotTask};
 use little_raft_cluster::{Error, Index, StoreResult};
 use serde::Serialize;
 use serde_json::json;
-use std::io::{self, ErrorKind};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, absolute};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -49,13 +50,21 @@ pub fn ask(dir: impl AsRef<Path>, request: &impl Serialize) -> StoreResult<Strin
 
 impl Client<'_> {
     fn request(&self, request: &AdminRequest) -> io::Result<AdminResponse> {
+        self.exchange(request).map(|(response, _)| response)
+    }
+
+    /// Also returns the connection, for whatever follows the response.
+    fn exchange(
+        &self, request: &AdminRequest,
+    ) -> io::Result<(AdminResponse, BufReader<UnixStream>)> {
         let exchange = || {
             let stream = UnixStream::connect(AdminDir::open(self.dir)?.socket())?;
             stream.set_read_timeout(
                 matches!(request, AdminRequest::Health).then_some(HEALTH_TIMEOUT),
             )?;
             send(&stream, request)?;
-            receive(&stream)
+            let mut connection = BufReader::new(stream);
+            Ok((receive(&mut connection)?, connection))
         };
         exchange().map_err(|error: io::Error| {
             let advice = match error.kind() {
@@ -90,8 +99,10 @@ impl Client<'_> {
         healths.retain(|name, _| self.group.is_none_or(|group| group == name));
         match self.group {
             _ if !healths.is_empty() => Ok(healths),
-            None => Err("the program is not running any group yet".into()),
-            Some(group) => Err(format!("{group} is not among the groups {running:?}").into()),
+            Some(group) if !running.is_empty() => {
+                Err(format!("{group} is not among the groups {running:?}").into())
+            }
+            _ => Err("the program is starting, and is not running any group yet".into()),
         }
     }
 
@@ -297,6 +308,25 @@ impl Client<'_> {
         Ok(Report::done(format!("wrote {}", file.display())))
     }
 
+    pub(crate) fn stream_backup(&self, out: &mut dyn Write) -> StoreResult<Report> {
+        let request = AdminRequest::StreamBackup { group: self.only_group()? };
+        let (bytes, mut connection) = match self.exchange(&request)? {
+            (AdminResponse::Stream(bytes), connection) => (bytes, connection),
+            (AdminResponse::Failed(reason), _) => return Err(reason.into()),
+            (other, _) => return Err(format!("the program has answered {other:?}").into()),
+        };
+        let mut rest = connection.by_ref().take(bytes);
+        let copied = io::copy(&mut rest, out).and_then(|_| out.flush());
+        copied.map_err(|error| format!("the backup is incomplete: {error}"))?;
+        if rest.limit() > 0 {
+            return Err("the backup is incomplete: check that the program is still running".into());
+        }
+        // The backup is good even if the program does not get to record it.
+        let confirmed = send(connection.get_ref(), &AdminResponse::Done);
+        let _ = confirmed.and_then(|()| receive::<AdminResponse>(&mut connection));
+        Ok(Report::done(format!("wrote a backup of {}", DecimalBytes(bytes))))
+    }
+
     fn only_group(&self) -> StoreResult<String> {
         match &Vec::from_iter(self.running_healths()?.into_keys())[..] {
             [group] => Ok(group.clone()),
@@ -328,7 +358,7 @@ impl Client<'_> {
             AdminResponse::Done => Ok(true),
             AdminResponse::Unfinished(_) => Ok(false),
             AdminResponse::Failed(reason) => Err(reason.into()),
-            AdminResponse::Health(_) | AdminResponse::Answer(_) => {
+            AdminResponse::Health(_) | AdminResponse::Answer(_) | AdminResponse::Stream(_) => {
                 Err("the program has misunderstood us".into())
             }
         }

@@ -1,9 +1,10 @@
-//! A connection carries one request and one response, each as a line of JSON.
+//! A connection carries one request and one response, each as a line of JSON. Only a streamed
+//! backup has more: its bytes follow the response, and the client confirms them with a `Done`.
 
 use little_raft_cluster::health::Health;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
@@ -22,6 +23,9 @@ pub(crate) enum AdminRequest {
     Act {
         group: String,
         action: Action,
+    },
+    StreamBackup {
+        group: String,
     },
     /// A request that the program itself understands.
     Custom(serde_json::Value),
@@ -46,6 +50,8 @@ pub(crate) enum Action {
 pub(crate) enum AdminResponse {
     Health(Healths),
     Done,
+    /// This many bytes follow.
+    Stream(u64),
     /// The program's answer to a custom request.
     Answer(String),
     /// The call has timed out with this error, and is safe to repeat.
@@ -57,8 +63,8 @@ pub(crate) fn send(mut stream: &UnixStream, value: &impl Serialize) -> io::Resul
     stream.write_all((serde_json::to_string(value)? + "\n").as_bytes())
 }
 
-pub(crate) fn receive<V: DeserializeOwned>(stream: &UnixStream) -> io::Result<V> {
+pub(crate) fn receive<V: DeserializeOwned>(from: &mut impl BufRead) -> io::Result<V> {
     let mut line = String::new();
-    BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line)?;
+    from.take(MAX_LINE_BYTES).read_line(&mut line)?;
     Ok(serde_json::from_str(&line)?)
 }

@@ -10,13 +10,14 @@ use little_raft_cluster::{Config, Error, Handle, Host, Store, StoreResult};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, ErrorKind};
+use std::io::{self, BufReader, ErrorKind};
+use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, fs};
 
 /// How often we update the metrics. Prometheus usually asks far less often.
@@ -48,6 +49,8 @@ struct Server {
     restoring: Mutex<BTreeSet<String>>,
     /// Held during a backup, because two for the same file must not overlap.
     backup: Mutex<()>,
+    /// When each group last had a backup here.
+    last_backups: Mutex<BTreeMap<String, SystemTime>>,
     handler: Mutex<Option<Handler>>,
     bootstrap_check: Mutex<Option<BootstrapCheck>>,
     is_closing: AtomicBool,
@@ -81,6 +84,7 @@ impl Admin {
             groups: Mutex::default(),
             restoring: Mutex::default(),
             backup: Mutex::default(),
+            last_backups: Mutex::default(),
             handler: Mutex::default(),
             bootstrap_check: Mutex::default(),
             is_closing: AtomicBool::new(false),
@@ -152,6 +156,9 @@ impl Admin {
             self.server.check_not_forgotten(group)?;
         }
         let replica = Arc::new(self.host.start(group, config, store)?);
+        if let Some(taken_at) = self.server.admin_dir.last_backup(group) {
+            lock(&self.server.last_backups).insert(group.into(), taken_at);
+        }
         let weak = Arc::downgrade(&replica);
         lock(&self.server.groups).insert(group.into(), weak);
         if is_restoring {
@@ -168,6 +175,7 @@ fn listen(host: &Host) -> io::Result<(AdminDir, UnixListener)> {
     }
     // The host has locked its directory, so this is left over from an earlier run.
     let _ = fs::remove_file(admin_dir.socket());
+    admin_dir.clear_scratch();
     let listener = UnixListener::bind(admin_dir.socket())?;
     Ok((admin_dir, listener))
 }
@@ -220,15 +228,57 @@ impl Server {
     fn serve(&self, stream: &UnixStream) -> io::Result<()> {
         stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
-        let response = match receive(stream) {
+        let response = match receive(&mut BufReader::new(stream)) {
             Ok(AdminRequest::Health) => AdminResponse::Health(self.healths()),
+            Ok(AdminRequest::Act { group, action: Action::Backup(file) }) => {
+                self.back_up(&group, file)
+            }
             Ok(AdminRequest::Act { group, action }) => self.act(&group, action),
+            Ok(AdminRequest::StreamBackup { group }) => self
+                .stream_backup(&group, stream)
+                .unwrap_or_else(|error| AdminResponse::Failed(error.to_string())),
             Ok(AdminRequest::Custom(request)) => self.answer(request),
             Err(error) => AdminResponse::Failed(format!(
                 "the program cannot read this command ({error}): use the release that is running"
             )),
         };
         send(stream, &response)
+    }
+
+    fn back_up(&self, group: &str, file: PathBuf) -> AdminResponse {
+        let taken_at = SystemTime::now();
+        let response = self.act(group, Action::Backup(file));
+        if matches!(response, AdminResponse::Done) {
+            self.record_backup(group, taken_at);
+        }
+        response
+    }
+
+    /// The backup goes to a file first, so that a slow reader does not keep the store's view open.
+    fn stream_backup(&self, group: &str, mut stream: &UnixStream) -> io::Result<AdminResponse> {
+        let taken_at = SystemTime::now();
+        let scratch = self.admin_dir.scratch()?;
+        let path = scratch.path().join("backup");
+        let response = self.act(group, Action::Backup(path.clone()));
+        if !matches!(response, AdminResponse::Done) {
+            return Ok(response);
+        }
+        let mut file = fs::File::open(path)?;
+        stream.set_write_timeout(None)?;
+        stream.set_read_timeout(None)?;
+        send(stream, &AdminResponse::Stream(file.metadata()?.len()))?;
+        // The client would take our error message for more of the backup.
+        io::copy(&mut file, &mut stream).inspect_err(|_| drop(stream.shutdown(Shutdown::Both)))?;
+        receive::<AdminResponse>(&mut BufReader::new(stream))?;
+        self.record_backup(group, taken_at);
+        Ok(response)
+    }
+
+    fn record_backup(&self, group: &str, taken_at: SystemTime) {
+        lock(&self.last_backups).insert(group.into(), taken_at);
+        if let Err(error) = self.admin_dir.record_backup(group, taken_at) {
+            log::warn!("will forget the time of this backup at a restart: {error}");
+        }
     }
 
     fn answer(&self, request: Value) -> AdminResponse {
@@ -279,6 +329,12 @@ impl Server {
         let groups = lock(&self.groups).clone();
         for (name, replica) in groups {
             healths.extend(replica.upgrade().map(|replica| (name, replica.health())));
+        }
+        for (name, taken_at) in &*lock(&self.last_backups) {
+            let Some(health) = healths.get_mut(name) else { continue };
+            let age = taken_at.elapsed().unwrap_or_default().as_secs();
+            health.gauges.insert("little_raft_backup_age_seconds".into(), age);
+            health.details.push(format!("its last backup is {age} s old"));
         }
         healths
     }
@@ -335,10 +391,14 @@ fn finish_bootstrap(replica: &dyn DynHandle, result: Result<(), Error>) -> Admin
         if phase == Phase::Serving {
             return AdminResponse::Done;
         }
-        if !progress.is_empty() || members.iter().any(|member| member.progress.is_some()) {
+        let has_progress =
+            !progress.is_empty() || members.iter().any(|member| member.progress.is_some());
+        if has_progress || phase == Phase::Migrating {
             active_at = Instant::now();
         }
-        if phase == Phase::Stopped || active_at.elapsed() > SERVING_TIMEOUT {
+        if matches!(phase, Phase::Stopped | Phase::Unavailable)
+            || active_at.elapsed() > SERVING_TIMEOUT
+        {
             return AdminResponse::Failed(format!(
                 "the group exists now, but does not serve: {reason}"
             ));

@@ -438,6 +438,8 @@ fn prometheus_gets_the_metrics_that_the_readme_lists() {
     };
     wait_until(|| has("little_raft_phase", "phase=\"serving\"} 1") && has("little_raft_disk", ""));
     wait_until(|| has("little_raft_is_leader", " 1") && has("little_raft_ready_voters", " 1"));
+    machines.run(0, &format!("backup {}", machines.path("backup")));
+    wait_until(|| has("little_raft_backup_age", ""));
     let name_of = |line: &str| line.split(['{', '`']).next().unwrap().to_string();
     let reported: std::collections::BTreeSet<_> =
         own_lines().iter().map(|it| name_of(it)).collect();
@@ -446,6 +448,32 @@ fn prometheus_gets_the_metrics_that_the_readme_lists() {
 
     drop(replica);
     wait_until(|| has("little_raft_phase", "\"serving\"} 0") && has("little_raft_is_leader", " 0"));
+}
+
+#[test]
+fn a_streamed_backup_only_counts_once_it_has_arrived_and_then_outlasts_a_restart() {
+    let machines = Machines::new(1, 0);
+    let program = machines.start(0);
+    program.replica.submit(42).wait().unwrap();
+    let stream = |out: &mut dyn Write| {
+        let line = ["program", "backup", "-", "--json", "--data", &machines.dir(0)];
+        run_to(line, |_| Ok(Sum::default()), out, &mut Vec::new())
+    };
+    let has_age =
+        || machines.json(0, "status")["main"]["gauges"]["little_raft_backup_age_seconds"].is_u64();
+    assert_eq!(stream(&mut [0; 10].as_mut_slice()), ExitCode::FAILURE);
+    assert!(!has_age());
+
+    let file = machines.path("backup");
+    assert_eq!(stream(&mut fs::File::create(&file).unwrap()), ExitCode::SUCCESS);
+    assert_eq!(little_raft_cluster::backup::read::<Sum>(&file).unwrap().value, 42);
+    let found = machines.json(0, &format!("inspect {file}"));
+    assert_eq!(found["bytes"], fs::metadata(&file).unwrap().len());
+    assert!(found["taken_at"].as_str().unwrap() > "2020");
+    program.replica.stop().unwrap();
+    drop(program);
+    let _program = machines.start(0);
+    assert!(has_age());
 }
 
 #[test]

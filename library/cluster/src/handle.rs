@@ -343,7 +343,19 @@ impl<S: Store> Handle<S> {
     /// Tells an operator how this replica and its group are doing. It asks nobody, so it also
     /// answers while the replica is stuck, and after it has stopped.
     pub fn health(&self) -> Health {
-        self.shared.health()
+        let mut health = self.shared.health();
+        let hook = self.shared.health_hook.lock().clone();
+        if let Some(amend) = hook {
+            amend(&mut health);
+        }
+        health
+    }
+
+    /// From now on, `amend` can add to each [`health`](Self::health), which is what an operator's
+    /// `status`, probes and metrics show. The group's own decisions are not affected. It runs on the
+    /// caller's thread, and must not wait for the store.
+    pub fn amend_health(&self, amend: impl Fn(&mut Health) + Send + Sync + 'static) {
+        *self.shared.health_hook.lock() = Some(Arc::new(amend));
     }
 
     /// Logs a problem of your own, and shows it among the [warnings](Health::warnings) for ten

@@ -49,7 +49,8 @@ use syn::{
 /// inside.
 ///
 /// A method marked `#[call_at(next_end)]` is a timer. The cluster calls it by itself, at the time
-/// that the method `next_end` returns.
+/// that the method `next_end` returns as an `Option<SystemTime>`. Both may return a `Result`, whose
+/// error `status` shows.
 #[proc_macro_attribute]
 pub fn replicated(arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
@@ -466,26 +467,8 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
     let kind = if options.is_durable { quote!(OnDisk) } else { quote!(InMemory) };
     let unchecked_fields = options.unchecked_fields.iter();
     let list = methods.iter().map(listed);
-    let timers = methods.iter().filter_map(|method| {
-        let Method { name, called_at, .. } = method;
-        let text = name.to_string();
-        let time = called_at.as_ref()?;
-        // If the time has the wrong type, make the error point at the method that returns it.
-        let timer = quote_spanned!(time.span()=> ::little_raft_methods::macros::timer);
-        Some(quote!(if is_enabled(#text) { #timer(self.#time(), #text) } else { ::std::option::Option::None }))
-    });
-    let timers: Vec<_> = timers.collect();
-    let next_timer = (!timers.is_empty()).then(|| {
-        let guard = options.sqlite.is_some().then(sqlite::begin_timer_check);
-        quote! {
-            fn next_timer(
-                &self, is_enabled: &dyn ::std::ops::Fn(&str) -> bool,
-            ) -> ::std::option::Option<(::std::time::SystemTime, &'static str)> {
-                #guard
-                ::std::iter::Iterator::min(::std::iter::Iterator::flatten([#(#timers),*].into_iter()))
-            }
-        }
-    });
+    let has_timers = methods.iter().any(|method| method.called_at.is_some());
+    let timers = has_timers.then(|| timers(methods, options));
     let result = quote! {
         ::std::result::Result<
             ::std::boxed::Box<dyn ::little_raft_methods::macros::Reply>,
@@ -519,11 +502,45 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
                 }
             }
 
-            #next_timer
+            #timers
 
             #[allow(unused_variables)]
             fn list_methods(methods: &mut impl ::little_raft_methods::macros::Methods) {
                 #(#list)*
+            }
+        }
+    }
+}
+
+/// Generates `Service::due_time` and `Service::call_timer`.
+fn timers(methods: &[Method], options: &Options) -> Tokens {
+    let mut times = Vec::new();
+    let mut calls = Vec::new();
+    for Method { name, called_at, .. } in methods {
+        let Some(time) = called_at else { continue };
+        let text = name.to_string();
+        // If a result has the wrong type, make the error point at the method that returns it.
+        let due_time = quote_spanned!(time.span()=> ::little_raft_methods::macros::DueTime);
+        let result = quote_spanned!(name.span()=> ::little_raft_methods::macros::TimerResult);
+        times.push(quote!(#text => #due_time::into_result(self.#time()),));
+        calls.push(quote!(#text => #result::into_result(self.#name()),));
+    }
+    let guard = options.sqlite.is_some().then(sqlite::begin_timer_check);
+    let time = quote!(::std::option::Option<::std::time::SystemTime>);
+    quote! {
+        fn due_time(&self, timer: &str) -> ::std::result::Result<#time, ::std::string::String> {
+            #guard
+            match timer {
+                #(#times)*
+                _ => ::std::result::Result::Ok(::std::option::Option::None),
+            }
+        }
+
+        #[allow(clippy::unit_arg)]
+        fn call_timer(&mut self, timer: &str) -> ::std::result::Result<(), ::std::string::String> {
+            match timer {
+                #(#calls)*
+                _ => ::std::result::Result::Ok(()),
             }
         }
     }

@@ -150,7 +150,7 @@ impl Database {
 
     /// Runs a statement, and returns how many rows it changed. `read` takes the rows that it wants,
     /// and fails only if SQLite does.
-    fn run(
+    pub(crate) fn run(
         &self, sql: &str, params: impl Params,
         read: impl FnOnce(&mut Rows<'_>) -> rusqlite::Result<()>,
     ) -> Result<u64> {

@@ -9,11 +9,13 @@
 // Both run their SQL in a `sandbox`, which applies the `rules` and has our `functions`. A
 // `migration` ends with the `acceptance` of its schema. All unsafe code is in `native`.
 mod acceptance;
+mod console;
 mod database;
 mod digest;
 mod error;
 mod extensions;
 mod functions;
+mod keys;
 mod lexer;
 mod migration;
 mod native;
@@ -35,12 +37,14 @@ pub use rusqlite::{self, Row, named_params, params};
 /// For the code that `#[replicated(sqlite = …)]` writes.
 #[doc(hidden)]
 pub mod macros {
+    pub use crate::console::{execute, query};
     pub use crate::database::{Outcome, Savepoint};
     pub use crate::store::{
         adopt, checkpoint, checksums, digest, engine, files, migrate, open, open_with, records,
         restore, roll_back, size_hint, snapshot, unpack, view,
     };
-    pub use little_raft_methods::{Digest, Durable, Records, StoreResult, WriteSnapshot};
+    pub use little_raft_methods::console::Console;
+    pub use little_raft_methods::{Digest, Durable, KeyTable, Records, StoreResult, WriteSnapshot};
 }
 
 /// Implements `Durable` for a struct whose only field is `db`. Any other field would be neither
@@ -58,6 +62,15 @@ macro_rules! durable {
             impl Durable for $state {
                 const DIGEST: Option<store::Digest<Self>> =
                     Some(|state, is_cancelled| store::digest(&state.db, is_cancelled));
+
+                const CONSOLE: Option<store::Console<Self>> = Some(store::Console {
+                    query: |state, sql| store::query(&state.db, sql),
+                    execute: |state, sql| store::execute(&mut state.db, sql),
+                });
+
+                fn key_table(&self) -> Option<&dyn store::KeyTable> {
+                    Some(&self.db)
+                }
 
                 fn open(dir: &Path) -> StoreResult<Self> {
                     Ok(Self { db: store::open_with(dir, &$migrations, $extend)? })

@@ -152,6 +152,7 @@ fn judge_schema_change(action: AuthAction<'_>) -> Verdict {
         }
         AuthAction::CreateTable { table_name }
         | AuthAction::CreateIndex { table_name, .. }
+        | AuthAction::DropIndex { table_name, .. }
         | AuthAction::CreateTrigger { table_name, .. }
         | AuthAction::CreateTempTrigger { table_name, .. }
         | AuthAction::AlterTable { table_name, .. }

@@ -252,7 +252,11 @@ impl Sandbox {
 
     /// Runs a statement of our own that is needed often.
     pub(crate) fn execute_own(&self, sql: &str, params: impl Params) -> rusqlite::Result<()> {
-        self.connection.prepare_cached(&[OWN_MARK, sql].concat())?.execute(params).map(drop)
+        self.prepare_own(sql)?.execute(params).map(drop)
+    }
+
+    pub(crate) fn prepare_own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
+        self.connection.prepare_cached(&[OWN_MARK, sql].concat())
     }
 
     /// Compiles a statement of a method, or takes it from the cache.

@@ -51,11 +51,13 @@ const FORMAT: u32 = 1;
 
 /// `little_raft_scratch` only serves to reset `changes()` before each call.
 ///
-/// The records must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to compare
-/// its key, so one idempotency key with a large result would slow down the writing of all other
-/// records.
+/// The keys must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to compare its
+/// name, so one key with a large result would slow down all others.
 const CREATE_OWN_TABLES: &str = "
     CREATE TABLE little_raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL);
+    CREATE TABLE little_raft_keys (
+        name BLOB PRIMARY KEY, expires_at INTEGER NOT NULL, value BLOB NOT NULL);
+    CREATE INDEX little_raft_keys_by_expiry ON little_raft_keys (expires_at);
     CREATE TABLE little_raft_migrations (version INTEGER PRIMARY KEY, sql TEXT NOT NULL);
     CREATE TABLE little_raft_state (
         format INTEGER NOT NULL, engine TEXT NOT NULL, draws INTEGER NOT NULL,
@@ -65,6 +67,7 @@ const CREATE_OWN_TABLES: &str = "
 
 const DROP_OWN_TABLES: &str = "
     DROP TABLE IF EXISTS little_raft_records;
+    DROP TABLE IF EXISTS little_raft_keys;
     DROP TABLE IF EXISTS little_raft_migrations;
     DROP TABLE IF EXISTS little_raft_state;
     DROP TABLE IF EXISTS little_raft_scratch;";

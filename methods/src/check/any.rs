@@ -10,7 +10,7 @@ use crate::migration::{Verdict, migrate, migrate_on_trial};
 use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
 use crate::state::{Kind, Records, WriteSnapshot};
-use crate::timers::try_timers;
+use crate::timers::{first_due, try_timers};
 use little_raft_cluster::StoreResult;
 use std::any::type_name;
 use std::cell::RefCell;
@@ -135,7 +135,7 @@ impl<S: Service> AnyState for Held<S> {
     }
 
     fn next_timer(&self) -> Option<u64> {
-        self.state.borrow().next_timer(&|_| true).map(|(time, _)| microseconds(time))
+        first_due(&*self.state.borrow(), S::TIMERS).ok()?.map(|(time, _)| microseconds(time))
     }
 
     fn call_timers(&mut self, known: &[&'static str]) -> Result<Vec<&'static str>, String> {

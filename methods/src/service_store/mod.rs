@@ -16,19 +16,19 @@
 mod tests;
 
 use crate::command::{Action, Command, Outcome, Stamp, Step};
-use crate::context::{Context, MachineFailure, microseconds};
+use crate::context::{Context, failed_in};
 use crate::error::CallError;
 use crate::header::{Header, Program, Trial, check_version};
 use crate::keys::{Ending, Key};
 use crate::migration::{migrate, migrate_on_trial};
 use crate::records::{Own, position_record};
-use crate::service::{NoResult, Reply, Service, no_arguments};
+use crate::service::{NoResult, Reply, Service};
 use crate::shared::{Shared, Summary};
 use crate::state::Kind;
 use crate::state_dir::StateDir;
-use crate::timers::{call_due, stays_due};
+use crate::timers::Timers;
 use little_raft_cluster::store::{Scan, outdated};
-use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreError, StoreResult, Term};
+use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreResult, Term};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::fmt;
@@ -41,7 +41,9 @@ use std::time::{Duration, Instant, SystemTime};
 /// How long a change may wait for a checkpoint while entries keep coming. That is about as much as
 /// a restart has to apply again.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
-const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
+/// If an idle node warns of its keys, it ticks this long after one has expired, in microseconds.
+const EXPIRY_DELAY: u64 = 10_000_000;
+pub(crate) const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
 
 /// A `#[replicated]` state as a [`Store`] of the library.
 ///
@@ -63,12 +65,13 @@ struct Inner<S> {
     position: Option<Position>,
     /// Since when there have been changes that no checkpoint has.
     unsaved_since: Option<Instant>,
-    /// As in the [`Summary`].
+    /// When the next timer is due, in microseconds since 1970.
     next_timer: Option<u64>,
+    /// These two are as in the [`Summary`].
     changes: u64,
     enables: u64,
     max_key_bytes: usize,
-    has_warned_of_timer: bool,
+    shared: Arc<Shared>,
 }
 
 impl<S: Service> ServiceStore<S> {
@@ -82,8 +85,8 @@ impl<S: Service> ServiceStore<S> {
         let inner = Inner::open(dir).map_err(|error| {
             io::Error::other(format!("cannot open the state in {}: {error}", dir.display()))
         })?;
-        let shared = Arc::new(Shared::new(inner.own.header.clone()));
-        inner.publish(&shared);
+        let shared = inner.shared.clone();
+        inner.publish();
         Ok(ServiceStore {
             inner: Mutex::new(inner),
             shared,
@@ -92,10 +95,12 @@ impl<S: Service> ServiceStore<S> {
     }
 
     /// While idempotency keys and their results take about this much memory, calls with new keys
-    /// fail with [`CallError::NotDone`]. No key is ever forgotten early. Default: 64 MiB.
+    /// fail with [`CallError::NotDone`]. No key is ever forgotten early. The node warns from half
+    /// of it on. SQLite keeps its keys on disk, and has no such limit. Default: 64 MiB.
     #[must_use]
     pub fn with_max_key_bytes(mut self, bytes: usize) -> ServiceStore<S> {
         self.inner.get_mut().max_key_bytes = bytes;
+        self.inner.get_mut().publish();
         self
     }
 
@@ -167,9 +172,9 @@ impl<S: Service> ServiceStore<S> {
         if sync || system::now() - unsaved_since >= CHECKPOINT_DELAY {
             inner.checkpoint()?;
         }
-        inner.publish(&self.shared);
+        inner.publish();
         // A trial needs a checkpoint to return to, so it cannot run in the middle of a batch.
-        inner.run_trial_if_due(&self.shared)
+        inner.run_trial_if_due()
     }
 }
 
@@ -190,6 +195,7 @@ impl<S: Service> Store for ServiceStore<S> {
         match command.action().ok()? {
             Action::Call { method, .. } => S::COMMANDS.iter().copied().find(|name| *name == method),
             Action::Upgrade { .. } => Some("migrate"),
+            Action::Statement(_) => Some("sql"),
             _ => None,
         }
     }
@@ -211,6 +217,7 @@ impl<S: Service> Store for ServiceStore<S> {
             own.write(to)?;
             write_state(to)
         });
+        let writer = writer.with_version(inner.own.header.version);
         Ok(writer.with_size_hint(S::Kind::size_hint(&inner.state)))
     }
 
@@ -244,6 +251,7 @@ impl<S: Service> Inner<S> {
         let (own, position) = Own::from_records(&S::Kind::records(&state)?)?;
         own.header.check_usable::<S>()?;
         let mut inner = Inner {
+            shared: Arc::new(Shared::new(own.header.clone())),
             state,
             state_dir,
             own,
@@ -254,7 +262,6 @@ impl<S: Service> Inner<S> {
             changes: 0,
             enables: 0,
             max_key_bytes: DEFAULT_MAX_KEY_BYTES,
-            has_warned_of_timer: false,
         };
         inner.on_loaded()?;
         Ok(inner)
@@ -279,27 +286,39 @@ impl<S: Service> Inner<S> {
     }
 
     fn on_loaded(&mut self) -> StoreResult<()> {
-        if S::Kind::IS_DURABLE {
+        if let Some(table) = S::Kind::key_table(&self.state) {
+            self.own.keys.attach(table)?;
+        } else if S::Kind::IS_DURABLE {
             self.own.keys.track_changes();
         }
         self.changes += 1;
-        self.find_due_timer().map(drop)
+        // Only a command may change the header.
+        self.next_timer = Timers::new(&mut self.state, &mut self.own.header.clone()).next_time()?;
+        Ok(())
     }
 
-    fn publish(&self, shared: &Shared) {
-        *shared.summary.lock() = Summary {
-            header: self.own.header.clone(),
-            next_timer: self.next_timer,
-            has_room_for_keys: self.own.keys.bytes() < self.max_key_bytes,
+    fn publish(&self) {
+        let Own { header, keys } = &self.own;
+        let usage = keys.usage(self.max_key_bytes);
+        let expiry = if usage.is_half_full() { keys.first_expiry() } else { None };
+        let expiry =
+            expiry.map(|at| at.saturating_sub(header.set_back_by).saturating_add(EXPIRY_DELAY));
+        *self.shared.summary.lock() = Summary {
+            header: header.clone(),
+            next_tick: self.next_timer.into_iter().chain(expiry).min(),
+            keys: usage,
             changes: self.changes,
             enables: self.enables,
         };
-        shared.announce();
+        self.shared.announce();
     }
 
     fn checkpoint(&mut self) -> StoreResult<()> {
         if self.unsaved_since.take().is_none() || !S::Kind::IS_DURABLE {
             return Ok(());
+        }
+        if let Some(table) = S::Kind::key_table(&self.state) {
+            self.own.keys.move_to(table, self.own.header.monotonic_time())?;
         }
         let (changed, removed) = self.own.take_changes(self.position);
         S::Kind::checkpoint(&mut self.state, &changed, &removed)
@@ -313,7 +332,7 @@ impl<S: Service> Inner<S> {
             let stamp = stamp.filter(|stamp| stamp.era == header.era);
             header.stamped_in = stamp.map(|_| term);
             header.time = header.time.max(stamp.map_or(0, |stamp| stamp.time));
-            self.own.keys.forget_expired(header.time);
+            self.own.keys.forget_expired(header.monotonic_time());
         }
         // A leader that has only just started may not stamp its entries yet.
         let knows_time = header.stamped_in == Some(term);
@@ -323,6 +342,7 @@ impl<S: Service> Inner<S> {
             _ if !knows_time => return Ok(Outcome::TooEarly),
             Action::Stamp(_) | Action::Tick => Outcome::Applied,
             Action::Call { method, arguments, key } => self.call_once(method, arguments, key)?,
+            Action::Statement(statement) => self.run_statement(statement)?,
             Action::ResetTime(to) => self.reset_time(to),
             Action::Upgrade { after, step } => self.upgrade(after, step)?,
         };
@@ -335,7 +355,9 @@ impl<S: Service> Inner<S> {
         &mut self, method: &str, arguments: &[u8], key: Option<Key<'_>>,
     ) -> StoreResult<Outcome> {
         let Some(program) = self.own.header.running() else { return Ok(Outcome::TooEarly) };
-        if let Some(outcome) = key.and_then(|key| self.deduplicate(method, &key)) {
+        if let Some(key) = &key
+            && let Some(outcome) = self.deduplicate(method, key)?
+        {
             return Ok(outcome);
         }
         if !program.commands.contains(method) {
@@ -348,24 +370,25 @@ impl<S: Service> Inner<S> {
                 Some(Err(error)) => Ending::Unreadable(error.to_string()),
                 None => Ending::Panicked,
             };
-            self.own.keys.remember(method, &key, ending, self.own.header.time);
+            self.own.keys.remember(method, &key, ending, self.own.header.monotonic_time());
         }
         Ok(reply.map_or(Outcome::Failed(CallError::Panicked), Outcome::Returned))
     }
 
     /// Returns `None` if a call with this key should run.
-    fn deduplicate(&self, method: &str, key: &Key<'_>) -> Option<Outcome> {
-        let Some(first) = self.own.keys.get(method, key) else {
-            return key.must_be_known.then_some(Outcome::NoRoomForKey);
+    fn deduplicate(&self, method: &str, key: &Key<'_>) -> StoreResult<Option<Outcome>> {
+        let table = S::Kind::key_table(&self.state);
+        let Some(first) =
+            self.own.keys.get(method, key, table, self.own.header.monotonic_time())?
+        else {
+            return Ok(key.must_be_known.then_some(Outcome::NoRoomForKey));
         };
-        if first.arguments != key.arguments {
-            return Some(Outcome::Failed(CallError::KeyInUse));
-        }
-        Some(match first.ending.clone() {
+        Ok(Some(match first.ending {
+            _ if first.arguments != key.arguments => Outcome::Failed(CallError::KeyInUse),
             Ending::Returned(result) => Outcome::Remembered(result),
             Ending::Unreadable(reason) => Outcome::Failed(CallError::Unreadable(reason)),
             Ending::Panicked => Outcome::Failed(CallError::Panicked),
-        })
+        }))
     }
 
     /// Runs a method. Returns `None` if it has panicked.
@@ -388,32 +411,26 @@ impl<S: Service> Inner<S> {
         Ok(reply)
     }
 
-    /// Updates `next_timer`, and returns the method of that timer if it is due.
-    fn find_due_timer(&mut self) -> StoreResult<Option<&'static str>> {
-        self.next_timer = None;
-        let header = &self.own.header;
-        let Some(program) = header.running() else { return Ok(None) };
-        let is_enabled = |method: &str| program.timers.contains(method);
-        let asked = header.context().run(|| self.state.next_timer(&is_enabled));
-        // A panic happens on all nodes alike, so we can treat it as having no timer.
-        let next = asked.map_err(|failure| failed_in("call_at", failure))?.unwrap_or_default();
-        let Some((time, method)) = next else { return Ok(None) };
-        self.next_timer = Some(microseconds(time));
-        Ok((microseconds(time) <= header.time).then_some(method))
+    /// Unlike a call, this also works before a program is enabled, because the data may need a
+    /// repair before its first migration can succeed.
+    fn run_statement(&mut self, statement: &str) -> StoreResult<Outcome> {
+        let console = S::Kind::CONSOLE.ok_or_else(|| outdated("this release cannot run SQL"))?;
+        if self.own.header.trial.is_some() {
+            return Ok(Outcome::TooEarly);
+        }
+        self.changes += 1;
+        let ran = self.own.header.context().run(|| (console.execute)(&mut self.state, statement));
+        Ok(match ran.map_err(|failure| failed_in("sql", failure))? {
+            Ok(Ok(table)) => Outcome::Returned(Box::new(table)),
+            Ok(Err(error)) => Outcome::Failed(CallError::Invalid(error)),
+            Err(_) => Outcome::Failed(CallError::Panicked),
+        })
     }
 
     fn call_timers(&mut self) -> StoreResult<()> {
-        let call = |inner: &mut Self, method| {
-            inner.own.header.count_firing(method);
-            inner.call(method, no_arguments()).map(drop)
-        };
-        let stuck = call_due(self, Self::find_due_timer, call)?;
-        let has_warned = replace(&mut self.has_warned_of_timer, stuck.is_some());
-        if let Some(method) = stuck
-            && !has_warned
-        {
-            log::warn!("{}", stays_due(method));
-        }
+        let mut timers = Timers::new(&mut self.state, &mut self.own.header);
+        self.next_timer = timers.fire_due()?;
+        self.changes += u64::from(timers.has_fired());
         Ok(())
     }
 
@@ -422,7 +439,8 @@ impl<S: Service> Inner<S> {
         if to.era == header.era && to.time < header.time {
             let step = replace(&mut header.time, to.time) - to.time;
             header.era += 1;
-            self.own.keys.set_time_back(step);
+            header.set_back_by = header.set_back_by.saturating_add(step);
+            header.timer_failures = Arc::default();
             log::warn!("the cluster time was set back by {} s", step / 1_000_000);
         }
         Outcome::Applied
@@ -455,6 +473,7 @@ impl<S: Service> Inner<S> {
     fn enable(&mut self, program: Program) -> StoreResult<()> {
         check_version::<S>(program.version, program.checksum)?;
         if program.version > self.own.header.version {
+            log::info!("migrating to version {}, while all writes wait", program.version);
             self.migrate_to(program.version).map_err(|error| {
                 format!(
                     "{error}. It has succeeded on another node, so either this machine is faulty, \
@@ -467,6 +486,7 @@ impl<S: Service> Inner<S> {
         let header = &mut self.own.header;
         header.checksum = program.checksum;
         header.enabled = Some(Arc::new(program));
+        header.timer_failures = Arc::default();
         self.enables += 1;
         Ok(())
     }
@@ -482,7 +502,8 @@ impl<S: Service> Inner<S> {
         Ok(())
     }
 
-    fn run_trial_if_due(&mut self, shared: &Shared) -> StoreResult<()> {
+    fn run_trial_if_due(&mut self) -> StoreResult<()> {
+        let shared = &self.shared;
         let header = &self.own.header;
         let is_ours = header.trial.as_ref().is_some_and(|trial| trial.runner == shared.incarnation);
         if !is_ours || shared.verdict_for(header).is_some() {
@@ -492,7 +513,7 @@ impl<S: Service> Inner<S> {
         let versions = header.version + 1..=S::VERSION;
         self.checkpoint()?;
         let verdict = self.run_migration(|state| migrate_on_trial(state, versions))?;
-        *shared.verdict.lock() = Some((self.own.header.steps, verdict));
+        *self.shared.verdict.lock() = Some((self.own.header.steps, verdict));
         Ok(())
     }
 
@@ -502,18 +523,12 @@ impl<S: Service> Inner<S> {
             Some(Trial { time, term, .. }) => Context { time, term, version: header.version },
             None => header.context(),
         };
+        *self.shared.migrating_since.lock() = Some(system::now());
         let ran = context.run(|| run(&mut self.state));
+        *self.shared.migrating_since.lock() = None;
         ran.map_err(|failure| failed_in("migrate", failure))?
             .map_err(|_| "the store has panicked")?
     }
-}
-
-pub(crate) fn failed_in(method: &str, MachineFailure(error): MachineFailure) -> StoreError {
-    format!(
-        "this machine has failed in `{method}`: {error}. Nothing is lost: remove the cause, and \
-         restart this node"
-    )
-    .into()
 }
 
 struct Checksummed<'a> {

@@ -3,6 +3,7 @@
 #![allow(unreachable_pub, dead_code)] // Nobody uses the generated clients.
 
 use super::*;
+use crate::context::{microseconds, system_time};
 use crate::{Durable, OrStop, Records, WriteSnapshot, now, replicated, testing, version};
 use little_raft_cluster::Error;
 use serde::de::DeserializeOwned;
@@ -150,7 +151,7 @@ impl<S: Service> Log<S> {
         self.step(Step::Prepare { runner: shared.incarnation }).unwrap();
         let inner = self.store.inner.get_mut();
         inner.unsaved_since = Some(Instant::now());
-        inner.run_trial_if_due(&shared).unwrap();
+        inner.run_trial_if_due().unwrap();
         shared.verdict_for(self.header()).unwrap()
     }
 
@@ -342,4 +343,95 @@ fn a_read_sees_the_context_of_the_cluster_and_a_plain_value_the_latest_version()
     assert!(matches!(seen, Ok(Ok((1, time))) if time == 1000 * SECOND));
     assert!(version() > Diary::VERSION);
     assert_eq!(testing::at_version(1, version), 1);
+}
+
+/// Its first timer is due before the second, and goes wrong in the way that `mode` says.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Clocks {
+    mode: String,
+    backlog: u64,
+    rings: u64,
+}
+
+#[replicated]
+impl Clocks {
+    pub fn set_mode(&mut self, mode: &str) {
+        self.mode = mode.into();
+        self.backlog = 250;
+    }
+
+    fn first_due(&self) -> Result<Option<SystemTime>, &'static str> {
+        match &*self.mode {
+            "no time" => Err("no time"),
+            "time panics" => panic!("time panics"),
+            _ => Ok((self.backlog > 0).then(|| system_time(SECOND - self.backlog))),
+        }
+    }
+
+    #[call_at(first_due)]
+    fn first(&mut self) -> Result<(), String> {
+        match &*self.mode {
+            "fails" => return Err("fails".into()),
+            "panics" => panic!("panics"),
+            "still due" => {}
+            _ => self.backlog -= 1,
+        }
+        Ok(())
+    }
+
+    fn second_due(&self) -> Option<SystemTime> {
+        Some(system_time((1001 + self.rings) * SECOND))
+    }
+
+    #[call_at(second_due)]
+    fn second(&mut self) {
+        self.rings += 1;
+    }
+}
+
+#[test]
+fn a_failing_timer_backs_off_and_holds_up_no_other() {
+    for mode in ["no time", "time panics", "fails", "panics", "still due"] {
+        let mut log = Log::<Clocks>::new();
+        log.call("set_mode", String::from(mode)).unwrap();
+        let calls_per_attempt = if mode == "still due" { 100 } else { 1 };
+        for second in 1001..=1030 {
+            // A node that has just loaded a snapshot must keep to the same times.
+            let snapshot = log.snapshot();
+            log.store.restore(&mut &snapshot[..]).unwrap();
+            log.stamp(second, 0);
+            assert_eq!(log.store.inner.get_mut().next_timer, Some((second + 1) * SECOND));
+        }
+        // The attempts come after 0, 1, 2, 4, 8, 16 and 26 s.
+        assert_eq!(log.header().firings_of("first"), 7 * calls_per_attempt, "{mode}");
+        assert_eq!(log.state().rings, 30);
+        assert!(log.header().timer_failures["first"].error.contains(mode));
+    }
+}
+
+#[test]
+fn a_timer_with_a_backlog_goes_on_at_the_next_command() {
+    let mut log = Log::<Clocks>::new();
+    log.call("set_mode", String::from("works")).unwrap();
+    for backlog in [150, 50, 0] {
+        assert_eq!(log.state().backlog, backlog);
+        assert_eq!(log.header().timer_failures.is_empty(), backlog == 0);
+        log.apply(&Action::Tick).unwrap();
+    }
+}
+
+#[test]
+fn a_key_keeps_its_remaining_lifetime_when_the_time_is_set_back() {
+    let mut log = Log::<Diary>::new();
+    let arguments = little_raft_codec::encode(&(String::new(),)).unwrap();
+    let key = Key { text: "key", lifetime: 5 * SECOND, arguments: 0, must_be_known: false };
+    let call = Action::Call { method: "write", arguments: &arguments, key: Some(key) };
+    log.apply(&call).unwrap();
+    log.apply(&Action::ResetTime(Stamp { time: 10 * SECOND, era: 0 })).unwrap();
+    for (second, lines) in [(14, 1), (15, 2), (19, 2)] {
+        log.stamp(second, 1);
+        log.apply(&call).unwrap();
+        assert_eq!(log.state().lines.len(), lines);
+    }
+    assert_eq!(log.header().restored(0).monotonic_time(), 1009 * SECOND);
 }

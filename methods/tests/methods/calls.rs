@@ -1,6 +1,6 @@
 //! Writes, reads, and work at the leader.
 
-use crate::support::{Cluster, make_leader, wait_for};
+use crate::support::{Cluster, gauge, make_leader, wait_for};
 use little_raft_cluster::backup;
 use little_raft_methods::{CallError, Consistency, Error, Host, OrStop, Replicated, ServiceStore};
 use little_raft_methods::{replicated, should_yield, term, yield_to_writes};
@@ -222,11 +222,15 @@ fn a_slow_query_that_finds_no_free_view_ends_within_its_timeout() {
         thread::spawn(move || while log.hold_view().wait() != Err(Error::Stopped.into()) {});
     }
     wait_for("four views", || (VIEWS_HELD.load(SeqCst) == 4).then_some(()));
+    assert_eq!(gauge(&node, "slow_queries"), 4);
     let refusal = node.client().hold_view().wait();
     assert!(
         matches!(refusal, Err(CallError::Replica(Error::Busy | Error::Timeout))),
         "{refusal:?}"
     );
+    let log = node.client();
+    thread::spawn(move || while log.hold_view().wait() != Err(Error::Stopped.into()) {});
+    wait_for("it to show", || (gauge(&node, "queued_queries") == 1).then_some(()));
 }
 
 #[test]

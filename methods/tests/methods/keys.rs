@@ -1,10 +1,11 @@
 //! Idempotency keys.
 
 use crate::calls::Log;
-use crate::support::{Cluster, make_leader, wait_for};
-use little_raft_methods::{CallError, replicated};
+use crate::support::{Cluster, gauge, make_leader, wait_for, wait_for_warning};
+use little_raft_methods::{CallError, Replicated, cli, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
+use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ fn each_call_is_done_once_while_leaders_crash() {
     let [mut victim, first, second] = cluster.start_all::<Log, 3>();
     for round in 0..3 {
         make_leader(&victim);
-        let call_at = |node: &little_raft_methods::Replicated<Log>, number: usize| {
+        let call_at = |node: &Replicated<Log>, number: usize| {
             node.client().with_key(&format!("{round} {number}"), HOUR).add("line")
         };
         let interrupted = Vec::from_iter((0..20).map(|number| call_at(&victim, number)));
@@ -132,4 +133,31 @@ fn there_is_room_again_when_a_key_has_expired_although_no_call_was_made() {
     // This is the time itself that has to pass, with a margin for the clock's readings.
     thread::sleep(10 * lifetime);
     assert_eq!(log.with_key("second", HOUR).add("line").wait(), Ok(2));
+}
+
+#[test]
+fn a_node_warns_long_before_its_keys_fill_it_and_an_option_gives_it_more_room() {
+    let cluster = Cluster::new(1);
+    let run = |options: &[&str], test: fn(Replicated<Log>)| {
+        let dir = cluster.path(0).display().to_string();
+        let line =
+            ["log", "run", "--bootstrap", "--data", &dir, "--address", &cluster.config.seeds[0]];
+        let configure = |settings: &mut cli::Settings| settings.max_key_bytes = 3000;
+        let code = cli::main_with([&line, options].concat(), configure, move |node| {
+            test(node);
+            Ok(())
+        });
+        assert_eq!(code, ExitCode::SUCCESS);
+    };
+    run(&[], |node| {
+        let add = |key: u8| node.client().with_key(&key.to_string(), HOUR).add("line").wait();
+        assert!((0..5).all(|key| add(key).is_ok()));
+        wait_for_warning(&node, "over half");
+        assert_eq!((5..20).find(|key| add(*key).is_err()), Some(10));
+        assert_eq!(gauge(&node, "idempotency_keys_free_bytes"), 0);
+    });
+    run(&["--max-key-bytes", "100000"], |node| {
+        assert_eq!(node.client().with_key("new", HOUR).add("line").wait(), Ok(11));
+        assert_eq!(gauge(&node, "idempotency_keys"), 11);
+    });
 }

@@ -126,3 +126,7 @@ pub fn wait_for_phase<S: Service>(node: &Replicated<S>, phase: Phase) {
 pub fn wait_until_enabled<S: Service>(node: &Replicated<S>) {
     wait_for("the version", || (node.version() == S::VERSION).then_some(()));
 }
+
+pub fn gauge<S: Service>(node: &Replicated<S>, name: &str) -> u64 {
+    node.handle().health().gauges[&format!("little_raft_{name}")]
+}

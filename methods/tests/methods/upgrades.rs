@@ -2,7 +2,7 @@
 
 use crate::seats::{only_three, three, three_by_mistake, two};
 use crate::support::{
-    Cluster, make_leader, wait_for, wait_for_phase, wait_for_warning, wait_until_enabled,
+    Cluster, gauge, make_leader, wait_for, wait_for_phase, wait_for_warning, wait_until_enabled,
 };
 use little_raft_cluster::health::Phase;
 use little_raft_methods::offline::try_migration;
@@ -302,6 +302,30 @@ fn no_call_runs_between_the_trial_and_the_migration_even_if_the_leader_changes()
         assert_eq!(node.client().names().wait(), Ok(Vec::new()));
     }
     assert_eq!(GATE.arrivals.load(SeqCst), 4, "one trial, and one migration on each node");
+}
+
+#[test]
+fn every_node_says_that_a_migration_is_running() {
+    static TRIAL: Gate = Gate::new();
+    static REAL_RUN: Gate = Gate::new();
+    new_users!(if TRIAL.is_open.load(SeqCst) { REAL_RUN.pass() } else { TRIAL.pass() });
+    let (_cluster, nodes) = TRIAL.begin_trial::<Users>();
+    for node in &nodes {
+        wait_for("the trial to show", || {
+            let gauges = node.handle().health().gauges;
+            (gauges.get("little_raft_is_migrating") == Some(&1)).then_some(())
+        });
+    }
+    TRIAL.is_open.store(true, SeqCst);
+    for node in &nodes {
+        wait_for_phase(node, Phase::Migrating);
+        assert!(gauge(node, "migration_age_seconds") > 0);
+        assert_eq!(gauge(node, "release_is_enabled"), 0);
+    }
+    REAL_RUN.is_open.store(true, SeqCst);
+    wait_until_enabled(&nodes[0]);
+    let names = ["is_migrating", "release_is_enabled", "cluster_version"];
+    assert_eq!(names.map(|name| gauge(&nodes[0], name)), [0, 1, 2]);
 }
 
 #[test]

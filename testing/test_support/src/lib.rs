@@ -1,8 +1,10 @@
 //! Helpers that the tests of several packages share.
 
 mod fixtures;
+mod tutorial;
 
 pub use fixtures::fixtures;
+pub use tutorial::{code_blocks, follow};
 
 use std::io::{self, Write};
 use std::net::TcpStream;

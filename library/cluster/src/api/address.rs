@@ -43,7 +43,7 @@ impl Address {
         if address.parse().is_ok_and(|numeric: SocketAddr| numeric.ip().is_unspecified()) {
             let text = format!(
                 "no peer can dial {address}: pass the address by which the others know this host, \
-                 and use `Transport::tcp_at` to listen on all interfaces"
+                 and make this one the address to listen at"
             );
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }

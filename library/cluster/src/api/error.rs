@@ -217,8 +217,8 @@ impl fmt::Display for Error {
                 return write!(
                     f,
                     "this replica cannot read a command or a snapshot ({reason}): upgrade its \
-                     program. If you have just done that, go back, and see `State` for how to \
-                     change your types"
+                     program. If you have just done that, go back, and see \"Changing your types\" \
+                     in the guide"
                 );
             }
             Error::ReleaseRejected { index } => {
@@ -270,7 +270,7 @@ impl fmt::Display for Error {
             }
             Error::OtherGroup => {
                 "the replica at this address belongs to another group of the same name: check the \
-                 address, or erase that replica and start it without `Config::bootstrapping`"
+                 address, or erase that replica and start it without letting it bootstrap"
             }
             Error::NotVoter => "the leadership can only be transferred to a voter",
             Error::TransferFailed => {
@@ -316,13 +316,13 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::NoOffer { addresses } => write!(
                 f,
-                "there is no offer to bootstrap the group from {}: see the log and the \
-                 `Config::consent` there, and erase any data that a restore is meant to replace",
+                "there is no offer to bootstrap the group from {}: see the log there, check \
+                 that it consents to a bootstrap, and erase any data that a restore is meant to replace",
                 addresses.join(", ")
             ),
             NotMemberReason::NoGroup => f.write_str(
-                "none of its seeds has the group: to create that, one of the seeds needs your \
-                 program's `bootstrap` command, or else all of them need `Config::bootstrapping`",
+                "none of its seeds has the group: to create that, run `bootstrap` at one of the \
+                 seeds, or configure all of them to bootstrap",
             ),
             NotMemberReason::OtherInitialMembers { address, initial_members } => write!(
                 f,
@@ -337,11 +337,11 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::NotAdded { member } => write!(
                 f,
-                "the group exists at {member}: call `add_voter` there with this replica's address"
+                "the group exists at {member}: run `add-voter` there with this replica's address"
             ),
             NotMemberReason::Wiped => f.write_str(
                 "the group has a member at this address, but its data is not here: restart it \
-                 with the right volume. If the data is lost, call `add_voter` at another member, or \
+                 with the right volume. If the data is lost, run `add-voter` at another member, or \
                  `recover` if no quorum is left. If you are deleting the group, erase it on the \
                  other hosts too",
             ),
@@ -352,16 +352,16 @@ impl fmt::Display for NotMemberReason {
                  replica"
             ),
             NotMemberReason::Lost => f.write_str(
-                "the group's directory is missing on this host: put it back and restart, or call \
-                 `add_voter` at another member. If a restore was interrupted, repeat it. To \
-                 bootstrap an empty group, call `Host::erase` first, and use a new store",
+                "the group's directory is missing on this host: put it back and restart, or run \
+                 `add-voter` at another member. If a restore was interrupted, repeat it. To \
+                 bootstrap an empty group, erase the group and its store here first",
             ),
             NotMemberReason::Moved { from } => write!(
                 f,
                 "its data belongs to the member at {from}: start it with that address, or move that \
-                 member here by calling `add_voter` at another one. If the only replica or a quorum \
-                 has new addresses, stop them all, call `recover` on their directories, erase \
-                 them, and restore what it returned"
+                 member here by running `add-voter` at another one. If the only replica or a quorum \
+                 has new addresses, stop them all, run `recover` on their directories, erase \
+                 them, and restore the result"
             ),
         }
     }
@@ -376,20 +376,20 @@ impl fmt::Display for FenceReason {
             }
             FenceReason::RolledBack => {
                 "this replica's directory is an old copy, and may lack writes that it has \
-                 acknowledged: put the current one back, or erase it and call `add_voter` at \
+                 acknowledged: put the current one back, or erase it and run `add-voter` at \
                  another member"
             }
             FenceReason::Superseded => {
                 "this replica bootstrapped a new group, but an earlier one still has a member at \
                  its address: stop any replicas that have joined it. Then put its old directory \
-                 back, or erase it and call `add_voter` in the earlier group. To keep the new \
-                 group instead, start it once with `Config::restoring`"
+                 back, or erase it and run `add-voter` in the earlier group. To keep the new \
+                 group instead, `recover` its data, erase it, and restore that"
             }
             FenceReason::Diverged => {
                 "this replica's state differs from that of a quorum, although they have applied \
-                 the same commands. Look for an `apply` that is not deterministic, for a type \
+                 the same commands. Look for a write that is not deterministic, for a type \
                  that behaves differently after it was loaded, or for damaged data. Then erase \
-                 this replica, and call `add_voter` at another member"
+                 this replica, and run `add-voter` at another member"
             }
         })
     }

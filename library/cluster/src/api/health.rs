@@ -2,6 +2,7 @@
 
 use little_raft::{Index, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -45,6 +46,10 @@ pub struct Health {
     pub release: ReleaseID,
     /// Whether that is the group's [accepted](crate::Config::release) one, or the check is off.
     pub is_release_accepted: bool,
+    /// What the program [has to say](crate::Handle::amend_health) about itself, as sentences.
+    pub details: Vec<String>,
+    /// The program's own metrics, by their names in Prometheus.
+    pub gauges: BTreeMap<String, u64>,
 }
 
 /// A hash of a [release](crate::Config::release). It is written as eight hexadecimal digits.
@@ -145,6 +150,10 @@ pub enum Phase {
     /// We don't know how this member is doing, because only a leader does.
     #[default]
     Unknown,
+    /// Its store is migrating its data. Only a [program](crate::Handle::amend_health) reports this.
+    Migrating,
+    /// It works, but its program serves nothing until an operator steps in. Only that reports this.
+    Unavailable,
 }
 
 impl MemberHealth {

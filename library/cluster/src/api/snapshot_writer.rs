@@ -25,6 +25,7 @@ pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 pub struct SnapshotWriter {
     data: Data,
     pub(crate) size_hint: u64,
+    pub(crate) version: Option<u32>,
 }
 
 type WriteView = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
@@ -58,7 +59,7 @@ impl SnapshotWriter {
     pub fn new(
         write: impl FnOnce(&mut dyn Write) -> StoreResult<()> + Send + 'static,
     ) -> SnapshotWriter {
-        SnapshotWriter { data: Data::Stream(Box::new(write)), size_hint: 0 }
+        SnapshotWriter { data: Data::Stream(Box::new(write)), size_hint: 0, version: None }
     }
 
     /// Says about how many bytes will be written. Without this, we find out whether a follower is
@@ -67,6 +68,12 @@ impl SnapshotWriter {
     #[must_use]
     pub fn with_size_hint(self, bytes: u64) -> SnapshotWriter {
         SnapshotWriter { size_hint: bytes, ..self }
+    }
+
+    /// Names the version of the data's schema, which a [backup](crate::backup::verify) records.
+    #[must_use]
+    pub fn with_version(self, version: u32) -> SnapshotWriter {
+        SnapshotWriter { version: Some(version), ..self }
     }
 
     /// For a view that borrows from your database, or cannot move between threads. `write` begins at once on
@@ -108,7 +115,7 @@ impl SnapshotWriter {
     }
 
     pub(crate) fn of_value(state: impl State) -> SnapshotWriter {
-        SnapshotWriter { data: Data::Value(Box::new(state)), size_hint: 0 }
+        SnapshotWriter { data: Data::Value(Box::new(state)), size_hint: 0, version: None }
     }
 
     /// Writes the data from the current position on.

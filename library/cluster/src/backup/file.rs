@@ -6,6 +6,7 @@ use crate::api::progress::Meters;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
 use crate::api::store::{Position, Store};
+use crate::protocol::packet::encode_sized;
 use crate::protocol::snapshot::{SnapshotData, write_to_file};
 use crate::storage::files::write_atomically;
 use crate::storage::format::{read_header, strip_format_line};
@@ -13,13 +14,25 @@ use crate::storage::paced::Paced;
 use crate::storage::space::check_room;
 use crate::util::stack::with_large_stack;
 use little_raft_codec::{decode, decode_exactly};
-use little_raft_system::files;
 use little_raft_system::files::Access;
-use std::io::{self, ErrorKind, Read, Write};
+use little_raft_system::{files, unix_time};
+use serde::{Deserialize, Serialize};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, absolute};
+use std::time::Duration;
 
 const MAGIC: &str = "little_raft_cluster backup";
 pub(crate) const IF_CORRUPT: &str = "use another backup";
+
+/// What a backup says about itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BackupInfo {
+    /// When it was begun, since 1970, by the clock of that machine.
+    pub taken_at: Duration,
+    /// The [version](SnapshotWriter::with_version) of its data, if the store has one.
+    pub version: Option<u32>,
+}
 
 /// Writes a state or a store to a file, and blocks until that is durable. An existing backup is
 /// replaced atomically, but two calls for the same path must not overlap. For a running replica,
@@ -59,8 +72,11 @@ pub(crate) fn write_from(path: &Path, writer: SnapshotWriter, meters: &Meters) -
     let path = absolute(path)?;
     check_replaceable(&path).map_err(|error| explain(error, "write", &path))?;
     let meter = meters.start(SnapshotTask::BackingUp, None);
+    let info = BackupInfo { taken_at: unix_time(), version: writer.version };
+    let info = encode_sized(&info)?;
     let written = write_atomically(&path, |file, _| {
-        writeln!(file, "{MAGIC} 1")?;
+        let checksum = crc32fast::hash(&info).to_le_bytes();
+        file.write_all(&[format!("{MAGIC} 1\n").as_bytes(), &info, &checksum].concat())?;
         with_large_stack(|| {
             let check = || path.parent().map_or(Ok(()), check_room);
             write_to_file(writer, Encoder::Buffered, meter, &mut Paced::new(file, &check))
@@ -86,12 +102,13 @@ fn check_replaceable(path: &Path) -> io::Result<()> {
     Err(io::Error::new(ErrorKind::AlreadyExists, text))
 }
 
-/// Checks the format and the checksum of a backup.
+/// Checks the format and the checksums of a backup, and describes it.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or any error of the disk.
-pub fn verify(file: impl AsRef<Path>) -> io::Result<()> {
-    read_verified(file.as_ref(), |_| Ok(()))
+pub fn verify(file: impl AsRef<Path>) -> io::Result<BackupInfo> {
+    let (info, data) = open_with_info(file.as_ref())?;
+    data.restore(&Meters::default(), IF_CORRUPT, |_| Ok(info))
 }
 
 /// Verifies a backup, and then streams it into a new store with [`Store::restore_backup`]. Do that
@@ -142,20 +159,26 @@ pub fn read_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     read_state(file.as_ref(), decode_exactly)
 }
 
-fn read_verified<R: Send>(
-    path: &Path, read: impl FnOnce(&mut dyn Read) -> io::Result<R> + Send,
-) -> io::Result<R> {
-    let data = open(path)?;
-    with_large_stack(|| data.restore(&Meters::default(), IF_CORRUPT, read))?
-}
-
 /// Opens a backup without verifying its checksum.
 pub(crate) fn open(path: &Path) -> io::Result<SnapshotData> {
+    open_with_info(path).map(|(_, data)| data)
+}
+
+/// Returns what follows the info too. `None` if it is damaged.
+fn take_info(bytes: &[u8]) -> Option<(BackupInfo, &[u8])> {
+    let (info, rest) = postcard::take_from_bytes(bytes).ok()?;
+    let checksum = crc32fast::hash(&bytes[..bytes.len() - rest.len()]);
+    Some((info, rest.strip_prefix(&checksum.to_le_bytes())?))
+}
+
+fn open_with_info(path: &Path) -> io::Result<(BackupInfo, SnapshotData)> {
     let open = || {
         let mut file = files().open(path, Access::Read)?;
         let header = read_header(&mut file)?;
         let Ok(rest) = strip_format_line(&header, MAGIC, path) else { return Ok(None) };
-        SnapshotData::in_file(file, path, header.len() - rest.len())
+        let Some((info, rest)) = take_info(rest) else { return Ok(None) };
+        let data = SnapshotData::in_file(file, path, header.len() - rest.len())?;
+        Ok(data.map(|data| (info, data)))
     };
     open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
         let path = path.display();
@@ -175,7 +198,7 @@ fn read_state<S: State>(path: &Path, decode: Decode<S>) -> io::Result<S> {
 
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    read_verified(path, |from| from.read_to_end(&mut bytes))?;
+    open(path)?.restore(&Meters::default(), IF_CORRUPT, |from| from.read_to_end(&mut bytes))?;
     Ok(bytes)
 }
 

@@ -483,7 +483,7 @@ impl Driver {
         if result.is_disputed {
             logger.warn(
                 "sees that the replicas' states differ, and no quorum agrees. All carry on: check \
-                 that `apply` is deterministic, and remove the replicas that are wrong. If it is \
+                 that all writes are deterministic, and remove the replicas that are wrong. If it is \
                  harmless, switch off the consistency check in `Config`",
             );
         }

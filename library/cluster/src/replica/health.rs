@@ -110,6 +110,7 @@ impl Shared {
             free_bytes: space.map(|space| space.free),
             release: self.release,
             is_release_accepted: published.lifecycle.is_release_accepted,
+            ..Health::default()
         }
     }
 
@@ -156,7 +157,7 @@ impl Shared {
             }
             format!(
                 "its store has not got past index {applied} for {time:.1?}: check the disk, and \
-                 look for an `apply` or a read that does not return"
+                 look for a write or a read that does not return"
             )
         } else {
             let code = self.apply_mode.blocking_code();

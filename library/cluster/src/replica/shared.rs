@@ -9,7 +9,7 @@ use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason};
-use crate::api::health::ReleaseID;
+use crate::api::health::{Health, ReleaseID};
 use crate::api::pending::Wakers;
 use crate::calls::Calls;
 use crate::consistency::release::release_of;
@@ -33,6 +33,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 type Stamp = Box<dyn FnMut() -> Option<Bytes> + Send>;
+type HealthHook = Arc<dyn Fn(&mut Health) + Send + Sync>;
 type WriteObserver = Box<dyn FnMut(Duration) + Send>;
 
 pub(crate) struct Shared {
@@ -55,6 +56,7 @@ pub(crate) struct Shared {
     /// These two are the program's, and are called on the replica's thread.
     pub(crate) stamp: Mutex<Option<Stamp>>,
     pub(crate) write_observer: Mutex<Option<WriteObserver>>,
+    pub(crate) health_hook: Mutex<Option<HealthHook>>,
     /// The log, as the storage has it.
     pub(crate) log: Mutex<LogCache>,
     /// An error or a panic that the core knows nothing of.
@@ -89,6 +91,7 @@ impl Shared {
             status,
             stamp: Mutex::default(),
             write_observer: Mutex::default(),
+            health_hook: Mutex::default(),
             log: Mutex::default(),
             failure: Mutex::default(),
             exit: Arc::default(),

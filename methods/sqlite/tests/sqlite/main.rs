@@ -11,6 +11,7 @@ mod formats;
 #[path = "../../../../examples/ledger/src/ledger.rs"]
 mod ledger;
 mod migrations;
+mod operator;
 mod releases;
 mod replicas;
 #[path = "../../../tests/methods/support.rs"]

@@ -14,11 +14,14 @@
 //! }
 //! ```
 
-use crate::header::Header;
+mod sql;
+
+use crate::header::{Header, Program};
+use crate::health::{describe_version, migration_age};
 use crate::offline::{pack, scratch_beside, try_migration, try_migration_in, unpack};
 use crate::replicated::{Replicated, state_dir};
 use crate::service::Service;
-use crate::service_store::ServiceStore;
+use crate::service_store::{DEFAULT_MAX_KEY_BYTES, ServiceStore};
 use crate::shared::Shared;
 use crate::state::Kind;
 use clap::{Args, FromArgMatches, Subcommand};
@@ -28,9 +31,10 @@ use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Host, StoreResult};
 use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::ffi::OsString;
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -64,12 +68,31 @@ enum Command {
 /// The commands that the running node carries out.
 #[derive(Debug, Subcommand, Serialize, Deserialize)]
 enum Request {
-    /// Shows the cluster version, and fails unless it is that of the running release
+    /// Shows the cluster version, and fails unless the running release is enabled
     Version,
     /// Tries a migration again that has failed, and waits for the outcome
     Migrate,
     /// Sets the cluster time back to that of the clocks
     ResetTime,
+    /// Runs one SQL statement, and prints its rows
+    Sql {
+        statement: String,
+        /// Lets it change data. It then runs on all nodes, and other writes wait for it
+        #[arg(long)]
+        write: bool,
+        #[arg(from_global)]
+        json: bool,
+    },
+}
+
+/// What a program can change with [`main_with`]. An option on the command line overrides it.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Settings {
+    /// The library's settings, such as the timeouts.
+    pub config: Config,
+    /// See [`ServiceStore::with_max_key_bytes`].
+    pub max_key_bytes: usize,
 }
 
 #[derive(Debug, Args)]
@@ -92,6 +115,17 @@ struct Options {
     /// Becomes a voter without `add-voter`, even in the place of a member that has lost its disk
     #[arg(long, env = "RAFT_AUTO_JOIN")]
     auto_join: bool,
+    /// The healthy node with the highest priority leads [default: 0]
+    #[arg(
+        long,
+        env = "RAFT_LEADER_PRIORITY",
+        value_name = "NUMBER",
+        allow_negative_numbers = true
+    )]
+    leader_priority: Option<i32>,
+    /// The memory for idempotency keys. SQLite keeps them on disk instead [default: 64 MiB]
+    #[arg(long, env = "RAFT_MAX_KEY_BYTES", value_name = "BYTES")]
+    max_key_bytes: Option<usize>,
     /// Uses mutual TLS, with these three PEM files
     #[cfg(feature = "tls")]
     #[arg(long, env = "RAFT_TLS", value_delimiter = ',', value_name = "CA,CERTIFICATE,KEY")]
@@ -108,9 +142,31 @@ pub fn main<S: Service>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
     serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
 ) -> ExitCode {
+    main_with(arguments, |_| {}, serve)
+}
+
+/// Like [`main`], but `configure` can change the [`Settings`] before the node starts.
+///
+/// ```no_run
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Queue;
+/// # #[little_raft_methods::replicated]
+/// # impl Queue {}
+/// little_raft_methods::cli::main_with::<Queue>(
+///     std::env::args(),
+///     |settings| settings.config.call_timeout = std::time::Duration::from_secs(30),
+///     |queue| Ok(queue.wait_until_stopped()?),
+/// );
+/// ```
+pub fn main_with<S: Service>(
+    arguments: impl IntoIterator<Item = impl Into<OsString>>,
+    configure: impl FnOnce(&mut Settings),
+    serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
+) -> ExitCode {
     let mut arguments = Vec::from_iter(arguments.into_iter().map(Into::into));
     let parser = Command::augment_subcommands(little_raft_admin::command());
     let parser = parser.about("Runs a node, or gives a command to one").long_about(None);
+    let parser = parser.mut_subcommand("sql", |it| it.hide(S::Kind::CONSOLE.is_none()));
     let matches = match parser.mut_arg("group", |it| it.hide(true)).try_get_matches_from(&arguments)
     {
         Ok(matches) => matches,
@@ -127,27 +183,29 @@ pub fn main<S: Service>(
         return little_raft_admin::run(arguments, |dir| open_copy::<S>(dir, &mut scratch));
     };
     let dir = matches.get_one::<PathBuf>("data").map(PathBuf::as_path);
-    let result = match matches.get_flag("json") {
-        true => Err("this command has no JSON output".into()),
-        false => carry_out(command, dir, serve),
+    let is_json = matches.get_flag("json");
+    let result = if is_json && !matches!(command, Command::Online(Request::Sql { .. })) {
+        Err("this command has no JSON output: try `status --json`".into())
+    } else {
+        carry_out::<S>(command, dir, |dir, options| run(dir, options, configure, serve))
     };
-    match result {
-        Ok(text) => println!("{text}"),
-        Err(error) => {
-            eprintln!("error: {error}");
-            return ExitCode::FAILURE;
+    // A reader that has seen enough, such as `head`, does not make the command fail.
+    let _ = match &result {
+        Ok(text) => writeln!(io::stdout(), "{text}"),
+        Err(error) if is_json => {
+            writeln!(io::stdout(), "{}", json!({ "error": error.to_string() }))
         }
-    }
-    ExitCode::SUCCESS
+        Err(error) => writeln!(io::stderr(), "error: {error}"),
+    };
+    if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn carry_out<S: Service>(
-    command: Command, dir: Option<&Path>,
-    serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
+    command: Command, dir: Option<&Path>, run: impl FnOnce(&Path, &Options) -> StoreResult<()>,
 ) -> StoreResult<String> {
     let dir = dir.ok_or("name the node's directory with --data");
     match command {
-        Command::Run(options) => run(dir?, &options, serve).map(|()| "the node has stopped".into()),
+        Command::Run(options) => run(dir?, &options).map(|()| "the node has stopped".into()),
         Command::Online(request) => little_raft_admin::ask(dir?, &request),
         Command::TryMigration { backup } => {
             let trial = try_migration::<S>(backup)?;
@@ -171,7 +229,9 @@ fn open_copy<S: Service>(
 ) -> StoreResult<ServiceStore<S>> {
     let original = state_dir(dir, GROUP);
     if !original.try_exists()? {
-        return Ok(ServiceStore::open(scratch.insert(TempDir::new()?))?);
+        // This disk is more likely to have room for a whole state, but it may be read-only.
+        let empty = TempDir::new_in(dir).or_else(|_| TempDir::new())?;
+        return Ok(ServiceStore::open(scratch.insert(empty))?);
     }
     let copy = scratch.insert(scratch_beside(&original)?).path();
     copy_files(&original, copy)
@@ -194,21 +254,24 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn run<S: Service>(
-    dir: &Path, options: &Options,
+    dir: &Path, options: &Options, configure: impl FnOnce(&mut Settings),
     serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
 ) -> StoreResult<()> {
     let host = Host::open_with(dir, &options.cluster, &options.address, options.transport()?)?;
-    let config = options.config::<S>(host.address());
+    let Settings { config, max_key_bytes } = options.settings::<S>(host.address(), configure);
     let admin = Admin::open(host)?;
     let dir = admin.host().dir().to_path_buf();
-    let store = ServiceStore::open(state_dir(&dir, GROUP))?;
+    let store = ServiceStore::open(state_dir(&dir, GROUP))?.with_max_key_bytes(max_key_bytes);
     let shared = store.shared.clone();
-    admin.before_bootstrap(move |_, backup| check_bootstrap::<S>(&dir, &shared, backup));
+    admin.before_bootstrap({
+        let shared = shared.clone();
+        move |_, backup| check_bootstrap::<S>(&dir, &shared, backup)
+    });
     let replica =
         Replicated::start_with(config, store, |config, store| admin.start(GROUP, config, store))?;
     admin.on_request({
         let replica = replica.clone();
-        move |request| answer(&replica, &request)
+        move |request| answer(&replica, &shared, &request)
     });
     while replica.handle().group_id().is_none() {
         if replica.handle().status().is_none() {
@@ -249,15 +312,19 @@ impl Options {
         Ok(transport)
     }
 
-    fn config<S: Service>(&self, own_address: &str) -> Config {
-        let mut config = if self.seeds.is_empty() {
-            Config::new([own_address])
-        } else {
-            Config::new(&self.seeds)
-        };
+    fn settings<S: Service>(
+        &self, own_address: &str, configure: impl FnOnce(&mut Settings),
+    ) -> Settings {
+        let mut config = Config::new([own_address]);
         config.consent = Consent::ToAny;
         if S::Kind::IS_DURABLE {
             config.snapshot_bytes = DURABLE_SNAPSHOT_BYTES;
+        }
+        let mut settings = Settings { config, max_key_bytes: DEFAULT_MAX_KEY_BYTES };
+        configure(&mut settings);
+        let Settings { mut config, max_key_bytes } = settings;
+        if !self.seeds.is_empty() {
+            config.seeds.clone_from(&self.seeds);
         }
         if self.bootstrap {
             config = config.bootstrapping();
@@ -265,7 +332,8 @@ impl Options {
         if self.auto_join {
             config = config.replacing();
         }
-        config
+        config.leader_priority = self.leader_priority.unwrap_or(config.leader_priority);
+        Settings { config, max_key_bytes: self.max_key_bytes.unwrap_or(max_key_bytes) }
     }
 }
 
@@ -285,16 +353,21 @@ fn check_bootstrap<S: Service>(
     Ok(())
 }
 
-fn answer<S: Service>(replica: &Replicated<S>, request: &Request) -> StoreResult<String> {
+fn answer<S: Service>(
+    replica: &Replicated<S>, shared: &Shared, request: &Request,
+) -> StoreResult<String> {
     match request {
         Request::Version => {
-            replica.handle().read_barrier().wait()?;
-            let text = format!("the cluster version is {}", replica.version());
-            match replica.migration_error() {
-                _ if replica.version() == S::VERSION => Ok(text),
-                Some(error) => Err(format!("{text}, because {error}").into()),
-                None => Err(format!("{text}, until all nodes have version {}", S::VERSION).into()),
+            // A read would have to wait for the migration.
+            if migration_age(shared, &shared.header()).is_none() {
+                replica.handle().read_barrier().wait()?;
             }
+            Ok(describe_version(shared, &Program::of::<S>())?)
+        }
+        Request::Sql { statement, write, json } => {
+            let call = if *write { replica.execute(statement) } else { replica.query(statement) };
+            let table = call.wait()?;
+            Ok(if *json { sql::to_json(&table) } else { sql::to_text(&table, *write) })
         }
         Request::Migrate => {
             replica.migrate().wait()?;
