@@ -31,6 +31,7 @@ impl SqliteStorage {
         // With these settings, a transaction survives a power loss as soon as it has committed.
         connection.pragma_update(None, "journal_mode", "WAL")?;
         connection.pragma_update(None, "synchronous", "FULL")?;
+        connection.pragma_update(None, "fullfsync", "ON")?; // Only macOS needs this.
         connection.execute_batch(
             "CREATE TABLE IF NOT EXISTS latest (name TEXT PRIMARY KEY, value TEXT);
              CREATE TABLE IF NOT EXISTS log (log_index INTEGER PRIMARY KEY, entry TEXT);",

@@ -46,11 +46,14 @@ pub(crate) fn reset_last_insert_rowid(connection: &Connection) {
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), 0) }
 }
 
-/// Opens a connection that uses our clock.
+/// Opens a connection that uses our clock, and whose fsyncs reach the disk.
 pub(crate) fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     static INSTALL: Once = Once::new();
     INSTALL.call_once(install);
-    Connection::open_with_flags_and_vfs(path, flags, VFS)
+    let connection = Connection::open_with_flags_and_vfs(path, flags, VFS)?;
+    // On macOS, a plain fsync leaves the data in the drive's cache, where a power cut loses it.
+    connection.execute_batch("PRAGMA fullfsync = ON; PRAGMA checkpoint_fullfsync = ON")?;
+    Ok(connection)
 }
 
 /// If this fails, there is no such VFS, and `open` says so.

@@ -563,7 +563,7 @@ pub fn engine() -> &'static str {
 /// Writes a snapshot to a file, without our own tables.
 pub fn unpack(snapshot: &mut dyn Read, file: &Path) -> StoreResult<()> {
     write_durably(file, snapshot)?;
-    let connection = Connection::open(file)?;
+    let connection = native::open(file, OpenFlags::default())?;
     // In WAL mode, even a reader would have to create files beside it.
     connection.execute_batch("PRAGMA journal_mode = DELETE; PRAGMA secure_delete = ON")?;
     Ok(connection.execute_batch(DROP_OWN_TABLES)?)
@@ -616,7 +616,7 @@ fn copy_compacted(source: &Sandbox, path: &Path) -> StoreResult<()> {
         source.connection.execute_batch(SHRINK)?;
     }
     source.connection.execute("VACUUM INTO ?", [path.to_str().ok_or("the path is not UTF-8")?])?;
-    Ok(Connection::open(path)?.execute_batch(SHRINK)?)
+    Ok(native::open(path, OpenFlags::default())?.execute_batch(SHRINK)?)
 }
 
 /// Holds a database from elsewhere to the rules that our own have followed from the start.
@@ -635,4 +635,18 @@ fn check_foreign_file(sandbox: &Sandbox) -> StoreResult<()> {
     schema::check_virtual_tables(connection)?;
     acceptance::accept_schema(sandbox)?;
     schema::first_orphan(connection)?.map_or(Ok(()), |violation| Err(violation.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_database_asks_macos_for_full_fsyncs() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = open(dir.path(), &[""]).unwrap();
+        for name in ["fullfsync", "checkpoint_fullfsync"] {
+            assert_eq!(pragma(&database.sandbox.connection, name), Ok(1), "{name}");
+        }
+    }
 }
