@@ -155,7 +155,11 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static,
 
 /// Whether we were started with `nohup`. Installing a handler for SIGHUP would undo that.
 pub(super) fn ignores_hangup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let Ok(status) = std::fs::read_to_string("/proc/self/status") else {
+        // macOS has no such file. But a child inherits what we ignore, and then survives this.
+        let shell = std::process::Command::new("sh").args(["-c", "kill -HUP $$"]).status();
+        return shell.is_ok_and(|status| status.success());
+    };
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let signals = ignored.and_then(|signals| u64::from_str_radix(signals.trim(), 16).ok());
     // The lowest bit stands for SIGHUP, which is signal 1.
