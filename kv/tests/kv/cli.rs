@@ -204,6 +204,7 @@ async fn a_signal_ends_a_node_that_hangs_while_it_loads_its_data() {
     assert_eq!(cluster.wait(0), Some(1));
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn closing_the_terminal_stops_a_node_gracefully() {
     /// Whether a process ignores SIGHUP, which is signal 1.

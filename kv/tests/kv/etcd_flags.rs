@@ -491,8 +491,10 @@ async fn the_tls_flags_are_enforced_and_their_files_reloaded() {
         auth.auth_enable(Empty {}).await.unwrap();
         assert_eq!(try_put(root).await.is_ok(), names_user);
     }
-    if Command::new("openssl").arg("version").output().is_err() {
-        return test_support::skip("openssl is not installed");
+    // On macOS, the program of this name is LibreSSL.
+    let version = Command::new("openssl").arg("version").output();
+    if !version.is_ok_and(|version| version.stdout.starts_with(b"OpenSSL")) {
+        return test_support::skip("OpenSSL is not installed");
     }
     let speaks_tls12 = |address: &str, who: &str, cipher: &str| {
         let files = format!("-cert {who}/node.pem -key {who}/node.key");

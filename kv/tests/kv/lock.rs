@@ -5,11 +5,10 @@ use crate::common::processes::Processes;
 use crate::common::{eventually, send};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 /// A `kv lock` whose program is hard to kill: it ignores SIGTERM, and its child has left its
-/// session.
+/// session. macOS has no `setsid`, so there the child exits at once.
 struct Holder {
     lock: Child,
     guard: String,
@@ -22,7 +21,7 @@ impl Holder {
     async fn start(cluster: &Processes, name: &str, ttl: &str) -> Holder {
         let file = cluster.dir.path().join(name);
         let script = r#"trap "" TERM; setsid sleep 1000 & echo $PPID $$ $! "$KV_KEY" > "$0.new"
-                        mv "$0.new" "$0"; wait"#;
+                        mv "$0.new" "$0"; exec sleep 1000"#;
         let mut command = program(&cluster.addresses());
         command.args(["lock", name, "--ttl", ttl, "--", "sh", "-c", script]).arg(&file);
         let lock = command.stdin(Stdio::null()).spawn().unwrap();
@@ -34,7 +33,7 @@ impl Holder {
     }
 
     fn has_ended(&self) -> bool {
-        [&self.program, &self.grandchild].iter().all(|id| !Path::new("/proc").join(id).exists())
+        !exists(&self.program) && !exists(&self.grandchild)
     }
 }
 
@@ -45,11 +44,16 @@ impl Drop for Holder {
     }
 }
 
+fn exists(id: &str) -> bool {
+    Command::new("kill").args(["-0", id]).output().unwrap().status.success()
+}
+
 fn signal(signal: &str, id: &str) {
     assert!(Command::new("kill").args([signal, id]).status().unwrap().success());
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "kv only finds descendants on Linux")]
 async fn the_program_exits_before_the_next_holder_starts() {
     let cluster = Processes::start(1, "").await;
     let try_with = async |name: &str, is_for_guard: bool| {
@@ -83,11 +87,12 @@ async fn the_program_ends_when_somebody_deletes_the_key() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "kv only finds descendants on Linux")]
 async fn leftover_child_processes_are_stopped_with_the_program() {
     let cluster = Processes::start(1, "").await;
     let nodes = &cluster.addresses();
     let ran = run(nodes, &["lock", "deploy", "--", "sh", "-c", "sleep 1000 & echo $!"]);
-    assert!(ran.code == 0 && !Path::new("/proc").join(ran.out.trim()).exists(), "{ran:?}");
+    assert!(ran.code == 0 && !exists(ran.out.trim()), "{ran:?}");
     run(nodes, &["lock", "deploy", "--", "/no/such/program"]).fails(2, "cannot start");
 }
 
@@ -96,7 +101,7 @@ fn a_program_that_the_guard_has_stopped_never_counts_as_a_success() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("guard");
     let listener = UnixListener::bind(&path).unwrap();
-    let script = "trap 'exit 0' TERM; sleep 1000 & echo started; wait";
+    let script = "trap 'kill $! 2>/dev/null; exit 0' TERM; sleep 1000 & echo started; wait";
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
     command.arg("guard").arg(&path).args(["10000", "--", "sh", "-c", script]);
     let mut guard = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -110,6 +115,7 @@ fn a_program_that_the_guard_has_stopped_never_counts_as_a_success() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "kv only finds descendants on Linux")]
 async fn a_lost_lock_ends_the_grace_time_even_if_the_guard_is_frozen() {
     let cluster = Processes::start(1, "").await;
     let mut holder = Holder::start(&cluster, "deploy", "86400").await;

@@ -3,7 +3,7 @@
 
 use crate::cli::run;
 use crate::common::processes::Processes;
-use crate::common::proxy::{Line, Proxy};
+use crate::common::proxy::Line;
 use crate::common::{HttpResponse, send};
 use kv::api::TIMED_OUT;
 use kv::proto::kv::caller::Credential;
@@ -37,7 +37,7 @@ async fn a_transfer_that_may_still_happen_is_reported_as_unknown() {
     // The leader gets the request from node 2, which never hears what has become of it.
     let line = &cluster.lines[&(1, 0)];
     // The request is the variant `Transfer` of the library's `Change`, followed by an address.
-    let third = Proxy::address(&cluster.raft[2]);
+    let third = &cluster.raft[2];
     line.send_replace(Line::HangsAfter([&[4, third.len() as u8], third.as_bytes()].concat()));
     cluster.lines[&(2, 1)].send_replace(Line::Hangs);
     // The proxies run on this thread, so the command must not block it.

@@ -21,6 +21,8 @@ pub(crate) struct Processes {
     pub(crate) children: Vec<Option<Child>>,
     /// The links between nodes, keyed by their indices. Empty if the cluster has no proxies.
     pub(crate) lines: BTreeMap<(usize, usize), watch::Sender<Line>>,
+    /// Where each node listens, if a proxy has its address in `raft`.
+    behind_proxies: Vec<String>,
     /// Extra lines for the configuration file.
     settings: &'static str,
 }
@@ -42,15 +44,14 @@ impl Processes {
             }
         }
         for to in 0..nodes {
-            let mut proxy = Proxy { node: processes.raft[to].clone(), lines: BTreeMap::new() };
+            let mut proxy = Proxy { node: free_address(), lines: BTreeMap::new() };
+            processes.behind_proxies.push(proxy.node.clone());
             for from in (0..nodes).filter(|from| *from != to) {
                 let inbound = processes.lines[&(from, to)].clone();
                 let outbound = processes.lines[&(to, from)].clone();
-                proxy
-                    .lines
-                    .insert(Proxy::address(&processes.raft[from]), Lines { inbound, outbound });
+                proxy.lines.insert(processes.raft[from].clone(), Lines { inbound, outbound });
             }
-            proxy.start().await;
+            proxy.start(&processes.raft[to]).await;
         }
         processes.run().await;
         processes
@@ -63,6 +64,7 @@ impl Processes {
             raft: (0..nodes).map(|_| free_address()).collect(),
             children: (0..nodes).map(|_| None).collect(),
             lines: BTreeMap::new(),
+            behind_proxies: Vec::new(),
             settings,
         }
     }
@@ -94,12 +96,12 @@ impl Processes {
         let mut text = format!("cluster: test\nlisten: 127.0.0.1\n{}nodes:\n", self.settings);
         for (other, (http, raft)) in self.http.iter().zip(&self.raft).enumerate() {
             let id = other + 1;
-            let raft = if self.lines.is_empty() { raft.clone() } else { Proxy::address(raft) };
+            let listen = Vec::from_iter(self.behind_proxies.get(other));
             let joining = other >= joining_from;
             let _ = writeln!(
                 text,
                 "  - {{ name: node{id}, id: {id}, raft: '{raft}', http: '{http}', joining: \
-                 {joining} }}"
+                 {joining}, listen: {{ raft: {listen:?} }} }}"
             );
         }
         std::fs::write(self.config(index), text).unwrap();

@@ -42,15 +42,9 @@ pub(crate) struct Lines {
 const OPENING_BYTES: usize = 6 + 8;
 
 impl Proxy {
-    /// The address of a node's proxy. It has the same port as the node, because `listen` can only
-    /// change the host.
-    pub(crate) fn address(node: &str) -> String {
-        node.replace("127.0.0.1", "127.0.0.2")
-    }
-
     /// Forwards connections until the test ends.
-    pub(crate) async fn start(self) {
-        let listener = TcpListener::bind(Proxy::address(&self.node)).await.unwrap();
+    pub(crate) async fn start(self, address: &str) {
+        let listener = TcpListener::bind(address).await.unwrap();
         let proxy = Arc::new(self);
         tokio::spawn(async move {
             while let Ok((outside, _)) = listener.accept().await {
