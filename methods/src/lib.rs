@@ -47,7 +47,7 @@ mod witnesses;
 
 #[cfg(feature = "check")]
 pub mod check;
-#[cfg(all(feature = "cli", unix))]
+#[cfg(feature = "cli")]
 pub mod cli;
 pub mod console;
 pub mod offline;

@@ -1,6 +1,4 @@
-#![cfg_attr(unix, doc = include_str!("../README.md"))]
-#![cfg_attr(not(unix), doc = "This package is empty, because it needs Unix.")]
-#![cfg(unix)]
+#![doc = include_str!("../README.md")]
 
 // `admin_dir` and `protocol` are what the two sides share. `server` and `gauges` run in the
 // program. `cli` parses a command, `online` and `offline` carry it out, and `display` prints the

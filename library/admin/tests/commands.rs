@@ -1,5 +1,4 @@
 //! The commands and the metrics, on real hosts. `examples/box_office` follows the runbook.
-#![cfg(unix)]
 
 use little_raft_admin::{Admin, run_to};
 use little_raft_cluster::config::{Bootstrap, Consent};
