@@ -13,7 +13,6 @@ fn text_from<'a>(text: &'a str, beginning: &str) -> &'a str {
 #[test]
 fn the_readme_shows_what_is_in_the_files() {
     let copies = [
-        ("counter/src/main.rs", "README.md"),
         ("counter/src/main.rs", "little_raft/src/lib.rs"),
         ("counter/examples/durable.rs", "README.md"),
     ];
@@ -25,6 +24,13 @@ fn the_readme_shows_what_is_in_the_files() {
             "copy examples/{example} into {page}"
         );
     }
+}
+
+#[test]
+fn the_readme_shows_how_the_counter_implements_the_traits() {
+    let program = read("examples/counter/src/main.rs");
+    let (traits, _) = text_from(&program, "\n/// ").split_once("\nfn main").unwrap();
+    assert!(read("README.md").contains(traits), "copy this into README.md: {traits}");
 }
 
 #[test]
