@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 pub struct Console<S> {
     /// It runs like a method with `&self`, and must refuse a statement that writes.
     pub query: fn(&S, &str) -> Result<Table, String>,
+    /// Runs a statement that writes, and undoes it. It must end when it
+    /// [should yield](crate::should_yield), which is how we keep an endless one out of the log.
+    pub dry_run: fn(&mut S, &str),
     /// It runs on every node, like a method with `&mut self`.
     pub execute: fn(&mut S, &str) -> Result<Table, String>,
 }

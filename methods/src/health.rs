@@ -20,7 +20,7 @@ pub(crate) fn amend(health: &mut Health, shared: &Shared, program: &Program) {
     if health.reason != version {
         health.details.push(version);
     }
-    health.warnings.extend(warnings(&summary, program));
+    health.warnings.extend(shared.warnings.lock().clone());
     set(health, "cluster_version", header.version.into());
     set(health, "release_is_enabled", is_enabled(header, program).into());
     set(health, "is_migrating", migration.is_some().into());
@@ -97,7 +97,7 @@ fn correct_phases(health: &mut Health, shared: &Shared, program: &Program, reaso
     health.can_spare_a_voter &= !is_migrating;
 }
 
-/// We log each of these when it appears, so they must not have figures that keep changing.
+/// The problems of the store itself.
 pub(crate) fn warnings(summary: &Summary, program: &Program) -> Vec<String> {
     const REMEDY: &str = "restart it with a higher `--max-key-bytes`, or keep keys for less time";
     let Summary { header, keys, .. } = summary;
@@ -109,7 +109,11 @@ pub(crate) fn warnings(summary: &Summary, program: &Program) -> Vec<String> {
         ));
     }
     for (timer, failure) in &*header.timer_failures {
-        warnings.push(format!("keeps retrying the timer `{timer}`: {}", failure.error));
+        warnings.push(format!(
+            "keeps retrying the timer `{timer}`: {}. Repair the data, or raise the version and \
+             only change the timer from that `version()` on",
+            failure.error
+        ));
     }
     if !keys.has_room() {
         warnings.push(format!("has no room for new idempotency keys: {REMEDY}"));

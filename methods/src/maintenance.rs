@@ -19,6 +19,7 @@ use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -61,8 +62,6 @@ pub(crate) struct Maintenance<S: Service> {
     snapshot: Option<SnapshotRequest>,
     /// The summary's number of `enables` that our latest snapshot covers.
     saved_enables: u64,
-    /// The store's current warnings.
-    logged: Vec<String>,
 }
 
 struct SnapshotRequest {
@@ -101,7 +100,6 @@ impl<S: Service> Maintenance<S> {
             step: None,
             snapshot: None,
             saved_enables: 0,
-            logged: Vec::new(),
         }
     }
 
@@ -157,7 +155,7 @@ impl<S: Service> Maintenance<S> {
         }
         let members = self.members(&status, &notes, now);
         if !has_state {
-            return;
+            return self.publish_warnings(Vec::new());
         }
         let is_leader = status.leader == Some(self.handle.id());
         // The store can only tell the library that it is outdated when it gets a command.
@@ -170,7 +168,7 @@ impl<S: Service> Maintenance<S> {
         }
         self.snapshot_after_enable(now);
         if is_note_due {
-            self.warn(&header, &notes, quorum);
+            self.publish_warnings(self.warnings(&header, &notes, quorum));
         }
     }
 
@@ -254,27 +252,28 @@ impl<S: Service> Maintenance<S> {
         due.zip(stamp).is_some_and(|(due, stamp)| due <= stamp.time)
     }
 
-    fn log_new_warnings(&mut self) {
-        let warnings = health::warnings(&self.shared.summary.lock(), &self.program);
-        for warning in warnings.iter().filter(|warning| !self.logged.contains(warning)) {
+    fn publish_warnings(&self, warnings: Vec<String>) {
+        let previous = replace(&mut *self.shared.warnings.lock(), warnings.clone());
+        for warning in warnings.iter().filter(|warning| !previous.contains(warning)) {
             log::warn!("{} {warning}", self.handle.address());
         }
-        self.logged = warnings;
     }
 
-    /// The library logs each text once in a while, so these must not have figures that keep
-    /// changing.
-    fn warn(&mut self, header: &Header, notes: &BTreeMap<ReplicaID, Note>, quorum: Option<u64>) {
+    /// We log each new text, so these must not have figures that keep changing.
+    fn warnings(
+        &self, header: &Header, notes: &BTreeMap<ReplicaID, Note>, quorum: Option<u64>,
+    ) -> Vec<String> {
         let version = header.version;
-        self.log_new_warnings();
+        let mut warnings = health::warnings(&self.shared.summary.lock(), &self.program);
         if self.shared.clock.lock().lead() > LARGE_LEAD {
-            self.handle.warn(
+            warnings.push(
                 "has a cluster time that is more than a minute ahead of the clocks: if those are \
-                 right, run `reset-time`",
+                 right, run `reset-time`"
+                    .into(),
             );
         }
         for timer in header.timers_other_than(S::TIMERS) {
-            self.handle.warn(&format!(
+            warnings.push(format!(
                 "lacks the timer `{timer}`, so until its release is enabled, it only answers calls \
                  while a node with that timer is serving"
             ));
@@ -285,7 +284,7 @@ impl<S: Service> Maintenance<S> {
                 let is_silent =
                     self.known_since.get(&id).is_some_and(|it| system::now() - *it > MAX_NOTE_AGE);
                 if is_waiting && is_silent {
-                    self.handle.warn(&format!(
+                    warnings.push(format!(
                         "is at version {version}, and cannot use all of its release until \
                          {address} is back or has been removed"
                     ));
@@ -293,7 +292,7 @@ impl<S: Service> Maintenance<S> {
                 continue;
             };
             if is_waiting && note.program != self.own.program {
-                self.handle.warn(&format!(
+                warnings.push(format!(
                     "is at version {version}, and cannot use all of its release until {address} \
                      has the same methods and migrations"
                 ));
@@ -301,12 +300,13 @@ impl<S: Service> Maintenance<S> {
             if let Some((own, other)) = self.own.engine.as_ref().zip(note.engine.as_ref())
                 && own != other
             {
-                self.handle.warn(&format!("runs {own}, but {address} runs {other}"));
+                warnings.push(format!("runs {own}, but {address} runs {other}"));
             }
             if quorum.is_some_and(|quorum| quorum.abs_diff(note.wall_clock) > 5 * TOLERANCE) {
-                self.handle.warn(&format!("finds the clock of {address} more than 5 s off"));
+                warnings.push(format!("finds the clock of {address} more than 5 s off"));
             }
         }
+        warnings
     }
 }
 

@@ -25,6 +25,8 @@ pub(crate) struct Shared {
     /// How many queries wait for the state to change, and how many for a view.
     pub(crate) blocked_queries: Count,
     pub(crate) queued_queries: Count,
+    /// What the maintenance thread has found wrong at its latest look.
+    pub(crate) warnings: Mutex<Vec<String>>,
     pub(crate) clock: Mutex<Clock>,
     pub(crate) views: Mutex<Views>,
     /// What the notes of all nodes have said about their timers.
@@ -82,6 +84,7 @@ impl Shared {
             migrating_since: Mutex::default(),
             blocked_queries: Count::default(),
             queued_queries: Count::default(),
+            warnings: Mutex::default(),
             clock: Mutex::default(),
             views: Mutex::default(),
             testimony: Mutex::default(),

@@ -25,6 +25,9 @@ const MAX_CALLS: usize = 100;
 /// upper one is how long an operator has to wait after a repair.
 const MIN_BACKOFF: u64 = 1_000_000;
 const MAX_BACKOFF: u64 = 10_000_000;
+/// A timer that stays due at one time without an error only backs off after this long. That is
+/// enough for a few hundred thousand calls, in case that many things are due in the same second.
+const MAX_STANDSTILL: u64 = 60_000_000;
 /// An error may quote any amount of data, and we write it at every checkpoint.
 const MAX_ERROR_CHARS: usize = 500;
 
@@ -158,9 +161,16 @@ impl<'a, S: Service> Timers<'a, S> {
         match calls.error.clone() {
             Some(error) if due <= calls.latest_due => self.back_off(timer, &error),
             _ if calls.count < MAX_CALLS => Next::Fire(due),
-            // It is working off a backlog, so it goes on after the next command.
-            _ if due > calls.first_due => self.retry_after(0, timer, &stays_due(timer)),
-            _ => self.back_off(timer, &stays_due(timer)),
+            _ => {
+                // It may be working off a backlog, but we can only see that if its time advances.
+                if due > calls.first_due {
+                    Arc::make_mut(&mut self.header.timer_failures).remove(timer);
+                }
+                if self.failing_for(timer) < MAX_STANDSTILL {
+                    return self.retry_after(0, timer, &stays_due(timer));
+                }
+                self.back_off(timer, &stays_due(timer))
+            }
         }
     }
 
@@ -187,9 +197,12 @@ impl<'a, S: Service> Timers<'a, S> {
         self.header.timer_failures.get(timer).map_or(self.header.time, |failure| failure.since)
     }
 
+    fn failing_for(&self, timer: &str) -> u64 {
+        self.header.time.saturating_sub(self.failing_since(timer))
+    }
+
     fn back_off(&mut self, timer: &str, error: &str) -> Next {
-        let age = self.header.time.saturating_sub(self.failing_since(timer));
-        self.retry_after(age.clamp(MIN_BACKOFF, MAX_BACKOFF), timer, error)
+        self.retry_after(self.failing_for(timer).clamp(MIN_BACKOFF, MAX_BACKOFF), timer, error)
     }
 
     fn retry_after(&mut self, delay: u64, timer: &str, error: &str) -> Next {

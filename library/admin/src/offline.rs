@@ -7,7 +7,7 @@ use little_raft_cluster::{Store, StoreResult};
 use rustix::process::geteuid;
 use serde_json::{Map, json};
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -22,12 +22,15 @@ pub(crate) fn restore<S: Store>(
     dir: &Path, group: &str, backup: &Path, mut open: impl FnMut(&Path) -> StoreResult<S>,
 ) -> StoreResult<Report> {
     check_restorable(dir, group).map_err(|reason| format!("{} {reason}", dir.display()))?;
-    let bar = Bar::new("verifying the backup".into());
+    let bar = Bar::new("opening the backup".into());
+    // It may be a pipe, so we only read it once.
     let original: Box<dyn Read> = if is_dash(backup) {
         Box::new(io::stdin())
     } else {
-        backup::verify(backup)?;
-        Box::new(File::open(backup)?)
+        Box::new(
+            File::open(backup)
+                .map_err(|error| format!("cannot read {}: {error}", backup.display()))?,
+        )
     };
     let cannot_copy = |error| format!("cannot copy the backup into {}: {error}", dir.display());
     let admin_dir = AdminDir::create(dir).map_err(cannot_copy)?;
@@ -38,6 +41,10 @@ pub(crate) fn restore<S: Store>(
     io::copy(&mut bar.inner.wrap_read(original), &mut file).map_err(cannot_copy)?;
 
     bar.show("loading the backup as a test".into(), None);
+    if backup::verify(&copy).is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
+        let text = "this is no backup, or it is damaged, cut off or still compressed: check it";
+        return Err(text.into());
+    }
     let test_dir = admin_dir.scratch()?;
     backup::restore(&copy, &mut open(test_dir.path())?).map_err(|error| {
         format!("nothing was restored, because this release cannot load the backup: {error}")

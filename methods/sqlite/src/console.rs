@@ -23,6 +23,14 @@ pub fn query(database: &Database, sql: &str) -> Result<Table, String> {
     Ok(collect(database, sql)?)
 }
 
+/// See `Console::dry_run`.
+pub fn dry_run(database: &mut Database, sql: &str) {
+    let savepoint = database.begin_write();
+    let outcome = catch_unwind(AssertUnwindSafe(|| collect(database, sql)));
+    let undo = Error::refused("this was only a test");
+    let _: Result<()> = database.end_write(savepoint, outcome.map(|_| Err(undo)));
+}
+
 /// See `Console::execute`.
 pub fn execute(database: &mut Database, sql: &str) -> Result<Table, String> {
     let savepoint = database.begin_write();

@@ -37,7 +37,7 @@ pub use rusqlite::{self, Row, named_params, params};
 /// For the code that `#[replicated(sqlite = …)]` writes.
 #[doc(hidden)]
 pub mod macros {
-    pub use crate::console::{execute, query};
+    pub use crate::console::{dry_run, execute, query};
     pub use crate::database::{Outcome, Savepoint};
     pub use crate::store::{
         adopt, checkpoint, checksums, digest, engine, files, migrate, open, open_with, records,
@@ -65,6 +65,7 @@ macro_rules! durable {
 
                 const CONSOLE: Option<store::Console<Self>> = Some(store::Console {
                     query: |state, sql| store::query(&state.db, sql),
+                    dry_run: |state, sql| store::dry_run(&mut state.db, sql),
                     execute: |state, sql| store::execute(&mut state.db, sql),
                 });
 

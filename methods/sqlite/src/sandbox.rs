@@ -299,7 +299,7 @@ impl Hooks {
         }
     }
 
-    /// Returns whether to interrupt the statement. The node never asks a write to yield.
+    /// Returns whether to interrupt the statement. A write only has to yield in a dry run.
     fn tick(&mut self) -> bool {
         self.ticks = self.ticks.saturating_add(1);
         matches!(self.author, Author::Method | Author::Query)

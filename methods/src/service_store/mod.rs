@@ -16,7 +16,8 @@
 mod tests;
 
 use crate::command::{Action, Command, Outcome, Stamp, Step};
-use crate::context::{Context, failed_in};
+use crate::console::Console;
+use crate::context::{Context, as_query, failed_in};
 use crate::error::CallError;
 use crate::header::{Header, Program, Trial, check_version};
 use crate::keys::{Ending, Key};
@@ -28,7 +29,7 @@ use crate::state::Kind;
 use crate::state_dir::StateDir;
 use crate::timers::Timers;
 use little_raft_cluster::store::{Scan, outdated};
-use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreResult, Term};
+use little_raft_cluster::{Batch, Error, Position, SnapshotWriter, Store, StoreResult, Term};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::fmt;
@@ -124,6 +125,22 @@ impl<S: Service> ServiceStore<S> {
                 let _ = header.context().run(|| look(state));
             }
         });
+    }
+
+    /// Whether an operator's statement ends within `limit`. This node's writes wait meanwhile.
+    pub(crate) fn ends_within(
+        &self, console: &Console<S>, statement: &str, limit: Duration,
+    ) -> Result<bool, Error> {
+        let Inner { state, own, .. } = &mut *self.inner.lock();
+        check_not_failed(&self.shared).map_err(|_| Error::Stopped)?;
+        let deadline = system::now() + limit;
+        let run = || own.header.context().run(|| (console.dry_run)(state, statement));
+        let (result, signs) = as_query(move || system::now() > deadline, run);
+        if let Err(failure) = result {
+            let _ = self.shared.failure.set(failed_in("sql", failure).to_string());
+            return Err(Error::Stopped);
+        }
+        Ok(!signs.has_yielded)
     }
 
     /// Takes a view for a slow query.

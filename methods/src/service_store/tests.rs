@@ -5,7 +5,6 @@
 use super::*;
 use crate::context::{microseconds, system_time};
 use crate::{Durable, OrStop, Records, WriteSnapshot, now, replicated, testing, version};
-use little_raft_cluster::Error;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -391,10 +390,9 @@ impl Clocks {
 
 #[test]
 fn a_failing_timer_backs_off_and_holds_up_no_other() {
-    for mode in ["no time", "time panics", "fails", "panics", "still due"] {
+    for mode in ["no time", "time panics", "fails", "panics"] {
         let mut log = Log::<Clocks>::new();
         log.call("set_mode", String::from(mode)).unwrap();
-        let calls_per_attempt = if mode == "still due" { 100 } else { 1 };
         for second in 1001..=1030 {
             // A node that has just loaded a snapshot must keep to the same times.
             let snapshot = log.snapshot();
@@ -403,20 +401,31 @@ fn a_failing_timer_backs_off_and_holds_up_no_other() {
             assert_eq!(log.store.inner.get_mut().next_timer, Some((second + 1) * SECOND));
         }
         // The attempts come after 0, 1, 2, 4, 8, 16 and 26 s.
-        assert_eq!(log.header().firings_of("first"), 7 * calls_per_attempt, "{mode}");
+        assert_eq!(log.header().firings_of("first"), 7, "{mode}");
         assert_eq!(log.state().rings, 30);
         assert!(log.header().timer_failures["first"].error.contains(mode));
     }
 }
 
 #[test]
+fn a_timer_that_stays_due_without_an_error_only_backs_off_after_a_minute() {
+    let mut log = Log::<Clocks>::new();
+    log.call("set_mode", String::from("still due")).unwrap();
+    for (second, calls) in [(1000, 200), (1059, 300), (1060, 400), (1069, 400), (1070, 500)] {
+        log.stamp(second, 0);
+        assert_eq!(log.header().firings_of("first"), calls);
+    }
+    assert_eq!(log.state().rings, 70);
+}
+
+#[test]
 fn a_timer_with_a_backlog_goes_on_at_the_next_command() {
     let mut log = Log::<Clocks>::new();
     log.call("set_mode", String::from("works")).unwrap();
-    for backlog in [150, 50, 0] {
+    for (second, backlog) in [(1070, 150), (1071, 50), (1072, 0)] {
         assert_eq!(log.state().backlog, backlog);
         assert_eq!(log.header().timer_failures.is_empty(), backlog == 0);
-        log.apply(&Action::Tick).unwrap();
+        log.stamp(second, 0);
     }
 }
 

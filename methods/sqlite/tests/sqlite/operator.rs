@@ -70,13 +70,17 @@ fn a_statement_follows_the_rules_of_a_method_and_runs_on_every_node() {
         "DELETE FROM little_raft_keys",
         "DELETE FROM notes WHERE id = ?",
         "DELETE FROM notes; SELECT 1",
+        "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1e9)
+         DELETE FROM notes WHERE id < (SELECT max(i) FROM n)",
         "DELETE FROM notes RETURNING zeroblob(9000000)",
         "INSERT OR FAIL INTO notes VALUES (2, 'a'), (1, 'b')",
     ] {
         let result = first.execute(statement).wait();
         assert!(matches!(result, Err(CallError::Invalid(_))), "{statement}: {result:?}");
     }
-    assert_eq!(second.query("SELECT * FROM notes").wait().unwrap().rows, added.rows);
+    for node in [&first, &second] {
+        assert_eq!(node.query("SELECT * FROM notes").wait().unwrap().rows, added.rows);
+    }
     assert_eq!(
         second.query("SELECT * FROM notes WHERE false").wait().unwrap().columns,
         ["id", "text"]
