@@ -1,5 +1,7 @@
 //! Three nodes in one process, with TCP and their data on disk. A thread at the leader keeps a
 //! number of inserts in flight, each of 256 bytes, into a table with one index.
+//!
+//! With the argument `keys`, one node takes ten million idempotency keys instead, and is restarted.
 
 use little_raft_methods::{Call, Config, Host, Replicated, StoreResult, replicated};
 use little_raft_sqlite::{Database, Result};
@@ -26,6 +28,10 @@ impl Events {
     pub fn insert(&mut self, account: u64, value: &[u8]) -> Result<usize> {
         self.db.execute("INSERT INTO events (account, value) VALUES (?, ?)", (account, value))
     }
+
+    pub fn draw(&mut self) -> Result<i64> {
+        self.db.query_row("SELECT random()", [], |row| row.get(0))
+    }
 }
 
 fn main() -> StoreResult<()> {
@@ -34,6 +40,10 @@ fn main() -> StoreResult<()> {
     let mut config = Config::new(ADDRESSES).bootstrapping();
     // As with `cli::main`.
     config.snapshot_bytes = 16 << 20;
+    if std::env::args().any(|argument| argument == "keys") {
+        config.seeds.truncate(1);
+        return fill_with_keys(&Host::open(&dir, "events", ADDRESSES[0])?, config);
+    }
     let mut nodes = Vec::new();
     for (index, address) in ADDRESSES.iter().enumerate() {
         let host = Host::open(dir.path().join(index.to_string()), "events", address)?;
@@ -46,6 +56,36 @@ fn main() -> StoreResult<()> {
     for in_flight in [1, 16, 256] {
         measure(in_flight, |number| events.insert(number % ACCOUNTS, &[b'7'; 256]))?;
     }
+    Ok(())
+}
+
+fn fill_with_keys(host: &Host, config: Config) -> StoreResult<()> {
+    const KEYS: u64 = 10_000_000;
+    let draw = |node: &Replicated<Events>, number: u64| {
+        // They are scattered over the index, as random IDs would be.
+        let key = format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        node.client().with_key(&key, Duration::from_secs(86_400)).draw()
+    };
+    let began = Instant::now();
+    let report = |what: &str| {
+        let peak = getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.max_rss() / 1000);
+        println!("{what} after {:.0?}, with at most {peak} MB of memory", began.elapsed());
+    };
+    let node = Replicated::start(host, "main", config.clone())?;
+    let first = draw(&node, 0).wait()??;
+    for end in (1000..=KEYS).step_by(1000) {
+        for call in Vec::from_iter((end - 1000..end).map(|number| draw(&node, number))) {
+            call.wait()??;
+        }
+        if end % (KEYS / 10) == 0 {
+            report(&format!("{end} keys"));
+        }
+    }
+    node.handle().write_backup(host.dir().join("backup"))?;
+    report(&format!("a backup of {} bytes", host.dir().join("backup").metadata()?.len()));
+    drop(node);
+    assert_eq!(draw(&Replicated::start(host, "main", config)?, 0).wait()??, first);
+    report("a restart");
     Ok(())
 }
 

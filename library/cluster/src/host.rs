@@ -133,6 +133,9 @@ impl Host {
         check_descriptors(self.data_dir.groups_in_use())?;
         let meta = group_dir.open()?;
         let sender = self.network.attach(group, meta.id_at(self.network.own_address()))?;
+        if config.has_rare_heartbeats {
+            self.network.watch_peers();
+        }
         let host = self.load.clone();
         let resources = Resources { sender, storage: ReplicaStorage::Disk(group_dir), meta, host };
         start(config, resources, store)

@@ -21,7 +21,6 @@ use crate::values::{check_depth, read_ron, write_message_pack, write_value};
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::{fmt, iter};
 
@@ -40,8 +39,9 @@ pub struct CodecError(String);
 struct Footer<'a> {
     /// Nearly always, the reader's value has this digest too, and it need not look any further.
     digest: u64,
+    /// In the order of their IDs.
     #[serde(borrow)]
-    places: BTreeMap<PlaceID, Listed<'a>>,
+    places: Vec<(PlaceID, Listed<'a>)>,
 }
 
 /// A place of the writer's inventory.
@@ -294,14 +294,13 @@ impl<'a> Footer<'a> {
             let (kind, parent, sum) = (place.kind, place.parent, place.sum as u32);
             places.push((*id, Listed { name: &place.name, kind, parent, count, sum }));
         }
-        // They are in order already, and a map is quicker to build all at once.
-        Footer { digest, places: BTreeMap::from_iter(places) }
+        Footer { digest, places }
     }
 
     fn append_to(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         let start = bytes.len();
         bytes.reserve_exact(self.places.len() * USUAL_PLACE_BYTES);
-        let mut bytes = postcard::to_extend(self, bytes).expect("postcard supports a footer");
+        let mut bytes = postcard::to_io(self, bytes).expect("postcard supports a footer");
         let length = (bytes.len() - start) as u32;
         bytes.extend(length.to_le_bytes());
         bytes
@@ -339,7 +338,7 @@ impl<'a> Footer<'a> {
         let is_unchecked = |path: &str| {
             unchecked.iter().any(|field| path == *field || path.starts_with(&format!("{field}.")))
         };
-        let faulty = self.places.iter().filter(|(id, place)| is_faulty(**id, place));
+        let faulty = self.places.iter().filter(|(id, place)| is_faulty(*id, place));
         faulty
             .map(|(_, place)| (self.path_of(place), place))
             .filter(|(path, _)| !is_unchecked(path))
@@ -349,7 +348,9 @@ impl<'a> Footer<'a> {
     /// The names of the fields that lead to a place, such as `users.address.street`.
     fn path_of(&self, place: &Listed<'_>) -> String {
         let parent = |place: &&Listed<'_>| {
-            if place.parent == ROOT { None } else { self.places.get(&place.parent) }
+            let at = self.places.binary_search_by_key(&place.parent, |(id, _)| *id).ok()?;
+            let (id, parent) = &self.places[at];
+            (*id != ROOT).then_some(parent)
         };
         // The limit only matters if a faulty writer has sent us a cycle.
         let ancestry = iter::successors(Some(place), parent).take(MAX_DEPTH);

@@ -20,7 +20,7 @@ use std::io::Write;
 pub(crate) const MAX_DEPTH: usize = 128;
 
 /// The initial capacity of a buffer for a value. Most commands fit.
-const USUAL_SIZE: usize = 64;
+const USUAL_SIZE: usize = 512;
 
 /// The format of an encoded value, which is stored in its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

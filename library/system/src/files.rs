@@ -128,6 +128,18 @@ impl FileSystem for RealFiles {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        // If we asked for a file's times, Linux would update them at the next write, which can cost
+        // that write's fsync another request to the disk.
+        #[cfg(target_os = "linux")]
+        {
+            use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+            if let Ok(found) =
+                statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE)
+            {
+                let device = makedev(found.stx_dev_major, found.stx_dev_minor);
+                return Ok(Metadata { len: found.stx_size, id: file_id(device, found.stx_ino) });
+            }
+        }
         fs::metadata(path).map(Metadata::from)
     }
 
@@ -208,11 +220,16 @@ impl OpenFile for fs::File {
     }
 }
 
+#[cfg(unix)]
+fn file_id(device: u64, inode: u64) -> u128 {
+    u128::from(device) << 64 | u128::from(inode)
+}
+
 impl From<fs::Metadata> for Metadata {
     #[cfg(unix)]
     fn from(real: fs::Metadata) -> Metadata {
         use std::os::unix::fs::MetadataExt;
-        Metadata { len: real.len(), id: u128::from(real.dev()) << 64 | u128::from(real.ino()) }
+        Metadata { len: real.len(), id: file_id(real.dev(), real.ino()) }
     }
 
     #[cfg(not(unix))]

@@ -47,6 +47,13 @@ pub trait Stream: Send + Sync {
     /// `TimedOut` or `WouldBlock` after the write timeout, or any error of the connection.
     fn send(&self, bytes: &[u8]) -> io::Result<usize>;
 
+    /// Not part of the public API. Sends as much as it can without blocking. `send` gets the rest,
+    /// and reports any error.
+    #[doc(hidden)]
+    fn try_send(&self, _bytes: &[u8]) -> usize {
+        0
+    }
+
     /// Sets how long each later `receive` and `send` may block. It is called before the first one,
     /// and may be called again. Neither time is zero.
     ///
@@ -127,6 +134,12 @@ impl Stream for TcpStream {
 
     fn send(&self, bytes: &[u8]) -> io::Result<usize> {
         (&*self).write(bytes)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn try_send(&self, bytes: &[u8]) -> usize {
+        use rustix::net::{SendFlags, send};
+        send(self, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).unwrap_or(0)
     }
 
     fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {

@@ -349,7 +349,9 @@ impl Database {
     pub fn begin_write(&mut self) -> Savepoint {
         if self.depth == 0 {
             self.begin_outermost_call();
-            self.sandbox.reset_deferred_keys().or_stop();
+            if self.sandbox.may_have_deferred_keys.get() {
+                self.sandbox.reset_deferred_keys().or_stop();
+            }
         }
         let savepoint = Savepoint { steps: self.steps.get_mut().len() };
         self.take_step(Step::Begin);

@@ -56,14 +56,14 @@ impl Step {
                 sandbox.execute_own("SAVEPOINT little_raft_call", [])?;
             }
             Step::End { keeps_changes } => {
-                if *keeps_changes {
+                if !keeps_changes {
+                    sandbox.execute_own("ROLLBACK TO little_raft_call", [])?;
+                } else if sandbox.has_virtual_tables.get() {
                     // A new savepoint makes full-text indexes write what they have buffered, which
                     // `RELEASE` does not always do. Otherwise they would write it during the next
                     // call or checkpoint, whichever comes first on this node. The `RELEASE` ends
                     // both savepoints.
                     sandbox.execute_own("SAVEPOINT little_raft_flush", [])?;
-                } else {
-                    sandbox.execute_own("ROLLBACK TO little_raft_call", [])?;
                 }
                 sandbox.execute_own("RELEASE little_raft_call", [])?;
                 sandbox.reload_changed_settings()?;
@@ -117,7 +117,8 @@ pub(crate) fn values_of(
     connection: &Connection, statement: &Statement<'_>, params: impl Params,
 ) -> rusqlite::Result<Vec<Value>> {
     // The first row keeps the statement valid if there are no parameters.
-    let mut sql = String::from("VALUES (NULL)");
+    let mut sql = String::with_capacity(64);
+    sql.push_str("VALUES (NULL)");
     for position in 1..=statement.parameter_count() {
         sql.extend([", (", statement.parameter_name(position).unwrap_or("?"), ")"]);
     }

@@ -52,6 +52,9 @@ pub(crate) struct Sandbox {
     functions: Functions,
     /// Whether the schema has a virtual table of an extension.
     has_extension_tables: Cell<bool>,
+    /// Most schemas have neither of these, which saves each call two statements.
+    pub(crate) has_virtual_tables: Cell<bool>,
+    pub(crate) may_have_deferred_keys: Cell<bool>,
     /// The database file, if there is one, so that we can fsync it. Closing it would release
     /// SQLite's POSIX locks too. So all our connections share it, and it must come after
     /// `connection`.
@@ -84,6 +87,8 @@ impl Sandbox {
             hooks,
             functions,
             has_extension_tables: Cell::new(false),
+            has_virtual_tables: Cell::new(true),
+            may_have_deferred_keys: Cell::new(true),
             file: None,
         };
         sandbox.enforce_foreign_keys(true)?;
@@ -237,6 +242,9 @@ impl Sandbox {
         let tables = schema::virtual_tables(&self.connection)?;
         self.has_extension_tables
             .set(tables.values().any(|module| schema::is_of_extension(module)));
+        self.has_virtual_tables.set(!tables.is_empty());
+        let query = "SELECT 1 FROM sqlite_schema WHERE instr(lower(sql), 'deferred')";
+        self.may_have_deferred_keys.set(self.connection.prepare(query)?.exists([])?);
         let mut hooks = lock(&self.hooks);
         hooks.settings_tables = tables.keys().map(|table| format!("{table}_config")).collect();
         hooks.has_changed_settings = false;

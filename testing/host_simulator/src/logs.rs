@@ -258,8 +258,13 @@ impl Logs {
                 let is_same = self.follow(previous, entry).is_some();
                 check!(is_same, LOG_MATCHING, "two logs differ at or before {id:?}");
             } else {
-                let commands =
-                    Vec::from_iter(encoded_commands(&entry.transitions).filter_map(id_of));
+                let commands = Vec::from_iter(
+                    entry
+                        .transitions
+                        .iter()
+                        .flat_map(Transition::commands)
+                        .filter_map(|it| id_of(&it)),
+                );
                 let before = self.state_after(previous).unwrap_or_default();
                 let state = history::with(self.group, |history| {
                     commands.iter().fold(before, |state, id| history.after(state, *id))
@@ -313,13 +318,6 @@ impl fmt::Display for Persisted {
         write!(f, "term {term}, vote {voted_for:?}, log {}@{}, ", last.index, last.term)?;
         write!(f, "snapshot {snapshot}, applied {applied}")
     }
-}
-
-fn encoded_commands(transitions: &[Transition]) -> impl Iterator<Item = &[u8]> {
-    transitions.iter().filter_map(|transition| match transition {
-        Transition::Command { command, .. } => Some(&**command),
-        _ => None,
-    })
 }
 
 fn id_of(command: &[u8]) -> Option<CommandID> {

@@ -119,8 +119,8 @@ impl Seen {
         for index in self.committed + 1..=index {
             self.committed = index;
             for transition in log.get(&index).iter().flat_map(|it| it.transitions.iter()) {
-                if let Transition::Command { command, .. } = transition {
-                    story::add_commit(index, command);
+                for command in transition.commands() {
+                    story::add_commit(index, &command);
                 }
             }
         }

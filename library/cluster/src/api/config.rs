@@ -75,6 +75,8 @@ pub struct Config {
     /// While this many bytes of calls are waiting for their outcome, further ones fail with
     /// [`Error::Busy`](crate::Error::Busy). Reads and writes each get this much. Default: 64 MiB.
     pub max_pending_bytes: usize,
+    /// Set by [`for_many_groups`](Self::for_many_groups).
+    pub(crate) has_rare_heartbeats: bool,
 }
 
 /// Whether a replica offers to bootstrap its group. It only does if it is empty, and its own
@@ -137,6 +139,7 @@ impl Config {
             release: None,
             call_timeout: Duration::from_secs(10),
             max_pending_bytes: 64 << 20,
+            has_rare_heartbeats: false,
         }
     }
 
@@ -184,6 +187,22 @@ impl Config {
         Config { joining: Joining::Replacing, ..self }
     }
 
+    /// Makes an idle group much cheaper, with a heartbeat each second and election timeouts of 5 to
+    /// 10 s. The hosts watch each other instead, once for all their groups, so a leader whose host
+    /// is silent for 400 ms is still replaced within a second. Use it on all hosts.
+    ///
+    /// The price is that it takes those 5 to 10 s to replace a leader whose disk hangs, and that a
+    /// replica takes ten times as long to notice and report most other trouble.
+    #[must_use]
+    pub fn for_many_groups(self) -> Config {
+        Config {
+            heartbeat_interval: Duration::from_secs(1),
+            election_timeout_range: (Duration::from_secs(5), Duration::from_secs(10)),
+            has_rare_heartbeats: true,
+            ..self
+        }
+    }
+
     /// Settings for a [`TestCluster`](crate::testing::TestCluster) with the replicas 1 to `voters`,
     /// whose addresses are "1", "2" and so on. Elections are quick, and a snapshot is taken every
     /// few commands, so that even a short test exercises snapshots. Calls get 30 s, in case the
@@ -221,6 +240,23 @@ impl Config {
     pub(crate) fn longest_election_timeout(&self) -> Duration {
         let (_, longest) = self.election_timeout_range;
         longest.min(CENTURY)
+    }
+
+    /// How many times longer our timeouts are than they would be without rare heartbeats.
+    pub(crate) fn slowdown(&self) -> u32 {
+        if self.has_rare_heartbeats { 10 } else { 1 }
+    }
+
+    /// How often a replica repeats a request on which a caller or a new group is waiting.
+    pub(crate) fn retry_interval(&self) -> Duration {
+        self.heartbeat_interval / self.slowdown()
+    }
+
+    /// How long an existing group gets to reach a replica before that bootstraps another. A group
+    /// with a leader only does so with its next heartbeat.
+    pub(crate) fn listening_time(&self) -> Duration {
+        let extra = self.heartbeat_interval - self.retry_interval();
+        self.shortest_election_timeout() / self.slowdown() + extra.min(CENTURY)
     }
 
     /// The deadline for a call that starts now.

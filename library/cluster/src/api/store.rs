@@ -285,7 +285,8 @@ pub fn outdated(reason: impl Display) -> StoreError {
 pub struct Position {
     pub(crate) owner: Owner,
     pub(crate) last: LogId,
-    /// How many commands of the next entry it has too. We only split an entry to find a fatal command.
+    /// How many commands of the next entry it has too. We only split a store's entry to find a fatal
+    /// command.
     pub(crate) commands: usize,
 }
 

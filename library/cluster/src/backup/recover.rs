@@ -10,6 +10,7 @@ use crate::api::error::{Error, FenceReason, StoreResult, to_io};
 use crate::api::progress::Meters;
 use crate::api::store::{Owner, Position, Store};
 use crate::protocol::check::Trust;
+use crate::protocol::commands::queued_size;
 use crate::protocol::entry::{Transition, last_entry};
 use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
@@ -382,16 +383,14 @@ impl Survivor {
         let mut batch = Vec::new();
         let mut bytes = 0;
         'log: for (index, entry) in (applied.last.index + 1..).zip(entries) {
-            let mut number = 0;
-            for transition in entry.transitions.iter() {
-                let Transition::Command { command, .. } = transition else { continue };
-                number += 1;
+            let commands = entry.transitions.iter().flat_map(Transition::commands);
+            for (number, command) in (1..).zip(commands) {
                 if fatal.is_some_and(|it| (it.index, it.number) == (index, number)) {
                     break 'log;
                 }
                 if (index, number) > (applied.last.index + 1, applied.commands) {
-                    batch.push((command.clone(), entry.term));
-                    bytes += transition.size();
+                    bytes += queued_size(&command);
+                    batch.push((command, entry.term));
                 }
             }
             if bytes >= BATCH_BYTES {

@@ -10,7 +10,7 @@
 //!
 //! Callers that get their results together tend to come back together, but the first of them wakes
 //! us at once. Its command would get an entry to itself, which costs every replica an fsync, and
-//! the others would have to wait for that. So if we have fewer proposals than last time, we linger
+//! the others would have to wait for that. So if we have fewer commands than last time, we linger
 //! for a moment.
 
 use std::mem::take;
@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 const LINGER: Duration = Duration::from_micros(150);
 /// After a quicker write, lingering would cost more than the entry that it saves.
 const MIN_WRITE_TIME: Duration = Duration::from_micros(200);
-/// We don't linger if only this many proposals are missing. One of them is the leader's stamp,
+/// We don't linger if only this many commands are missing. One of them is the leader's stamp,
 /// which is added to a batch later.
 const NEGLIGIBLE: usize = 2;
-/// With this many proposals, each one's share of the fsync is small anyway.
+/// With this many commands, each one's share of the fsync is small anyway.
 const ENOUGH: usize = 100;
 
 #[derive(Default)]
@@ -33,7 +33,7 @@ pub(crate) struct Batcher {
     /// When we offered the entry that the core is writing, if a hold should follow that write.
     write_began_at: Option<Instant>,
     hold_until: Option<Instant>,
-    /// The number of transitions in the latest entry, which we expect again. 0 turns lingering off.
+    /// The number of commands in the latest entry, which we expect again. 0 turns lingering off.
     expected: usize,
 }
 
@@ -43,10 +43,10 @@ impl Batcher {
         self.hold_until.filter(|until| now < *until)
     }
 
-    /// Decides whether to wait for more than these proposals, and if so, begins a short hold. That
+    /// Decides whether to wait for more than these commands, and if so, begins a short hold. That
     /// happens at most once for each entry.
-    pub(crate) fn lingers(&mut self, proposals: usize, now: Instant) -> bool {
-        let are_more_likely = proposals + NEGLIGIBLE < take(&mut self.expected).min(ENOUGH);
+    pub(crate) fn lingers(&mut self, commands: usize, now: Instant) -> bool {
+        let are_more_likely = commands + NEGLIGIBLE < take(&mut self.expected).min(ENOUGH);
         if are_more_likely {
             self.hold_until = Some(now + LINGER);
         }
@@ -60,9 +60,9 @@ impl Batcher {
     }
 
     /// Counts a transition that the core has taken.
-    pub(crate) fn on_appended(&mut self) {
+    pub(crate) fn on_appended(&mut self, commands: usize) {
         self.in_flight += 1;
-        self.expected += 1;
+        self.expected += commands;
     }
 
     /// Holds back proposals that the core has turned down, so that we don't offer them in a busy
@@ -104,8 +104,8 @@ mod tests {
         let began = Instant::now();
         let mut batcher = Batcher::default();
         batcher.on_offered(began, has_backlog);
-        batcher.on_appended();
-        batcher.on_appended();
+        batcher.on_appended(1);
+        batcher.on_appended(1);
         batcher.on_persisted(began + FSYNC);
         (batcher, began + FSYNC)
     }
@@ -130,7 +130,7 @@ mod tests {
         let began = Instant::now();
         let mut batcher = Batcher::default();
         batcher.on_offered(began, false);
-        (0..16).for_each(|_| batcher.on_appended());
+        (0..16).for_each(|_| batcher.on_appended(1));
         batcher.on_persisted(began + write_time);
         (0..16).for_each(|_| batcher.on_applied());
         (batcher, began + write_time)

@@ -67,7 +67,7 @@ impl Changes {
         Changes {
             waiting: Vec::new(),
             next_id: ChangeID { incarnation: system::random(), number: 0 },
-            ask_interval: config.heartbeat_interval / 4,
+            ask_interval: config.retry_interval() / 4,
             patience: config.shortest_election_timeout(),
             reserve: config.call_timeout / 4,
         }

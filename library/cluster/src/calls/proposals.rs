@@ -1,6 +1,7 @@
 //! The leader's side of writes: it merges the streams of all replicas into one queue of
 //! *proposals*, which are the transitions that wait to enter its log. The queue lasts for one term.
 
+use crate::protocol::commands::Commands;
 use crate::protocol::entry::{StreamID, Transition};
 use crate::protocol::message::{Forward, Gap, Output, PeerMessage};
 use crate::protocol::packet::BATCH_BYTES;
@@ -54,12 +55,17 @@ impl Proposals {
                 .send(from, PeerMessage::Gap(Gap { stream, attempt, position: expected }));
         }
         MAX_PROPOSAL_BYTES.assert_room(|| self.queue.iter().map(Transition::size).sum());
-        let repeated = expected - position;
-        let new = commands.into_iter().skip(repeated as usize);
-        self.streams.insert(stream, expected + new.len() as u64);
-        for command in new {
-            self.push(Transition::Command { stream, command });
+        let mut next = position;
+        for mut commands in commands {
+            while next < expected && commands.next().is_some() {
+                next += 1;
+            }
+            if commands.len() > 0 {
+                next += commands.len() as u64;
+                self.push(Transition::Commands { stream, commands });
+            }
         }
+        self.streams.insert(stream, next.max(expected));
     }
 
     pub(crate) fn push(&mut self, transition: Transition) {
@@ -75,11 +81,15 @@ impl Proposals {
         self.queue.len()
     }
 
+    pub(crate) fn command_count(&self) -> usize {
+        self.queue.iter().map(|it| it.commands().len()).sum()
+    }
+
     /// The oldest proposals, as many as should go into one entry. They stay in the queue, because
     /// the core turns them down during a leadership transfer. If there are commands among them, a
     /// new `stamp` comes first.
     pub(crate) fn next_batch(&mut self, stamp: impl FnOnce() -> Option<Bytes>) -> Vec<Transition> {
-        if let Some(Transition::Command { stream: StreamID::STAMPS, .. }) = self.queue.front() {
+        if let Some(Transition::Commands { stream: StreamID::STAMPS, .. }) = self.queue.front() {
             self.remove_oldest();
         }
         let mut batch = Vec::new();
@@ -91,10 +101,11 @@ impl Proposals {
             }
             batch.push(transition.clone());
         }
-        if batch.iter().any(|transition| matches!(transition, Transition::Command { .. }))
+        if batch.iter().any(|transition| matches!(transition, Transition::Commands { .. }))
             && let Some(command) = stamp()
         {
-            let stamp = Transition::Command { stream: StreamID::STAMPS, command };
+            let stamp =
+                Transition::Commands { stream: StreamID::STAMPS, commands: Commands::one(command) };
             self.bytes += stamp.size();
             self.queue.push_front(stamp.clone());
             batch.insert(0, stamp);
@@ -102,10 +113,11 @@ impl Proposals {
         batch
     }
 
-    /// Removes the oldest proposal, which the core has appended to its log.
-    pub(crate) fn pop(&mut self) {
+    /// Removes the oldest proposal, which the core has appended to its log, and returns its number
+    /// of commands.
+    pub(crate) fn pop(&mut self) -> usize {
         self.has_appended = true;
-        self.remove_oldest();
+        self.remove_oldest().commands().len()
     }
 
     /// Checks that the core has only appended our proposals in their own term.
@@ -119,8 +131,9 @@ impl Proposals {
         }
     }
 
-    fn remove_oldest(&mut self) {
+    fn remove_oldest(&mut self) -> Transition {
         let transition = self.queue.pop_front().expect("the core only appends what we offer it");
         self.bytes -= transition.size();
+        transition
     }
 }

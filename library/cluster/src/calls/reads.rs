@@ -53,7 +53,7 @@ impl Reads {
             asked: None,
             applied: 0,
             max_reads: config.max_pending_bytes.div_ceil(READ_BYTES),
-            retry_interval: config.heartbeat_interval,
+            retry_interval: config.retry_interval(),
         }
     }
 

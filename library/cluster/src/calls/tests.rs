@@ -123,12 +123,10 @@ impl World {
 
     fn apply(&mut self, wakers: &mut Wakers) {
         for (term, transition) in &self.log[self.applied..self.commit] {
-            let outcome = match transition {
-                Transition::Command { stream, command } => {
-                    Some((*stream, Box::new(number(command)) as AnyOutcome))
-                }
-                _ => None,
-            };
+            let mut outcome = Vec::new();
+            if let Transition::Commands { stream, commands } = transition.clone() {
+                outcome.extend(commands.map(|it| (stream, Box::new(number(&it)) as AnyOutcome)));
+            }
             self.writes.on_applied(*term, outcome, wakers);
         }
         self.applied = self.commit;
@@ -165,11 +163,8 @@ impl World {
         for _ in 0..2 * TIMEOUT.as_millis() {
             self.work();
         }
-        let commands = self.log.iter().filter_map(|(_, transition)| match transition {
-            Transition::Command { command, .. } => Some(number(command)),
-            _ => None,
-        });
-        let mut log = Vec::from_iter(commands);
+        let commands = self.log.iter().flat_map(|(_, transition)| transition.commands());
+        let mut log = Vec::from_iter(commands.map(|command| number(&command)));
         let results = Vec::from_iter(self.calls.iter_mut().map(|call| result_of(call).unwrap()));
         for (command, result) in (0..).zip(&results) {
             let times = log.iter().filter(|applied| **applied == command).count();

@@ -19,7 +19,8 @@ use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
 use crate::api::store::AnyOutcome;
-use crate::protocol::entry::{StreamID, queued_size};
+use crate::protocol::commands::{Commands, queued_size};
+use crate::protocol::entry::StreamID;
 use crate::protocol::message::{Forward, Gap, Leadership, Output, PeerMessage};
 use crate::protocol::packet::BATCH_BYTES;
 use bytes::Bytes;
@@ -77,7 +78,7 @@ impl Writes {
             stream: None,
             applied_term: 0,
             max_bytes: config.max_pending_bytes,
-            probe_interval: config.heartbeat_interval,
+            probe_interval: config.retry_interval(),
         }
     }
 
@@ -244,9 +245,10 @@ impl WriteStream {
     /// Sends the unsettled commands but the first `skipped`, in at least one message.
     fn send_from(&self, skipped: usize, output: &mut Output) {
         let mut position = self.position + skipped as u64;
-        let mut send = |commands: Vec<Bytes>| {
+        let mut send = |commands: Vec<&Bytes>| {
             let Leadership { leader, term } = self.leadership;
             let count = commands.len() as u64;
+            let commands = Commands::pack(&commands);
             let forward =
                 Forward { term, stream: self.id, attempt: self.attempt, position, commands };
             output.send(leader, PeerMessage::Forward(forward));
@@ -260,7 +262,7 @@ impl WriteStream {
                 bytes = 0;
             }
             bytes += queued_size(&write.command);
-            commands.push(write.command.clone());
+            commands.push(&write.command);
         }
         send(commands);
     }

@@ -24,7 +24,7 @@ pub(crate) struct ConsistencyCheck {
     own_id: ReplicaID,
     /// The least time between two rounds that nobody waits for. `None` if our own check is off.
     interval: Option<Duration>,
-    heartbeat_interval: Duration,
+    retry_interval: Duration,
     /// Until then, a member may only seem unreachable because we have just been elected.
     knows_members_at: Instant,
     stage: Stage,
@@ -68,7 +68,7 @@ impl ConsistencyCheck {
         ConsistencyCheck {
             own_id,
             interval: config.consistency_check_interval,
-            heartbeat_interval: config.heartbeat_interval,
+            retry_interval: config.retry_interval(),
             knows_members_at: now + config.shortest_election_timeout(),
             stage: Stage::Idle,
             request: None,
@@ -86,7 +86,7 @@ impl ConsistencyCheck {
 
     /// Our `ComputeHash` has been committed at this index.
     pub(crate) fn on_compute_hash(&mut self, index: Index, now: Instant) {
-        let ask_at = now + self.heartbeat_interval;
+        let ask_at = now + self.retry_interval;
         self.stage = Stage::Collecting(Round { index, reports: BTreeMap::new(), ask_at });
     }
 
@@ -160,7 +160,7 @@ impl ConsistencyCheck {
     fn is_due(&self, group: &Group<'_>, holds_snapshot: bool, now: Instant) -> bool {
         if holds_snapshot || self.request >= Some(Urgency::Now) || group.has_verifying_member() {
             // The members need a moment to tell us that the previous round was enough for them.
-            return self.ended_at.is_none_or(|at| now - at >= 3 * self.heartbeat_interval);
+            return self.ended_at.is_none_or(|at| now - at >= 3 * self.retry_interval);
         }
         let mut rest = self.interval.unwrap_or_default().max(self.cost * REST_FACTOR);
         if group.is_rolling_out() {
@@ -216,7 +216,7 @@ impl ConsistencyCheck {
         if let Stage::Collecting(round) = &mut self.stage
             && now >= round.ask_at
         {
-            round.ask_at = now + self.heartbeat_interval;
+            round.ask_at = now + self.retry_interval;
             for member in group.members().filter(|member| !round.reports.contains_key(&member.id)) {
                 output.send(member.id, PeerMessage::DigestRequest(round.index));
             }

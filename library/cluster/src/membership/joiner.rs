@@ -81,7 +81,6 @@ impl Joiner {
             former_ids.extend(previous.former_ids.iter().chain([&previous.id]));
         }
         let may_replace = config.joining == Joining::Replacing;
-        let (shortest, longest) = config.election_timeout_range;
         let is_restore = offer.as_ref().is_some_and(|offer| offer.is_restore);
         let consent = if previous.is_none() { config.consent } else { Consent::Never };
         Joiner {
@@ -102,8 +101,8 @@ impl Joiner {
             // Joining some group would silently drop the backup.
             wants_to_join: config.joining != Joining::Never && !is_restore,
             nonce: system::random(),
-            listens_until: system::now() + shortest,
-            response_lifetime: longest,
+            listens_until: system::now() + config.listening_time(),
+            response_lifetime: config.longest_election_timeout(),
             heard: BTreeMap::new(),
             existing: BTreeMap::new(),
             presumed_deleted: BTreeMap::new(),

@@ -32,12 +32,14 @@ pub(crate) struct Timeouts {
     longest: Duration,
     /// What we have told the core to multiply them by.
     factor: u32,
+    /// What it divides them by, until it has had its first leader.
+    speedup: u32,
 }
 
 impl Timeouts {
     pub(crate) fn new(config: &Config) -> Timeouts {
         let shortest = config.shortest_election_timeout();
-        Timeouts { shortest, longest: config.longest_election_timeout(), factor: 1 }
+        Timeouts { shortest, longest: config.longest_election_timeout(), factor: 1, speedup: 1 }
     }
 
     pub(crate) fn factor(&self) -> u32 {
@@ -61,9 +63,12 @@ impl Timeouts {
     }
 
     /// Adapts to writes that take this long, and returns whether that has changed anything.
-    pub(crate) fn adapt(&mut self, write_time: Duration) -> bool {
-        let factor = self.factor_for(write_time);
-        std::mem::replace(&mut self.factor, factor) != factor
+    pub(crate) fn adapt(&mut self, write_time: Duration, speedup: u32) -> bool {
+        let before = (self.factor, self.speedup);
+        self.factor = self.factor_for(write_time);
+        // Slow disks need their time from the start.
+        self.speedup = speedup.div_ceil(self.factor_for(write_time.saturating_mul(speedup)));
+        (self.factor, self.speedup) != before
     }
 
     /// Only powers of two, so that the usual jitter of a disk seldom changes it.
@@ -82,6 +87,6 @@ impl Timeouts {
     }
 
     pub(crate) fn hint(&self) -> Hint {
-        Hint::ElectionTimeout(self.shortest(), self.longest())
+        Hint::ElectionTimeout(self.shortest() / self.speedup, self.longest() / self.speedup)
     }
 }

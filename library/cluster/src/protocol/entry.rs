@@ -4,10 +4,10 @@
 //! send them to others even if its own program cannot read them.
 
 use super::check::{CheckResult, Waiver};
+use super::commands::Commands;
 use super::nomination::Nominees;
 use crate::api::health::ReleaseID;
 use crate::api::store::Position;
-use bytes::Bytes;
 use little_raft::{Entry, LogId, LogUpdate, Snapshot, StateMachineTransition};
 use serde::{Deserialize, Serialize};
 
@@ -19,12 +19,12 @@ pub(crate) const ENTRY_BYTES: usize = 512;
 pub enum Transition {
     /// What the core appends for each new leader.
     Noop,
-    /// A command of the user's.
-    Command {
-        /// Lets the replica at which the command was submitted recognize it.
+    /// Commands of the user's.
+    Commands {
+        /// Lets the replica at which they were submitted recognize them.
         stream: StreamID,
-        /// The encoded command.
-        command: Bytes,
+        /// The encoded commands.
+        commands: Commands,
     },
     /// Asks every replica for a digest of its state.
     ComputeHash {
@@ -53,20 +53,22 @@ impl Transition {
     /// Roughly how many bytes this takes up in a queue or in the log.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Transition::Command { command, .. } => queued_size(command),
+            Transition::Commands { commands, .. } => commands.size(),
             _ => 0,
+        }
+    }
+
+    /// Its commands, if it has any.
+    pub fn commands(&self) -> Commands {
+        match self {
+            Transition::Commands { commands, .. } => commands.clone(),
+            _ => Commands::default(),
         }
     }
 }
 
 pub(crate) fn entry_size(entry: &Entry<Transition>) -> usize {
     entry.transitions.iter().map(Transition::size).sum()
-}
-
-/// What we count for these bytes in a queue. Even an empty item needs some bookkeeping.
-pub(crate) fn queued_size(bytes: &[u8]) -> usize {
-    const OVERHEAD: usize = 32;
-    bytes.len() + OVERHEAD
 }
 
 // A replica recognizes its commands by their stream and their order, so we have no use for IDs.

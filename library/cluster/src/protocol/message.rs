@@ -2,6 +2,7 @@
 //! [`PeerMessage`], in postcard.
 
 use super::check::{DigestReport, Urgency};
+use super::commands::Commands;
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{StreamID, Transition};
 use super::meta::GroupID;
@@ -70,7 +71,7 @@ pub(crate) struct Forward {
     pub(crate) attempt: u64,
     /// The position of the first command in its stream, counting from 0.
     pub(crate) position: u64,
-    pub(crate) commands: Vec<Bytes>,
+    pub(crate) commands: Vec<Commands>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //! * `discovery`: the header of each packet, and how replicas find each other.
 //! * `stats`: what they report about their health.
 //! * `packet`: an encoded message, as a transport sees it.
-//! * `entry`: what the log holds.
+//! * `commands`, `entry`: what the log holds.
 //! * `check`: the digests and releases of the consistency check.
 //! * `nomination`: the learners that are to become voters.
 //! * `snapshot`: the bytes of a snapshot, and the messages that transfer them.
@@ -13,6 +13,7 @@
 //! * `identity`: the IDs that tie a log or a connection to its owner.
 
 pub mod check;
+pub(crate) mod commands;
 pub(crate) mod discovery;
 pub(crate) mod entry;
 pub(crate) mod identity;

@@ -23,18 +23,23 @@ pub(crate) struct Packet {
     pub(crate) group_id: Option<GroupID>,
     /// How many bytes have not been read yet.
     remaining: usize,
-    reader: Box<dyn Read + Send>,
+    head: Cursor<Vec<u8>>,
+    tail: Option<Box<dyn Read + Send>>,
 }
 
 impl Packet {
     pub(crate) fn new(group_id: Option<GroupID>, bytes: Vec<u8>) -> Packet {
-        Packet { group_id, remaining: bytes.len(), reader: Box::new(Cursor::new(bytes)) }
+        Packet { group_id, remaining: bytes.len(), head: Cursor::new(bytes), tail: None }
     }
 
     /// Appends the `size` bytes of `tail`.
     pub(crate) fn followed_by(self, tail: Box<dyn Read + Send>, size: usize) -> Packet {
-        let reader = Box::new(self.reader.chain(tail));
-        Packet { group_id: self.group_id, remaining: self.remaining + size, reader }
+        Packet { remaining: self.remaining + size, tail: Some(tail), ..self }
+    }
+
+    /// All its bytes, unless it has a tail.
+    pub(crate) fn in_memory(&self) -> Option<&[u8]> {
+        self.tail.is_none().then(|| self.head.get_ref().as_slice())
     }
 
     pub(crate) fn remaining(&self) -> usize {
@@ -45,15 +50,16 @@ impl Packet {
     pub(crate) fn read_piece(&mut self, limit: usize, piece: &mut Vec<u8>) -> io::Result<()> {
         piece.resize(self.remaining.min(limit), 0);
         self.remaining -= piece.len();
-        self.reader.read_exact(piece)
+        match &mut self.tail {
+            Some(tail) => (&mut self.head).chain(tail).read_exact(piece),
+            None => self.head.read_exact(piece),
+        }
     }
 }
 
 /// Encodes a value in postcard. We measure it first, which is cheaper than letting the buffer grow.
 pub(crate) fn encode_sized(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; encoded_size(value)?];
-    postcard::to_slice(value, &mut bytes).map_err(io::Error::other)?;
-    Ok(bytes)
+    postcard::to_io(value, Vec::with_capacity(encoded_size(value)?)).map_err(io::Error::other)
 }
 
 pub(crate) fn encoded_size(value: &impl Serialize) -> io::Result<usize> {

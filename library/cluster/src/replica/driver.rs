@@ -699,12 +699,9 @@ impl StateMachine<Transition, SnapshotData> for Driver {
     fn register_transition_state(&mut self, _id: (), state: TransitionState) {
         let Some(leader) = &mut self.router.leader else { return };
         match state {
-            TransitionState::Queued => {
-                leader.proposals.pop();
-                leader.batcher.on_appended();
-            }
+            TransitionState::Queued => leader.batcher.on_appended(leader.proposals.pop()),
             TransitionState::Abandoned(NotLeader) => {
-                let retry_at = system::now() + self.shared.config.heartbeat_interval / 4;
+                let retry_at = system::now() + self.shared.config.retry_interval() / 4;
                 leader.batcher.on_turned_down(retry_at);
             }
             TransitionState::Applied => leader.batcher.on_applied(),
@@ -721,7 +718,7 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.is_in_entry = true;
         self.snapshot_policy.count_bytes(transition.size());
         match transition {
-            Transition::Command { .. } => {
+            Transition::Commands { .. } => {
                 self.has_changed = true;
                 self.router.verifier.on_command();
             }

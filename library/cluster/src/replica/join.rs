@@ -26,14 +26,12 @@ use crate::transport::sender::PacketSender;
 use crate::util::stack::with_large_stack;
 use little_raft::Status;
 use little_raft_system as system;
-use little_raft_system::thread;
 use std::io;
 use std::mem::replace;
 use std::time::{Duration, Instant};
 
-/// How often a joiner looks into its inbox. It is arbitrary, and short enough that a bootstrap
-/// hardly takes longer than the first election.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A joiner checks its timeouts, and looks for a call to bootstrap, at least this often.
+const MAX_WAIT: Duration = Duration::from_millis(100);
 
 /// A member's metadata and its log. The caller stores the metadata, along with our new incarnation.
 pub(super) struct Joined {
@@ -159,12 +157,13 @@ impl Join<'_> {
                 }
             }
             if self.discover_at.is_none_or(|at| now >= at) {
-                self.discover_at = Some(now + self.shared.config.heartbeat_interval);
+                self.discover_at = Some(now + self.shared.config.retry_interval());
                 for address in self.joiner.discovery_targets() {
                     self.send(address, PeerMessage::DiscoveryRequest(self.joiner.request()));
                 }
             }
-            thread::sleep(POLL_INTERVAL);
+            let deadline = now + MAX_WAIT;
+            self.shared.mailbox.wait(self.discover_at.map_or(deadline, |at| at.min(deadline)));
         }
         Ok(None)
     }
@@ -189,7 +188,7 @@ impl Join<'_> {
             Ok(offer) => {
                 let joiner = new_joiner(shared, self.storage, None, Some(offer))?;
                 let suspended = replace(&mut self.joiner, joiner);
-                let deadline = shared.config.deadline() + shared.config.shortest_election_timeout();
+                let deadline = shared.config.deadline() + shared.config.listening_time();
                 self.call = Some(Call { backup, deadline, suspended });
             }
             Err(error) => self.fail_call(error),
@@ -213,8 +212,7 @@ impl Join<'_> {
         if let Some(call) = self.call.take() {
             let withdrawn = replace(&mut self.joiner, call.suspended);
             let now = system::now();
-            self.joiner
-                .resume_after(withdrawn, now + self.shared.config.shortest_election_timeout());
+            self.joiner.resume_after(withdrawn, now + self.shared.config.listening_time());
             // The caller may ask at once what we are waiting for now.
             if let Decision::Wait(reason) = self.joiner.decide(now) {
                 self.publish(reason, now);

@@ -239,7 +239,7 @@ impl Leader {
         if self.proposals.is_empty() || self.is_holding(now) {
             return Vec::new();
         }
-        if self.batcher.lingers(self.proposals.len(), now) {
+        if self.batcher.lingers(self.proposals.command_count(), now) {
             return Vec::new();
         }
         let batch = self.proposals.next_batch(|| shared.stamp.lock().as_mut()?());

@@ -14,7 +14,7 @@ use crate::protocol::packet::Packet;
 use crate::protocol::stats::PeerStats;
 use crate::snapshot::sender::Reply;
 use crate::storage::replica_storage::ReplicaStorage;
-use crate::transport::inbox::Received;
+use crate::transport::inbox::{PeerEventKind, Received};
 use crate::transport::sender::{Dropped, PacketSender};
 use little_raft::{Body, Hint, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
@@ -285,6 +285,9 @@ impl MessageBus {
     pub(super) fn take_hints(&mut self) -> Vec<Hint> {
         let mut hints = Vec::new();
         for event in self.sender.take_events() {
+            if event.kind == PeerEventKind::Silent && !self.shared.config.has_rare_heartbeats {
+                continue;
+            }
             let replicas =
                 self.local_member.addresses().iter().filter(|(_, it)| **it == event.about);
             hints.extend(replicas.map(|(id, _)| event.hint(*id)));
@@ -313,7 +316,7 @@ impl MessageBus {
         if now >= self.discover_at {
             let has_leader = status.leader.is_some() && !self.is_fenced();
             for (address, member) in self.local_member.discovery_targets(has_leader) {
-                self.discover_at = now + self.shared.config.heartbeat_interval;
+                self.discover_at = now + self.shared.config.retry_interval();
                 self.send_to(
                     &address,
                     member,

@@ -136,7 +136,9 @@ impl Monitor {
                 &time_in,
             ));
         }
-        let has_changed = self.timeouts.adapt(time);
+        let is_starting = self.contact.is_none() && status.leader.is_none();
+        let speedup = if is_starting { self.shared.config.slowdown() } else { 1 };
+        let has_changed = self.timeouts.adapt(time, speedup);
         let needs_time = is_candidate && has_written && self.timeouts.is_long_for_a_vote(own_time);
         if !has_changed && !needs_time {
             return Vec::new();
@@ -151,7 +153,7 @@ impl Monitor {
         if self.check_at.is_some_and(|at| now < at) {
             return false;
         }
-        self.check_at = Some(now + self.shared.config.heartbeat_interval / 2);
+        self.check_at = Some(now + self.shared.config.retry_interval() / 2);
         self.peers.expire(now, self.timeouts.longest() * SILENCE_IN_ELECTIONS);
         let progress = self.shared.mailbox.meters.read();
         // In the other order, a store that has just become outdated could seem to be serving with

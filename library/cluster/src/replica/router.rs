@@ -70,11 +70,7 @@ impl Router {
     ) -> Router {
         let meters = shared.mailbox.meters.clone();
         Router {
-            snapshot_receiver: SnapshotReceiver::new(
-                files,
-                meters,
-                shared.config.heartbeat_interval,
-            ),
+            snapshot_receiver: SnapshotReceiver::new(files, meters, shared.config.retry_interval()),
             wal,
             verifier,
             published: None,

@@ -18,7 +18,7 @@ use crate::monitor::notes::Notes;
 use crate::monitor::placement::HostLoad;
 use crate::snapshot::log_cache::LogCache;
 use crate::transport::mailbox::Mailbox;
-use crate::util::ticker::{Timed, set_alarm};
+use crate::util::ticker::{TICK, Timed, set_alarm};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::Index;
@@ -246,7 +246,7 @@ fn describe(panic: &(dyn Any + Send), applied: Index) -> io::Error {
 }
 
 impl Timed for Shared {
-    fn tick(&self, now: Instant) {
+    fn tick(&self, now: Instant) -> Duration {
         let timeout = self.status.read(|status| status.lifecycle.timeout_error());
         self.update_calls(|calls, wakers| calls.expire(now, &timeout, wakers));
         self.state.wake_tasks();
@@ -255,6 +255,7 @@ impl Timed for Shared {
             self.wake_for_calls();
         }
         self.status.edit(|status| status.on_tick(now));
+        TICK * self.config.slowdown()
     }
 
     fn is_stuck(&self, now: Instant) -> bool {

@@ -43,7 +43,7 @@ impl LogCache {
         if first > last || first < self.base().index {
             return false;
         }
-        let is_command = |it: &Transition| matches!(it, Transition::Command { .. });
+        let is_command = |it: &Transition| matches!(it, Transition::Commands { .. });
         self.entries(first + 1..=last)
             .iter()
             .all(|(_, entry)| !entry.transitions.iter().any(is_command))

@@ -132,7 +132,7 @@ impl SnapshotSender {
             base: 0,
             followers: BTreeMap::new(),
             sent_at: Duration::ZERO,
-            announce_interval: config.heartbeat_interval,
+            announce_interval: config.retry_interval(),
             needed_at: None,
         }
     }

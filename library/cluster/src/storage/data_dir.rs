@@ -18,13 +18,15 @@ const MAGIC: &str = "little_raft_cluster manifest";
 #[derive(Debug)]
 pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
-    manifest: Mutex<Manifest>,
+    manifest: Mutex<Arc<Manifest>>,
+    /// What the file has. It stays locked during a write.
+    written: Mutex<Arc<Manifest>>,
     /// The names of the groups that are running or being erased.
     reserved: Mutex<BTreeSet<String>>,
     lock: Lock,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) cluster: String,
     /// The groups that have data here, so that we can tell a lost directory from a new one.
@@ -50,7 +52,7 @@ impl DataDir {
         let is_new = read_value::<Manifest>(&file, MAGIC)?.is_none();
         let lock = if is_new { create(&path)? } else { lock_dir(&path)? };
         settle(&path)?;
-        let manifest: Manifest = read_value(&file, MAGIC)?.unwrap_or_default();
+        let manifest: Arc<Manifest> = Arc::new(read_value(&file, MAGIC)?.unwrap_or_default());
         // Until a group has data here, a mistyped name can still be corrected.
         if manifest.cluster != cluster && !manifest.groups.is_empty() {
             let text = format!(
@@ -60,24 +62,30 @@ impl DataDir {
             );
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
-        let data_dir =
-            DataDir { path, manifest: Mutex::new(manifest), reserved: Mutex::default(), lock };
+        let data_dir = DataDir {
+            path,
+            manifest: Mutex::new(manifest.clone()),
+            written: Mutex::new(manifest),
+            reserved: Mutex::default(),
+            lock,
+        };
         data_dir.edit(|manifest| manifest.cluster = cluster.into())?;
         Ok(data_dir)
     }
 
-    pub(crate) fn manifest(&self) -> Manifest {
+    pub(crate) fn manifest(&self) -> Arc<Manifest> {
         self.manifest.lock().clone()
     }
 
-    /// Changes the manifest, and makes that durable.
+    /// Changes the manifest, and makes that durable. Groups that do this at the same time share a
+    /// write. After an error, the change may still become durable with a later one.
     pub(crate) fn edit(&self, edit: impl FnOnce(&mut Manifest)) -> io::Result<()> {
-        let mut manifest = self.manifest.lock();
-        let mut edited = manifest.clone();
-        edit(&mut edited);
-        if edited != *manifest {
-            self.write(|| write_value(&self.path.join(MANIFEST), MAGIC, &edited))?;
-            *manifest = edited;
+        edit(Arc::make_mut(&mut self.manifest.lock()));
+        let mut written = self.written.lock();
+        let latest = self.manifest();
+        if latest != *written {
+            self.write(|| write_value(&self.path.join(MANIFEST), MAGIC, &*latest))?;
+            *written = latest;
         }
         Ok(())
     }
@@ -88,7 +96,7 @@ impl DataDir {
         if !is_damaged(read_value::<Manifest>(&path, MAGIC)) {
             return Ok(());
         }
-        self.write(|| write_value(&path, MAGIC, &*self.manifest.lock()))
+        self.write(|| write_value(&path, MAGIC, &**self.written.lock()))
     }
 
     /// Runs `write`, unless somebody has replaced the directory since we opened it. That would make

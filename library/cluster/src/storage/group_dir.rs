@@ -83,12 +83,12 @@ impl GroupDir {
 
     /// As in `Manifest::left`.
     pub(crate) fn left_groups(&self) -> BTreeSet<GroupID> {
-        self.reservation.data_dir.manifest().left
+        self.reservation.data_dir.manifest().left.clone()
     }
 
     pub(crate) fn store(&self, meta: &ReplicaMeta) -> io::Result<()> {
         let Reservation { data_dir, name } = &self.reservation;
-        let cluster = data_dir.manifest().cluster;
+        let cluster = data_dir.manifest().cluster.clone();
         let file = MetaFile { cluster, group: name.clone(), meta: meta.clone() };
         data_dir.write(|| write_value(&self.path.join(META), MAGIC, &file))?;
         self.update_manifest(meta)

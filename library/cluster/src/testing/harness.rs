@@ -215,11 +215,8 @@ impl Storage<Transition, SnapshotData> for Recorder {
 
     fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
         for (index, entry) in (update.first..).zip(&update.entries) {
-            let record = |transition: &Transition| {
-                let Transition::Command { command, .. } = transition else { return None };
-                Some((command.clone(), entry.term))
-            };
-            let commands = Vec::from_iter(entry.transitions.iter().filter_map(record));
+            let commands = entry.transitions.iter().flat_map(Transition::commands);
+            let commands = Vec::from_iter(commands.map(|command| (command, entry.term)));
             let mut recorded = self.commands.lock();
             // We keep one more than the audit takes, so that it knows when it has missed some.
             if !commands.is_empty() && recorded.len() <= MAX_COMMANDS {

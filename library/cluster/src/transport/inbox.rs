@@ -1,7 +1,7 @@
 //! What has arrived for a replica, and waits for its thread.
 
 use crate::api::address::Address;
-use crate::protocol::entry::queued_size;
+use crate::protocol::commands::queued_size;
 use crate::protocol::meta::GroupID;
 use little_raft::{Hint, ReplicaID};
 use little_raft_system::Limit;
@@ -30,12 +30,14 @@ pub(crate) struct Received {
 #[derive(PartialEq, Eq)]
 pub(crate) struct PeerEvent {
     pub(crate) about: Address,
-    kind: PeerEventKind,
+    pub(crate) kind: PeerEventKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerEventKind {
     Down,
+    /// It only counts for a group with rare heartbeats. Any other goes by its own timeouts.
+    Silent,
     Reconnected,
     Streaming,
 }
@@ -43,7 +45,7 @@ pub(crate) enum PeerEventKind {
 impl PeerEvent {
     pub(crate) fn hint(&self, id: ReplicaID) -> Hint {
         match self.kind {
-            PeerEventKind::Down => Hint::Down(id),
+            PeerEventKind::Down | PeerEventKind::Silent => Hint::Down(id),
             PeerEventKind::Reconnected => Hint::Reconnected(id),
             PeerEventKind::Streaming => Hint::Streaming(id),
         }

@@ -4,12 +4,15 @@ use super::inbox::{Inbox, PeerEventKind, Received};
 use crate::api::address::Address;
 use crate::api::progress::Meters;
 use crate::util::logger::Logger;
-use crossbeam_channel::{Receiver, Sender, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded, never, select};
 use little_raft::ReplicaID;
+use little_raft_system as system;
+use little_raft_system::simulator::simulator;
 use little_raft_system::sync::Mutex;
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Instant;
 
 pub(crate) struct Mailbox {
     id: AtomicUsize,
@@ -51,6 +54,22 @@ impl Mailbox {
     pub(crate) fn wake(&self) {
         // If the channel is full, the core has been notified already.
         let _ = self.notify_msg.try_send(());
+    }
+
+    /// Until the core runs, this takes its place in waiting for a notification.
+    pub(crate) fn wait(&self, deadline: Instant) {
+        match simulator() {
+            Some(simulator) => {
+                simulator.block_until(Some(deadline), &mut || !self.recv_msg.is_empty());
+                let _ = self.recv_msg.try_recv();
+            }
+            // Unlike `recv_deadline`, this does not spin or yield first.
+            None => select! {
+                recv(self.recv_msg) -> _ => {}
+                recv(never::<()>()) -> _ => {}
+                default(deadline - system::now()) => {}
+            },
+        }
     }
 
     pub(crate) fn deliver(&self, packet: Received) {

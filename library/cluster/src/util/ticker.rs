@@ -13,12 +13,13 @@ use std::mem::take;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-/// How often each replica gets a tick, and so how late a timeout can be. The value is arbitrary.
-const TICK: Duration = Duration::from_millis(25);
+/// How often a replica usually gets a tick, and so how late a timeout can be. The value is arbitrary.
+pub(crate) const TICK: Duration = Duration::from_millis(25);
 
 /// A replica, as the ticker sees it. Only `warn_stuck` may block.
 pub(crate) trait Timed: Send + Sync {
-    fn tick(&self, now: Instant);
+    /// Returns how soon it needs the next one.
+    fn tick(&self, now: Instant) -> Duration;
 
     fn is_stuck(&self, now: Instant) -> bool;
 
@@ -84,11 +85,11 @@ impl Ticker {
                 let _ = alarm.notify.try_send(());
             }
             if now >= tick_at {
-                tick_at = now + TICK;
                 schedule.replicas.retain(|replica| replica.strong_count() > 0);
                 let replicas = schedule.replicas.clone();
                 drop(schedule);
-                let stuck = tick_all(replicas, now);
+                let (stuck, interval) = tick_all(replicas, now);
+                tick_at = now + interval;
                 schedule = self.schedule.lock();
                 schedule.stuck = stuck;
                 if !schedule.stuck.is_empty() {
@@ -120,15 +121,16 @@ impl Ticker {
     }
 }
 
-/// Returns the replicas that are stuck.
-fn tick_all(replicas: Vec<Weak<dyn Timed>>, now: Instant) -> Vec<Weak<dyn Timed>> {
+/// Returns the replicas that are stuck, and the time until the next tick.
+fn tick_all(replicas: Vec<Weak<dyn Timed>>, now: Instant) -> (Vec<Weak<dyn Timed>>, Duration) {
     let mut stuck = Vec::new();
+    let mut intervals = Vec::new();
     for weak in replicas {
         let Some(replica) = weak.upgrade() else { continue };
-        replica.tick(now);
+        intervals.push(replica.tick(now));
         if replica.is_stuck(now) {
             stuck.push(weak);
         }
     }
-    stuck
+    (stuck, intervals.into_iter().min().unwrap_or(TICK))
 }

@@ -256,3 +256,38 @@ fn only_the_leader_stamps_an_entry_and_no_caller_gets_the_outcome_of_a_stamp() {
     make_leader(cluster.replica(2));
     assert_eq!(cluster.replica(1).submit(1).wait(), Ok(10_203));
 }
+
+#[test]
+fn slow_commands_that_are_packed_together_cause_no_election_and_are_answered_one_by_one() {
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct Slow {
+        count: usize,
+    }
+
+    impl little_raft_cluster::State for Slow {
+        type Command = ();
+        type Outcome = usize;
+
+        fn apply(&mut self, (): ()) -> usize {
+            std::thread::sleep(std::time::Duration::from_millis(150));
+            self.count += 1;
+            self.count
+        }
+    }
+
+    let disks = Disks::new(3, 0).calm();
+    let replicas = [1, 2, 3].map(|id| disks.try_start(id, Slow::default()).unwrap());
+    make_leader(&replicas[0]);
+    let term = replicas[0].status().unwrap().term;
+    let calls = Vec::from_iter((1..=32).map(|count| (count, replicas[0].submit(()))));
+    for (count, call) in calls {
+        assert_eq!(call.wait(), Ok(count));
+        if count == 8 {
+            assert!(replicas[0].read_stale(|slow| slow.count).unwrap() < 32);
+        }
+    }
+    for replica in &replicas {
+        assert_eq!(insist(|| replica.read(|slow| slow.count).wait()), 32);
+        assert_eq!(replica.status().unwrap().term, term);
+    }
+}

@@ -4,14 +4,14 @@ use crate::proxy::{Filter, relay};
 use crate::support::*;
 use crate::wire::{Peer, WELCOME, frame, greet, hello, wait_until_closed};
 use little_raft::Hint;
-use little_raft_cluster::Host;
 use little_raft_cluster::endpoint::TcpNetwork;
 use little_raft_cluster::transport::Transport;
+use little_raft_cluster::{Config, Host};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 
 /// Takes over the far end of a connection.
@@ -222,4 +222,28 @@ fn an_own_address_that_no_peer_would_learn_is_refused() {
             TcpNetwork::bind_with(identity(1), address, Switchboard::default().transport());
         assert_eq!(opened.unwrap_err().kind(), ErrorKind::InvalidInput);
     }
+}
+
+#[test]
+fn with_rare_heartbeats_a_silent_host_is_noticed_without_an_election_timeout() {
+    let disks = Disks::new(2, 0);
+    let board = Switchboard::default();
+    let is_silent = Arc::new(AtomicBool::new(false));
+    let swallow = Arc::new({
+        let is_silent = is_silent.clone();
+        move |_, bytes: &mut Vec<u8>| bytes.retain(|_| !is_silent.load(SeqCst))
+    });
+    let hosts = [(1, "one", board.filtering("two", swallow)), (2, "two", board.transport())].map(
+        |(id, name, transport)| Host::open_with(disks.dir(id), CLUSTER, name, transport).unwrap(),
+    );
+    let _plugs = hosts.each_ref().map(|host| board.plug(host));
+    let mut config = Config::new(["one"]).bootstrapping().for_many_groups();
+    let leader = hosts[0].start("main", config.clone(), Sum::default()).unwrap();
+    config.election_timeout_range = (100 * DEADLINE, 100 * DEADLINE);
+    let follower = hosts[1].start("main", config, Sum::default()).unwrap();
+    insist(|| leader.add_learner("two").wait());
+    insist(|| follower.read_barrier().wait());
+
+    is_silent.store(true, SeqCst);
+    wait_until("the suspicion", || follower.leader().is_none());
 }

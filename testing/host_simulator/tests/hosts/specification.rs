@@ -13,7 +13,6 @@ use spec::raft::{self as model, Invariant, Messages, NOOP, Raft, Replica, State,
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::ops::Range;
 
 /// The specification numbers its replicas from 1 to 7.
 const MAX_REPLICAS: usize = 7;
@@ -328,7 +327,7 @@ impl Validator<'_> {
         let mut hasher = DefaultHasher::new();
         for transition in entry.transitions.iter() {
             match transition {
-                Transition::Command { stream, command } => (stream, command).hash(&mut hasher),
+                Transition::Commands { stream, commands } => (stream, commands).hash(&mut hasher),
                 other => format!("{other:?}").hash(&mut hasher),
             }
         }
@@ -338,25 +337,21 @@ impl Validator<'_> {
     }
 }
 
-fn validate_seeds(seeds: Range<u64>) -> Counts {
-    let mut counts = Counts::new();
-    for seed in seeds {
-        let (report, records) = Run::new(seed).record();
-        assert_eq!(report.violation, None, "seed {seed}");
-        assert_eq!(validate(&records, &mut counts), Ok(()), "seed {seed}");
-    }
-    println!("{counts:#?}");
-    counts
-}
-
-/// `TRACE_SEEDS=1000` makes more runs.
+/// It goes on until it has seen each kind of event. `TRACE_SEEDS=1000` makes more runs.
 #[test]
 fn what_hosts_send_follows_the_specification() {
     let seeds = std::env::var("TRACE_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
-    let counts = validate_seeds(0..seeds);
-    for event in ["messages", "old entries from disk", "snapshots announced", "entries held back"] {
-        assert!(counts.get(event) > Some(&0), "there were no {event}");
+    let events = ["messages", "old entries from disk", "snapshots announced", "entries held back"];
+    let mut counts = Counts::new();
+    for seed in 0..seeds + 200 {
+        let (report, records) = Run::new(seed).record();
+        assert_eq!(report.violation, None, "seed {seed}");
+        assert_eq!(validate(&records, &mut counts), Ok(()), "seed {seed}");
+        if seed >= seeds && events.iter().all(|event| counts.get(event) > Some(&0)) {
+            return;
+        }
     }
+    panic!("some of {events:?} never happen: {counts:#?}");
 }
 
 #[test]

@@ -18,7 +18,8 @@ use crate::api::store::{AnyOutcome, Owner, Position, outdated};
 use crate::consistency::REST_FACTOR;
 use crate::consistency::replica::Purpose;
 use crate::protocol::check::DigestOutcome;
-use crate::protocol::entry::{StreamID, Transition, snapshot_at};
+use crate::protocol::commands::Commands;
+use crate::protocol::entry::{StreamID, snapshot_at};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use crate::replica::lifecycle::Stage;
@@ -173,28 +174,37 @@ impl Applier {
     }
 
     /// Applies a part of an entry. That will do for a `State`, which needs no term and no commit.
-    pub(crate) fn apply_to_value(&mut self, transition: &Transition) {
-        let Transition::Command { stream, command } = transition else { return };
+    /// If that takes longer than `patience`, we stop, and return the commands that are left.
+    pub(super) fn apply_to_value(
+        &mut self, stream: StreamID, mut commands: Commands, patience: Duration,
+    ) -> Commands {
         if !self.is_applying() {
-            return;
+            return Commands::default();
         }
         let index = self.applied.index + 1;
         self.shared.state.begin(index);
         let result = self.modify(|applier, store| {
-            applier.commands_begun += 1;
-            let number = applier.commands_begun;
-            if let Some(crash_marker) = &mut applier.crash_marker {
-                crash_marker.begin_command(index, number, "");
-            }
-            if let Some(outcome) =
-                store.apply_all(&[(command.clone(), 0)], Position::NOWHERE, false)?
-            {
-                observe(Observation::Outcome { index, number, command, outcome: &*outcome });
-                applier.outcomes.push((*stream, outcome));
+            let began = system::now();
+            for command in &mut commands {
+                applier.commands_begun += 1;
+                let number = applier.commands_begun;
+                if let Some(crash_marker) = &mut applier.crash_marker {
+                    crash_marker.begin_command(index, number, "");
+                }
+                let batch @ [(command, _)] = &[(command, 0)];
+                if let Some(outcome) = store.apply_all(batch, Position::NOWHERE, false)? {
+                    observe(Observation::Outcome { index, number, command, outcome: &*outcome });
+                    applier.outcomes.push((stream, outcome));
+                }
+                if system::now() - began > patience {
+                    break;
+                }
             }
             Ok(())
         });
+        let rest = if result.is_ok() { commands } else { Commands::default() };
         self.check_applied(result);
+        rest
     }
 
     fn check_applied(&mut self, result: io::Result<()>) {

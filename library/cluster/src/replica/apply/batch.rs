@@ -1,5 +1,6 @@
 //! Group commit: the entries that are waiting for a store share one of its transactions.
 
+use super::mode::ApplyMode;
 use crate::api::error::StoreResult;
 use crate::api::store::{AnyOutcome, CommandSource, Commit, Position};
 use crate::protocol::entry::{ENTRY_BYTES, StreamID, Transition};
@@ -31,8 +32,8 @@ impl QueuedEntry {
     pub(crate) fn new(id: LogId, transitions: &[Transition]) -> QueuedEntry {
         let mut commands = Vec::new();
         for transition in transitions {
-            if let Transition::Command { stream, command } = transition {
-                commands.push((*stream, command.clone()));
+            if let Transition::Commands { stream, .. } = transition {
+                commands.extend(transition.commands().map(|command| (*stream, command)));
             }
         }
         let size = ENTRY_BYTES + transitions.iter().map(Transition::size).sum::<usize>();
@@ -97,7 +98,10 @@ impl CommandSource for LogBatch<'_> {
             let QueuedEntry { id, size, ref commands } = *self.entry.as_ref()?;
             let is_suspect = self.crash_marker.as_ref().is_some_and(|it| it.is_suspect(id.index));
             if let Some((_, command)) = commands.get(self.position.commands).cloned() {
-                if is_suspect && !self.outcomes.is_empty() {
+                // A `State` has no commit, so its readers and callers need not wait for a whole entry.
+                let is_late = self.shared.apply_mode == ApplyMode::Inline
+                    && system::now() - began_at >= self.time_limit;
+                if (is_suspect || is_late) && !self.outcomes.is_empty() {
                     return None;
                 }
                 self.shared.state.begin(id.index);

@@ -5,7 +5,8 @@
 //! of them, so its applier runs on the replica's thread, where the core pauses it for heartbeats.
 //!
 //! A large state is not quick, because nothing can be applied while it is being cloned. So if it is
-//! still locked a while after a clone has begun, its applier moves to a thread too, for good.
+//! still locked a while after a clone has begun, its applier moves to a thread too, for good. The
+//! same goes for a state with slow commands, because the core cannot pause between packed ones.
 
 use super::applier::Applier;
 use super::batch::QueuedEntry;
@@ -23,18 +24,17 @@ use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use little_raft_system::thread::{self, JoinHandle};
 use std::collections::VecDeque;
 use std::io;
-use std::mem::take;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// While this many bytes are queued, a leader proposes nothing, and a follower accepts no entries.
 /// It is four times what the callers of one replica can have in flight.
 const MAX_QUEUED_BYTES: Limit = Limit::new("bytes to apply", 16 << 20, 1024);
 
-/// We wait for a clone for this fraction of the shortest election timeout.
-const CLONE_FRACTION: u32 = 4;
-
 pub(crate) struct ApplyWorker {
     shared: Arc<Shared>,
+    /// What we have of the entry that the core is in the middle of.
+    entry: Vec<Transition>,
     /// `None` while the applier runs on the replica's thread.
     background: Option<Background>,
     /// The background thread keeps this locked for as long as it runs.
@@ -42,8 +42,6 @@ pub(crate) struct ApplyWorker {
 }
 
 struct Background {
-    /// What we have of the entry that the core is in the middle of.
-    entry: Vec<Transition>,
     queue: Arc<Queue>,
     thread: Option<JoinHandle>,
 }
@@ -78,7 +76,8 @@ pub(crate) enum Work {
 impl ApplyWorker {
     pub(crate) fn start(shared: &Arc<Shared>, applier: Applier) -> io::Result<ApplyWorker> {
         let applier = Arc::new(Mutex::new(applier));
-        let mut worker = ApplyWorker { shared: shared.clone(), background: None, applier };
+        let mut worker =
+            ApplyWorker { shared: shared.clone(), entry: Vec::new(), background: None, applier };
         if shared.apply_mode == ApplyMode::Background {
             worker.move_to_background()?;
         }
@@ -93,35 +92,47 @@ impl ApplyWorker {
             let queue = queue.clone();
             move || run(&shared, &queue, &mut applier.lock())
         })?;
-        self.background = Some(Background { entry: Vec::new(), queue, thread: Some(thread) });
+        self.background = Some(Background { queue, thread: Some(thread) });
         Ok(())
     }
 
     pub(crate) fn add_transition(&mut self, transition: &Transition) {
-        match &mut self.background {
-            None => self.applier.lock().apply_to_value(transition),
-            Some(background) => background.entry.push(transition.clone()),
+        let Transition::Commands { stream, commands } = transition else { return };
+        self.entry.push(transition.clone());
+        let mut rest = commands.clone();
+        while self.background.is_none() {
+            rest = self.applier.lock().apply_to_value(*stream, rest, self.patience());
+            if rest.len() == 0 {
+                return;
+            }
+            // The thread gets the whole entry, and knows how much of it is done.
+            self.settle_calls();
+            let _ = self.move_to_background();
         }
+    }
+
+    /// For how long a `State` may hold up the replica's thread, if we can help it.
+    fn patience(&self) -> Duration {
+        self.shared.config.shortest_election_timeout() / 4
     }
 
     pub(crate) fn finish_entry(&mut self, id: LogId) {
         match &mut self.background {
             None => self.run_inline(|applier| applier.finish_entry(id)),
-            Some(background) => background
-                .queue
-                .push(Work::Entry(QueuedEntry::new(id, &take(&mut background.entry)))),
+            Some(background) => {
+                background.queue.push(Work::Entry(QueuedEntry::new(id, &self.entry)))
+            }
         }
+        self.entry.clear();
     }
 
     /// If the core is in the middle of an entry, `work` must be a restore, which supersedes that
     /// entry.
     pub(crate) fn push(&mut self, work: Work) {
+        self.entry.clear();
         match &mut self.background {
             None => self.run_inline(|applier| work.run(applier)),
-            Some(background) => {
-                background.entry.clear();
-                background.queue.push(work);
-            }
+            Some(background) => background.queue.push(work),
         }
     }
 
@@ -131,8 +142,7 @@ impl ApplyWorker {
         work(&mut applier);
         let is_cloning = applier.take_has_begun_snapshot();
         drop(applier);
-        let patience = self.shared.config.shortest_election_timeout() / CLONE_FRACTION;
-        if is_cloning && !self.shared.state.is_unlocked_within(patience) {
+        if is_cloning && !self.shared.state.is_unlocked_within(self.patience()) {
             // Without a thread, we have to wait for this clone, and try again at the next.
             let _ = self.move_to_background();
         }

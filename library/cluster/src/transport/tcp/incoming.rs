@@ -5,7 +5,7 @@ use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VER
 use super::frame::{HEADER_BYTES, invalid, read_array};
 use super::link::{Group, Link};
 use super::outgoing::ensure_dialer;
-use super::peers::Peers;
+use super::peers::{MAX_SILENCE, Peers};
 use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
 use crate::protocol::packet::MAX_PACKET_BYTES;
@@ -165,6 +165,7 @@ fn serve(
     }
     is_in_handshake.store(false, Ordering::Relaxed);
     link.update(|state| state.has_incoming_changed = true);
+    let wire = Watched { wire, socket: &**socket, peers, from: from.clone(), timeout: TIMEOUT };
     let mut reader = Reader { peers, from, connection, link: &link, partial: BTreeMap::new() };
     let result = reader.run(BufReader::with_capacity(READ_BUFFER_BYTES, wire));
     link.update(|state| state.has_incoming_changed = true);
@@ -243,6 +244,36 @@ fn check(peers: &Peers, hello: &Hello) -> Result<Arc<Link>, String> {
         ));
     }
     peers.link_back(from).ok_or("it cannot take any more peers".into())
+}
+
+/// A connection whose silence we report, if our groups have rare heartbeats.
+struct Watched<'a, W> {
+    wire: W,
+    socket: &'a dyn Stream,
+    peers: &'a Peers,
+    from: Address,
+    /// The socket's read timeout.
+    timeout: Duration,
+}
+
+impl<W: Read> Read for Watched<'_, W> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.timeout != MAX_SILENCE && self.peers.has_rare_heartbeats.load(Ordering::Relaxed) {
+            self.timeout = MAX_SILENCE;
+            self.socket.set_timeouts(MAX_SILENCE, TIMEOUT)?;
+        }
+        let is_timeout =
+            |it: &io::Error| matches!(it.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
+        let mut silence = Duration::ZERO;
+        loop {
+            let result = self.wire.read(buffer);
+            silence += self.timeout;
+            if silence >= TIMEOUT || !result.as_ref().is_err_and(is_timeout) {
+                return result;
+            }
+            self.peers.tell_all_groups(&self.from, PeerEventKind::Silent);
+        }
+    }
 }
 
 /// Reads from one peer's connection.

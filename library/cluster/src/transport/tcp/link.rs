@@ -3,15 +3,20 @@
 //!
 //! Replicas add packets, and the thread that reads from the peer adds what it has seen. Each group
 //! has a queue of its own, so a busy one cannot crowd out the others.
+//!
+//! Waking the dialer costs about as much as a write. So while it sleeps, a replica writes a small
+//! packet by itself, without blocking, and only leaves the dialer what the socket has not taken.
 
-use super::frame::{ConnectionID, ProcessID};
+use super::frame::{ConnectionID, Frame, Piece, ProcessID};
 use crate::protocol::packet::Packet;
 use crate::transport::mailbox::Mailbox;
 use little_raft_system::Limit;
+use little_raft_system::streams::Stream;
 use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 /// We drop a group's packets while this many bytes of them are waiting, and Raft sends their
@@ -19,6 +24,11 @@ use std::time::Instant;
 const MAX_QUEUED_BYTES: Limit = Limit::new("queued bytes", 8 << 20, 512);
 /// What we count for each packet besides its bytes. It is about what its allocations cost.
 const PACKET_OVERHEAD: usize = 64;
+/// Groups take turns in pieces of this size. A piece is also the unit in which the peer sees
+/// progress, and even at 256 kbit/s one arrives within the default election timeout.
+pub(super) const PIECE_BYTES: Limit = Limit::new("bytes in a piece", 16_000, 64);
+/// We collect frames until we have this many bytes, and write them with one system call.
+pub(super) const WRITE_BYTES: Limit = Limit::new("bytes in a write", 64 << 10, 256);
 /// A faulty peer can name any number of groups. It will ask again about those that we skip.
 const MAX_ABSENT_GROUPS: Limit = Limit::new("groups reported as absent", 1024, 1);
 
@@ -58,6 +68,11 @@ pub(super) struct LinkState {
     pub(super) has_dialer: bool,
     /// The link is no longer needed, so its dialer should end.
     pub(super) is_closed: bool,
+    /// The dialer's socket, while that has nothing to write.
+    pub(super) idle_socket: Option<Arc<dyn Stream>>,
+    is_replica_writing: bool,
+    /// What the socket has not taken from a replica. It must be the next thing that is written.
+    unsent: Vec<u8>,
 }
 
 struct Queue {
@@ -86,6 +101,58 @@ impl Link {
         result
     }
 
+    /// Writes or queues a packet, and never blocks. Returns false if the group's queue is full.
+    pub(super) fn send(&self, group: &Arc<Group>, packet: Packet) -> bool {
+        self.try_write(group, &packet) || self.update(|state| state.push(group, packet))
+    }
+
+    /// Returns false if the packet has to wait for its turn.
+    fn try_write(&self, group: &Group, packet: &Packet) -> bool {
+        let Some(bytes) = packet.in_memory().filter(|it| it.len() <= WRITE_BYTES.get()) else {
+            return false;
+        };
+        let mut state = self.state.lock();
+        if state.is_replica_writing || state.has_work() {
+            return false;
+        }
+        let Some(socket) = state.idle_socket.clone() else { return false };
+        state.is_replica_writing = true;
+        let mut buffer = take(&mut state.unsent);
+        drop(state);
+
+        let count = bytes.len().div_ceil(PIECE_BYTES.get());
+        for (number, bytes) in (1..).zip(bytes.chunks(PIECE_BYTES.get())) {
+            let piece = Piece {
+                group: &group.name,
+                group_id: packet.group_id,
+                is_first: number == 1,
+                is_last: number == count,
+                bytes,
+            };
+            Frame::Piece(piece).write(&mut buffer).expect("a piece fits into a frame");
+        }
+        let sent = socket.try_send(&buffer);
+        self.sent_bytes.fetch_add(sent as u64, Ordering::Relaxed);
+        buffer.drain(..sent);
+
+        let mut state = self.state.lock();
+        state.unsent = buffer;
+        state.is_replica_writing = false;
+        if state.idle_socket.is_none() || state.has_work() {
+            self.changed.notify_one();
+        }
+        true
+    }
+
+    /// Makes the dialer the only writer again, and adds to `buffer` what it has to write first.
+    pub(super) fn reclaim_socket(
+        &self, state: &mut MutexGuard<'_, LinkState>, buffer: &mut Vec<u8>,
+    ) {
+        state.idle_socket = None;
+        self.changed.wait_while(state, None, |state| state.is_replica_writing);
+        buffer.append(&mut state.unsent);
+    }
+
     /// Waits until `is_ready`, the link is closed or the deadline passes. Returns the locked state.
     pub(super) fn wait(
         &self, deadline: Instant, is_ready: impl Fn(&LinkState) -> bool,
@@ -112,7 +179,7 @@ impl Link {
 
 impl LinkState {
     /// Queues a packet, however large, unless the group's queue is full. Returns whether it did.
-    pub(super) fn push(&mut self, group: &Arc<Group>, packet: Packet) -> bool {
+    fn push(&mut self, group: &Arc<Group>, packet: Packet) -> bool {
         let new_queue = || Queue { group: group.clone(), packets: VecDeque::new(), bytes: 0 };
         let queue = self.queues.entry(group.name.clone()).or_insert_with(new_queue);
         if queue.bytes >= MAX_QUEUED_BYTES.get() {
@@ -151,7 +218,8 @@ impl LinkState {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !self.queues.is_empty() || !self.streaming.is_empty() || !self.not_running.is_empty()
+        let has_packets = !self.queues.is_empty() || !self.unsent.is_empty();
+        has_packets || !self.streaming.is_empty() || !self.not_running.is_empty()
     }
 
     /// Drops all that is waiting.

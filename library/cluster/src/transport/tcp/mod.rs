@@ -115,6 +115,11 @@ impl Multiplexer {
         &self.sockets.peers.own
     }
 
+    /// From now on, tells all groups when a peer falls silent, and makes sure that we don't seem to.
+    pub(crate) fn watch_peers(&self) {
+        self.sockets.peers.has_rare_heartbeats.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn traffic(&self) -> BTreeMap<String, Traffic> {
         let count = |link: &Link| Traffic {
             sent_bytes: link.sent_bytes.load(Ordering::Relaxed),
@@ -184,8 +189,7 @@ impl Attachment for TcpAttachment {
         let peers = &self.network.sockets.peers;
         let link = peers.link(to);
         ensure_dialer(peers, to, &link);
-        let is_queued = link.update(|state| state.push(&self.group, packet));
-        if !is_queued {
+        if !link.send(&self.group, packet) {
             let text = format!("has a full queue for {to}, so packets are dropped and sent again");
             self.group.mailbox.logger.warn(&text);
             return Err(Dropped);

@@ -1,14 +1,13 @@
 //! The sending side: a dialer for each peer, which connects and writes what is in its link.
 
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
-use super::link::{Link, LinkState, Sending};
-use super::peers::Peers;
+use super::link::{Link, LinkState, PIECE_BYTES, Sending, WRITE_BYTES};
+use super::peers::{MAX_SILENCE, Peers};
 use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
 use crate::transport::inbox::PeerEventKind;
 use crate::util::logger::LASTING;
 use little_raft_system as system;
-use little_raft_system::Limit;
 use little_raft_system::streams::Stream;
 use little_raft_system::thread;
 use std::collections::BTreeMap;
@@ -27,11 +26,6 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long we wait for our connection to close, once the peer's has. A process that ends closes
 /// both at nearly the same time.
 const CLOSE_DELAY: Duration = Duration::from_millis(10);
-/// Groups take turns in pieces of this size. A piece is also the unit in which the peer sees
-/// progress, and even at 256 kbit/s one arrives within the default election timeout.
-const PIECE_BYTES: Limit = Limit::new("bytes in a piece", 16_000, 64);
-/// We collect frames until we have this many bytes, and write them with one system call.
-const WRITE_BYTES: Limit = Limit::new("bytes in a write", 64 << 10, 256);
 
 /// Makes sure that a thread is serving this link. If none can be started, the next packet for that
 /// peer or the next report from it makes us try again.
@@ -123,7 +117,7 @@ impl Dialer {
         let mut last_error = io::Error::other("it has no address");
         for address in self.to.spellings() {
             let dialed = self.peers.transport.dial(&address);
-            match dialed.and_then(|socket| self.serve(&*socket, &address)) {
+            match dialed.and_then(|socket| self.serve(&socket, &address)) {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error,
             }
@@ -137,15 +131,16 @@ impl Dialer {
     }
 
     /// Uses the connection until it closes. Returns an error only if the handshake fails.
-    fn serve(&self, socket: &dyn Stream, address: &str) -> io::Result<()> {
+    fn serve(&self, socket: &Arc<dyn Stream>, address: &str) -> io::Result<()> {
         let id = ConnectionID(system::random());
-        let mut wire = self.peers.transport.prepare_dialed(socket, address)?;
+        let mut wire = self.peers.transport.prepare_dialed(&**socket, address)?;
         self.handshake(&mut wire, id)?;
         self.peers.tell_all_groups(&self.to, PeerEventKind::Reconnected);
         let now = system::now();
         let mut writer = Writer {
             id,
             link: &self.link,
+            peers: &self.peers,
             sending: BTreeMap::new(),
             buffer: Vec::new(),
             piece: Vec::new(),
@@ -197,6 +192,7 @@ impl Dialer {
 struct Writer<'a> {
     id: ConnectionID,
     link: &'a Link,
+    peers: &'a Peers,
     /// The packet that each group is in the middle of.
     sending: BTreeMap<Arc<str>, Sending>,
     /// The frames for the next write.
@@ -213,12 +209,16 @@ impl Writer<'_> {
     ///
     /// Each round adds one piece per group to the buffer. We write the buffer when it is full or
     /// there is nothing more to add, and only sleep once everything is written.
-    fn run(&mut self, socket: &dyn Stream, wire: &mut impl Wire) -> io::Result<()> {
+    fn run(&mut self, socket: &Arc<dyn Stream>, wire: &mut impl Wire) -> io::Result<()> {
         loop {
             let is_busy = !self.sending.is_empty() || !self.buffer.is_empty();
             let is_ready =
                 |state: &LinkState| is_busy || state.has_work() || state.has_incoming_changed;
+            if !is_busy && self.peers.transport.is_plain_tcp() {
+                self.link.lock().idle_socket = Some(socket.clone());
+            }
             let mut state = self.link.wait(self.report_at, is_ready);
+            self.link.reclaim_socket(&mut state, &mut self.buffer);
             if state.is_closed {
                 return Ok(());
             }
@@ -227,7 +227,7 @@ impl Writer<'_> {
             state.start_packets(&mut self.sending);
             let has_more = state.has_work();
             drop(state);
-            if has_incoming_changed && has_closed(socket)? {
+            if has_incoming_changed && has_closed(&**socket)? {
                 return Ok(());
             }
             self.add_pieces()?;
@@ -252,7 +252,8 @@ impl Writer<'_> {
             return Err(ErrorKind::TimedOut.into());
         }
         if now >= self.report_at {
-            self.report_at = now + REPORT_INTERVAL;
+            let is_watched = self.peers.has_rare_heartbeats.load(Ordering::Relaxed);
+            self.report_at = now + if is_watched { MAX_SILENCE / 4 } else { REPORT_INTERVAL };
             Frame::Report { heard: state.heard_by_us.take() }.write(&mut self.buffer)?;
         }
         for group in take(&mut state.streaming) {

@@ -16,11 +16,17 @@ use little_raft_system::Limit;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::{Mutex, RwLock};
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 /// We accept no further peers once we have this many, because each one can cost us two threads. No
 /// real cluster comes close.
 const MAX_PEERS: Limit = Limit::new("peers", 128, 16);
+
+/// For groups with rare heartbeats, a peer is down once it has been silent for this long. With
+/// their early election, that adds up to about the default election timeout.
+pub(super) const MAX_SILENCE: Duration = Duration::from_millis(400);
 
 pub(super) struct Peers {
     pub(super) cluster: String,
@@ -29,6 +35,8 @@ pub(super) struct Peers {
     pub(super) transport: Transport,
     pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
     pub(super) logger: Logger,
+    /// Whether any of our groups has had those. We then report more often, and watch our peers.
+    pub(super) has_rare_heartbeats: AtomicBool,
     table: Mutex<Table>,
 }
 
@@ -66,6 +74,7 @@ impl Peers {
             process: ProcessID(system::random()),
             transport,
             groups: RwLock::default(),
+            has_rare_heartbeats: AtomicBool::new(false),
             table: Mutex::default(),
         }
     }

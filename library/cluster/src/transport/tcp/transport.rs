@@ -119,6 +119,15 @@ impl Transport {
         self.custom.is_none().then(|| self.listening_address.as_deref().unwrap_or(own))
     }
 
+    /// Whether frames go straight into TCP sockets, so that any thread can write them.
+    pub(super) fn is_plain_tcp(&self) -> bool {
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() {
+            return false;
+        }
+        self.custom.is_none()
+    }
+
     pub(super) fn dial(&self, address: &str) -> io::Result<Arc<dyn Stream>> {
         if let Some(dial) = &self.custom {
             return dial(address);

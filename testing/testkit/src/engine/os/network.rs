@@ -310,6 +310,23 @@ struct Socket {
 }
 
 impl Socket {
+    fn room(&self, wires: &Wires) -> usize {
+        wires.buffer_bytes - wires.ends[self.end ^ 1].unread_bytes
+    }
+
+    fn send_what_fits(&self, bytes: &[u8]) -> io::Result<usize> {
+        with(|wires| {
+            if wires.ends[self.end].is_closed {
+                return Err(ErrorKind::BrokenPipe.into());
+            }
+            let count = bytes.len().min(self.room(wires));
+            for segment in bytes[..count].chunks(dice::within(500..9000)) {
+                wires.transmit(self.end, segment.to_vec());
+            }
+            Ok(count)
+        })
+    }
+
     /// Blocks until the time that `ready_at` returns, or until our end is closed.
     fn wait(&self, timeout: Option<Duration>, ready_at: impl Fn(&Wires) -> Time) -> io::Result<()> {
         let deadline = timeout.map_or(NEVER, |timeout| now() + timeout);
@@ -370,19 +387,13 @@ impl Stream for Socket {
     }
 
     fn send(&self, bytes: &[u8]) -> io::Result<usize> {
-        let room = |wires: &Wires| wires.buffer_bytes - wires.ends[self.end ^ 1].unread_bytes;
         let timeout = self.with_end(|end| end.write_timeout);
-        self.wait(timeout, |wires| if room(wires) > 0 { now() } else { NEVER })?;
-        with(|wires| {
-            if wires.ends[self.end].is_closed {
-                return Err(ErrorKind::BrokenPipe.into());
-            }
-            let count = bytes.len().min(room(wires));
-            for segment in bytes[..count].chunks(dice::within(500..9000)) {
-                wires.transmit(self.end, segment.to_vec());
-            }
-            Ok(count)
-        })
+        self.wait(timeout, |wires| if self.room(wires) > 0 { now() } else { NEVER })?;
+        self.send_what_fits(bytes)
+    }
+
+    fn try_send(&self, bytes: &[u8]) -> usize {
+        self.send_what_fits(bytes).unwrap_or(0)
     }
 
     fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {

@@ -1,0 +1,99 @@
+//! The form in which commands travel, from the caller's replica to the leader and through the log.
+//!
+//! A small command costs less to apply than to allocate, queue and lock for. So those that are
+//! waiting together are packed into one buffer, and treated as one until the store gets them.
+
+use bytes::{Buf, Bytes};
+use serde::{Deserialize, Serialize};
+
+/// More would save little, and a `State` keeps its readers waiting for all of them.
+const MAX_COUNT: usize = 32;
+/// A larger command is not worth copying, and stays by itself.
+const MAX_SMALL_BYTES: usize = 2 << 10;
+
+/// Consecutive commands of one stream. As an iterator, it takes them off its front.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Commands {
+    count: u8,
+    /// Each command but the last comes after its length as a `u16`, so a single one needs no copy.
+    bytes: Bytes,
+}
+
+impl Commands {
+    pub(crate) fn one(command: Bytes) -> Commands {
+        Commands { count: 1, bytes: command }
+    }
+
+    pub(crate) fn pack(commands: &[&Bytes]) -> Vec<Commands> {
+        let alike = commands.chunk_by(|one, next| one.len().max(next.len()) <= MAX_SMALL_BYTES);
+        alike.flat_map(|alike| alike.chunks(MAX_COUNT)).map(Commands::join).collect()
+    }
+
+    fn join(commands: &[&Bytes]) -> Commands {
+        if let [only] = commands {
+            return Commands::one(Bytes::clone(only));
+        }
+        let mut bytes = Vec::with_capacity(commands.iter().map(|it| 2 + it.len()).sum());
+        for (number, command) in (1..).zip(commands) {
+            if number < commands.len() {
+                bytes.extend((command.len() as u16).to_le_bytes());
+            }
+            bytes.extend_from_slice(command);
+        }
+        Commands { count: commands.len() as u8, bytes: bytes.into() }
+    }
+
+    /// The sum of their [queued sizes](queued_size).
+    pub(crate) fn size(&self) -> usize {
+        self.bytes.len() + self.len() * OVERHEAD - 2 * self.len().saturating_sub(1)
+    }
+}
+
+/// Even an empty item needs some bookkeeping.
+const OVERHEAD: usize = 32;
+
+/// What we count for these bytes in a queue.
+pub(crate) fn queued_size(bytes: &[u8]) -> usize {
+    bytes.len() + OVERHEAD
+}
+
+impl Iterator for Commands {
+    type Item = Bytes;
+
+    /// If a faulty peer has sent wrong lengths, all replicas cut the commands short in the same way.
+    fn next(&mut self) -> Option<Bytes> {
+        self.count = self.count.checked_sub(1)?;
+        let length = match self.count {
+            0 => usize::MAX,
+            _ => self.bytes.try_get_u16_le().map_or(0, usize::from),
+        };
+        Some(self.bytes.split_to(length.min(self.bytes.len())))
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.count.into(), Some(self.count.into()))
+    }
+}
+
+impl ExactSizeIterator for Commands {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_commands_share_a_buffer_and_all_come_back_in_order() {
+        let lengths = (0..40).chain([70_000, 5, 0]);
+        let commands =
+            Vec::from_iter(lengths.map(|length| Bytes::from(vec![length as u8; length])));
+        let packed = Commands::pack(&Vec::from_iter(&commands));
+        assert_eq!(Vec::from_iter(packed.iter().map(Commands::len)), [32, 8, 1, 2]);
+        assert_eq!(packed[3].size(), queued_size(&[0; 5]) + queued_size(&[]));
+        assert_eq!(Vec::from_iter(packed.into_iter().flatten()), commands);
+    }
+
+    #[test]
+    fn wrong_lengths_cause_no_panic() {
+        assert_eq!(Commands { count: 9, bytes: vec![200, 0, 1].into() }.count(), 9);
+    }
+}
