@@ -10,7 +10,7 @@ pub struct Console<S> {
     pub query: fn(&S, &str) -> Result<Table, String>,
     /// Runs a statement that writes, and undoes it. It must end when it
     /// [should yield](crate::should_yield), which is how we keep an endless one out of the log.
-    pub dry_run: fn(&mut S, &str),
+    pub dry_run: fn(&mut S, &str) -> Result<(), String>,
     /// It runs on every node, like a method with `&mut self`.
     pub execute: fn(&mut S, &str) -> Result<Table, String>,
 }

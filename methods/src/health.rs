@@ -110,8 +110,8 @@ pub(crate) fn warnings(summary: &Summary, program: &Program) -> Vec<String> {
     }
     for (timer, failure) in &*header.timer_failures {
         warnings.push(format!(
-            "keeps retrying the timer `{timer}`: {}. Repair the data, or raise the version and \
-             only change the timer from that `version()` on",
+            "keeps retrying the timer `{timer}`: {}. If this lasts, repair the data, or raise the \
+             version and only change the timer from that `version()` on",
             failure.error
         ));
     }

@@ -28,8 +28,6 @@ use std::{fmt, io};
 
 /// A key is stored, and often comes from a stranger. This is plenty for any ID.
 const MAX_KEY_BYTES: usize = 256;
-/// A dry run and the real one together stay below the time after which a store counts as stuck.
-const MAX_DRY_RUN: Duration = Duration::from_secs(2);
 
 /// A running replica of a `#[replicated]` state. See the front page for an example.
 ///
@@ -140,19 +138,15 @@ impl<S: Service> Replicated<S> {
     /// with `&mut self`. This is `sql --write`. Never pass it text from your own users.
     ///
     /// It first runs here as a test, on the thread that waits for the call, and is refused if that
-    /// takes over two seconds.
+    /// fails, or takes over two seconds. The data may still change between the two runs.
     pub fn execute(&self, statement: &str) -> Call<Table> {
         let Some(console) = S::Kind::CONSOLE else { return no_console() };
         let node = self.node().clone();
         let statement = statement.to_string();
         Call::new(async move {
-            let dry_run = |it: &ServiceStore<S>| it.ends_within(&console, &statement, MAX_DRY_RUN);
-            if !node.handle.read(dry_run).await?? {
-                return Err(CallError::Invalid(format!(
-                    "it would hold up all nodes for over {MAX_DRY_RUN:?}: check its conditions, or \
-                     change fewer rows at a time"
-                )));
-            }
+            // In an idle cluster, the dry run would see an old time.
+            node.write(|| Command::new(&Action::Tick)).await?;
+            node.handle.read(|store| store.dry_run(&console, &statement)).await??;
             match node.write(move || Command::new(&Action::Statement(&statement))).await? {
                 Outcome::Returned(table) => Ok(downcast(table)),
                 Outcome::Failed(error) => Err(error),

@@ -24,11 +24,13 @@ pub fn query(database: &Database, sql: &str) -> Result<Table, String> {
 }
 
 /// See `Console::dry_run`.
-pub fn dry_run(database: &mut Database, sql: &str) {
+pub fn dry_run(database: &mut Database, sql: &str) -> Result<(), String> {
     let savepoint = database.begin_write();
-    let outcome = catch_unwind(AssertUnwindSafe(|| collect(database, sql)));
+    let mut result = Ok(());
+    let ran = catch_unwind(AssertUnwindSafe(|| result = collect(database, sql).map(drop)));
     let undo = Error::refused("this was only a test");
-    let _: Result<()> = database.end_write(savepoint, outcome.map(|_| Err(undo)));
+    let _: Result<()> = database.end_write(savepoint, ran.map(|()| Err(undo)));
+    Ok(result?)
 }
 
 /// See `Console::execute`.

@@ -17,7 +17,7 @@ mod tests;
 
 use crate::command::{Action, Command, Outcome, Stamp, Step};
 use crate::console::Console;
-use crate::context::{Context, as_query, failed_in};
+use crate::context::{Context, as_query, describe_panic, failed_in};
 use crate::error::CallError;
 use crate::header::{Header, Program, Trial, check_version};
 use crate::keys::{Ending, Key};
@@ -42,6 +42,8 @@ use std::time::{Duration, Instant, SystemTime};
 /// How long a change may wait for a checkpoint while entries keep coming. That is about as much as
 /// a restart has to apply again.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
+/// A dry run and the real one together stay below the time after which a store counts as stuck.
+const MAX_DRY_RUN: Duration = Duration::from_secs(2);
 /// If an idle node warns of its keys, it ticks this long after one has expired, in microseconds.
 const EXPIRY_DELAY: u64 = 10_000_000;
 pub(crate) const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
@@ -127,20 +129,31 @@ impl<S: Service> ServiceStore<S> {
         });
     }
 
-    /// Whether an operator's statement ends within `limit`. This node's writes wait meanwhile.
-    pub(crate) fn ends_within(
-        &self, console: &Console<S>, statement: &str, limit: Duration,
-    ) -> Result<bool, Error> {
+    /// Fails unless an operator's statement succeeds in time. This node's writes wait meanwhile.
+    pub(crate) fn dry_run(&self, console: &Console<S>, statement: &str) -> Result<(), CallError> {
         let Inner { state, own, .. } = &mut *self.inner.lock();
         check_not_failed(&self.shared).map_err(|_| Error::Stopped)?;
-        let deadline = system::now() + limit;
-        let run = || own.header.context().run(|| (console.dry_run)(state, statement));
-        let (result, signs) = as_query(move || system::now() > deadline, run);
-        if let Err(failure) = result {
-            let _ = self.shared.failure.set(failed_in("sql", failure).to_string());
-            return Err(Error::Stopped);
+        if own.header.trial.is_some() {
+            return Err(CallError::NotDone("a migration is running: try again later".into()));
         }
-        Ok(!signs.has_yielded)
+        let deadline = system::now() + MAX_DRY_RUN;
+        let is_late = move || system::now() > deadline;
+        let run = || own.header.context().run(|| (console.dry_run)(state, statement));
+        let (result, _) = as_query(is_late, run);
+        let reason = match result {
+            Err(failure) => {
+                let _ = self.shared.failure.set(failed_in("sql", failure).to_string());
+                return Err(Error::Stopped.into());
+            }
+            _ if is_late() => format!(
+                "it would hold up all nodes for over {MAX_DRY_RUN:?}: check its conditions, or \
+                 change fewer rows at a time"
+            ),
+            Ok(Ok(Ok(()))) => return Ok(()),
+            Ok(Ok(Err(error))) => error,
+            Ok(Err(panic)) => describe_panic(&*panic),
+        };
+        Err(CallError::Invalid(reason))
     }
 
     /// Takes a view for a slow query.

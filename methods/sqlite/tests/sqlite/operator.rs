@@ -6,7 +6,7 @@ use little_raft_cluster::backup;
 use little_raft_cluster::health::Phase;
 use little_raft_methods::console::Value;
 use little_raft_methods::{CallError, Consistency, Replicated, replicated};
-use little_raft_sqlite::{Database, Result};
+use little_raft_sqlite::{Database, Extensions, Result, rusqlite};
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -155,4 +155,31 @@ fn a_stored_key_expires_on_time_however_many_others_have_yet_to_be_deleted() {
         node.handle().snapshot().wait().unwrap();
         (gauge(&node, "idempotency_keys") == 2).then_some(())
     });
+}
+
+#[test]
+fn a_statement_whose_dry_run_is_slow_or_fails_never_reaches_the_log() {
+    static RUNS: AtomicU32 = AtomicU32::new(0);
+
+    fn extend(sqlite: &mut Extensions) -> rusqlite::Result<()> {
+        sqlite.function("nap", 1, |call| {
+            RUNS.fetch_add(1, SeqCst);
+            thread::sleep(Duration::from_millis(call.get(0)?));
+            Ok(1)
+        })
+    }
+
+    struct Naps {
+        db: Database,
+    }
+
+    #[replicated(sqlite = ["CREATE TABLE t (a UNIQUE)"], extensions = extend)]
+    impl Naps {}
+
+    let cluster = Cluster::new(1);
+    let node = cluster.start::<Naps>(0);
+    for values in ["(nap(2100))", "(1), (nap(0))"] {
+        node.execute(&format!("INSERT INTO t VALUES {values}")).wait().unwrap_err();
+        assert_eq!(RUNS.swap(0, SeqCst), 1);
+    }
 }
