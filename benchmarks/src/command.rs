@@ -3,7 +3,9 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+
+/// The bytes in a command, as in our other benchmarks.
+const SIZE: usize = 256;
 
 /// A command as a client of a replicated state machine would make it.
 pub trait Command: Clone + Debug + Send + Sync + Unpin + 'static {
@@ -14,9 +16,9 @@ pub trait Command: Clone + Debug + Send + Sync + Unpin + 'static {
 
 /// A command carried by value.
 #[derive(Clone, Copy, Debug)]
-pub struct Fixed<const SIZE: usize>([u8; SIZE]);
+pub struct Fixed([u8; SIZE]);
 
-impl<const SIZE: usize> Command for Fixed<SIZE> {
+impl Command for Fixed {
     fn numbered(number: u64) -> Self {
         let mut bytes = [0; SIZE];
         bytes[..8].copy_from_slice(&number.to_le_bytes());
@@ -31,19 +33,19 @@ impl<const SIZE: usize> Command for Fixed<SIZE> {
 
 /// A command in a shared, reference-counted buffer.
 #[derive(Clone, Debug)]
-pub struct Counted<const SIZE: usize>(Bytes);
+pub struct Counted(Bytes);
 
-impl<const SIZE: usize> Counted<SIZE> {
+impl Counted {
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
 }
 
-impl<const SIZE: usize> Command for Counted<SIZE> {
+impl Command for Counted {
     fn numbered(number: u64) -> Self {
         // `from_owner` puts the count and the bytes into one allocation; `from(Vec)` would
         // allocate a second time when the buffer is first shared.
-        Self(Bytes::from_owner(Fixed::<SIZE>::numbered(number).0))
+        Self(Bytes::from_owner(Fixed::numbered(number).0))
     }
 
     fn as_slice(&self) -> &[u8] {
@@ -53,7 +55,7 @@ impl<const SIZE: usize> Command for Counted<SIZE> {
 
 /// The state machine: the number of commands that it has applied, and a digest of their content and
 /// order. It is cheap, so that it does not hide the cost of the systems.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct State {
     pub count: u64,
     pub digest: u64,

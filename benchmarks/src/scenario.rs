@@ -1,69 +1,50 @@
-//! A scenario says where the client runs, what a command contains, and how many commands are
-//! in flight. Its name, such as `own-thread/fixed-16/w1024`, is passed to the child process that
-//! measures it.
+//! A scenario says how replicas wait, what a command is, and how many commands are in flight. Its
+//! name, such as `blocking/by-value/w1024`, is passed to the child process that measures it.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Where the client runs.
+/// How replicas wait for messages. With few commands in flight this matters more than the protocol,
+/// so figures are only comparable within a mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Placement {
-    /// In the leader's thread: it offers the next commands as the leader applies.
-    WithLeader,
-    /// In a thread of its own, beside one thread for each replica.
-    OnItsOwn,
-    /// Together with all three replicas in one single thread.
-    AllInOne,
+pub enum Mode {
+    /// Each replica has a thread, which sleeps as soon as its inbox is empty.
+    Blocking,
+    /// Each replica has a thread, which yields and spins briefly before it sleeps.
+    Spinning,
+    /// The replicas take turns in one thread, and never wait.
+    OneThread,
 }
 
-/// The content of a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub const MODES: [Mode; 3] = [Mode::Blocking, Mode::Spinning, Mode::OneThread];
+
+/// How a command carries its content.
+#[derive(Clone, Copy, Debug)]
 pub enum Payload {
-    Fixed16,
-    Fixed256,
-    Bytes16,
-    Bytes256,
+    ByValue,
+    Bytes,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    pub placement: Placement,
+    pub mode: Mode,
     pub payload: Payload,
     pub in_flight: u64,
 }
 
-/// A scenario and how long to measure it.
+/// A scenario, and how long to measure it after the warm-up.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     pub scenario: Scenario,
-    pub length: Length,
+    pub duration: Duration,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub enum Length {
-    /// This long, after the warm-up.
-    Time(Duration),
-    /// Exactly this many commands, so that the work is the same every time.
-    Commands(u64),
-}
-
-pub const PLACEMENTS: [Placement; 3] =
-    [Placement::WithLeader, Placement::OnItsOwn, Placement::AllInOne];
-pub const PAYLOADS: [Payload; 4] =
-    [Payload::Fixed16, Payload::Fixed256, Payload::Bytes16, Payload::Bytes256];
-pub const IN_FLIGHT: [u64; 4] = [1, 64, 1024, 16384];
-
-/// All scenarios. Small reference-counted buffers are measured in one thread only. They show what
-/// the counting costs, and channels between threads would hide that.
 pub fn all() -> Vec<Scenario> {
     let mut scenarios = Vec::new();
-    for placement in PLACEMENTS {
-        for payload in PAYLOADS {
-            if payload == Payload::Bytes16 && placement != Placement::AllInOne {
-                continue;
-            }
-            for in_flight in IN_FLIGHT {
-                scenarios.push(Scenario { placement, payload, in_flight });
+    for mode in MODES {
+        for payload in [Payload::ByValue, Payload::Bytes] {
+            for in_flight in [1, 64, 1024] {
+                scenarios.push(Scenario { mode, payload, in_flight });
             }
         }
     }
@@ -76,33 +57,12 @@ impl Scenario {
     }
 }
 
-impl Payload {
-    pub fn describe(self) -> &'static str {
-        match self {
-            Payload::Fixed16 => "16 bytes by value",
-            Payload::Fixed256 => "256 bytes by value",
-            Payload::Bytes16 => "16 bytes in `Bytes`",
-            Payload::Bytes256 => "256 bytes in `Bytes`",
-        }
-    }
-}
-
-impl Placement {
-    pub fn describe(self) -> &'static str {
-        match self {
-            Placement::WithLeader => "three threads, client in the leader's",
-            Placement::OnItsOwn => "three threads, client in a fourth",
-            Placement::AllInOne => "everything in one thread",
-        }
-    }
-}
-
-impl fmt::Display for Placement {
+impl fmt::Display for Mode {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Placement::WithLeader => "leader-thread",
-            Placement::OnItsOwn => "own-thread",
-            Placement::AllInOne => "one-thread",
+            Mode::Blocking => "blocking",
+            Mode::Spinning => "spinning",
+            Mode::OneThread => "one-thread",
         })
     }
 }
@@ -110,16 +70,14 @@ impl fmt::Display for Placement {
 impl fmt::Display for Payload {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Payload::Fixed16 => "fixed-16",
-            Payload::Fixed256 => "fixed-256",
-            Payload::Bytes16 => "bytes-16",
-            Payload::Bytes256 => "bytes-256",
+            Payload::ByValue => "by-value",
+            Payload::Bytes => "bytes",
         })
     }
 }
 
 impl fmt::Display for Scenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}/w{}", self.placement, self.payload, self.in_flight)
+        write!(formatter, "{}/{}/w{}", self.mode, self.payload, self.in_flight)
     }
 }

@@ -1,50 +1,25 @@
 //! Runs each replica in a thread, with channels for the messages. The client is in the leader's
-//! thread, or in a thread of its own.
+//! thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use crossbeam_channel::{Receiver, Sender, never, select, unbounded};
 
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::{Node, REPLICAS};
-use crate::scenario::{Placement, Setup};
+use crate::scenario::{Mode, Setup};
 
 const TICK: Duration = Duration::from_millis(10);
 /// A busy replica only reads the clock once per this many iterations.
 const ITERATIONS_PER_CLOCK_READING: u32 = 64;
 /// How long followers may take, after the last command, to apply what the leader applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How a replica waits when its inbox is empty.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Waiting {
-    /// Yields the core, and then waits on the channel. That makes a large
-    /// difference when threads share a core.
-    YieldFirst,
-    /// Only waits on the channel.
-    Receive,
-}
-
-enum Input<N: Node> {
-    Message(N::Message),
-    Commands(Vec<N::Command>),
-}
-
-/// Where a replica's commands come from.
-enum CommandSource {
-    None,
-    SameThread(Box<Client>),
-    /// The client gets the number of applied commands through `progress`. `reported` is the latest
-    /// one.
-    OtherThread {
-        progress: Sender<u64>,
-        reported: Option<u64>,
-    },
-}
+/// How often we check whether a run has ended: rarely, so that it hardly disturbs the replicas.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Stops all replicas together when each of them has applied all commands, so that no follower
 /// misses the last messages.
@@ -57,84 +32,49 @@ struct Shutdown {
 }
 
 struct Worker<N: Node> {
-    id: usize,
     node: N,
     state: State,
-    inbox: Receiver<Input<N>>,
-    peers: Vec<Sender<Input<N>>>,
+    inbox: Receiver<N::Message>,
+    peers: Vec<Sender<N::Message>>,
     outgoing: Vec<(usize, N::Message)>,
     next_tick: Instant,
     iterations: u32,
-    source: CommandSource,
+    /// Only replica 0, which leads, has one.
+    client: Option<Client>,
     shutdown: Arc<Shutdown>,
-    waiting: Waiting,
+    mode: Mode,
     has_finished: bool,
 }
 
-pub fn measure<N: Node>(
-    setup: &Setup,
-    nodes: [N; REPLICAS],
-    waiting: Waiting,
-) -> Result<Measurement, String> {
+pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
     let shutdown = Arc::new(Shutdown::new());
     let (peers, inboxes): (Vec<_>, Vec<_>) = (0..REPLICAS).map(|_| unbounded()).unzip();
-    let (progress, applied) = unbounded();
-    let client = Client::new(setup);
-    let (mut source, client_thread) = match setup.scenario.placement {
-        Placement::OnItsOwn => {
-            let leader = peers[0].clone();
-            let shutdown = shutdown.clone();
-            let run = move || run_client::<N>(client, applied, leader, shutdown);
-            let source = CommandSource::OtherThread { progress, reported: None };
-            (source, Some(thread::spawn(run)))
-        }
-        _ => (CommandSource::SameThread(Box::new(client)), None),
-    };
     let mut workers = Vec::new();
     for (id, (node, inbox)) in nodes.into_iter().zip(inboxes).enumerate() {
-        // Only the first replica, which leads, gets the commands.
-        let source = std::mem::replace(&mut source, CommandSource::None);
-        let worker = Worker::new(id, node, inbox, peers.clone(), source, shutdown.clone(), waiting);
+        let worker = Worker {
+            node,
+            state: State::default(),
+            inbox,
+            peers: peers.clone(),
+            outgoing: Vec::new(),
+            next_tick: Instant::now() + TICK,
+            iterations: 0,
+            client: (id == 0).then(|| Client::new(setup)),
+            shutdown: shutdown.clone(),
+            mode: setup.scenario.mode,
+            has_finished: false,
+        };
         workers.push(thread::spawn(move || worker.run()));
     }
     shutdown.wait();
     let mut states = Vec::new();
-    let mut client = client_thread.map(|thread| thread.join().expect("the client panicked"));
+    let mut client = None;
     for worker in workers {
-        let (state, source) = worker.join().expect("a replica panicked");
-        states.push(state);
-        if let CommandSource::SameThread(finished) = source {
-            client = Some(*finished);
-        }
+        let worker = worker.join().expect("a replica panicked");
+        states.push(worker.state);
+        client = client.or(worker.client);
     }
-    client.expect("some thread has the client").measurement(states)
-}
-
-/// Runs the client in a thread of its own: receives how many commands are applied, and sends the
-/// next ones.
-fn run_client<N: Node>(
-    mut client: Client,
-    applied: Receiver<u64>,
-    leader: Sender<Input<N>>,
-    shutdown: Arc<Shutdown>,
-) -> Client {
-    // The first message only means that there is a leader.
-    while let Ok(first) = applied.recv() {
-        let count = applied.try_iter().last().unwrap_or(first);
-        let numbers = client.next(count);
-        if client.is_finished() {
-            shutdown.announce(client.proposed());
-            break;
-        }
-        if numbers.is_empty() {
-            continue;
-        }
-        let commands = numbers.map(N::Command::numbered).collect();
-        if leader.send(Input::Commands(commands)).is_err() {
-            break;
-        }
-    }
-    client
+    client.expect("the leader has the client").measurement(states)
 }
 
 /// For systems with their own threads. Waits up to [`CATCH_UP_TIMEOUT`] for each state machine to
@@ -174,63 +114,32 @@ impl Shutdown {
                     break;
                 }
             }
-            thread::sleep(Duration::from_millis(1));
+            thread::sleep(POLL_INTERVAL);
         }
         self.stop.store(true, Ordering::Release);
     }
 }
 
 impl<N: Node> Worker<N> {
-    fn new(
-        id: usize,
-        node: N,
-        inbox: Receiver<Input<N>>,
-        peers: Vec<Sender<Input<N>>>,
-        source: CommandSource,
-        shutdown: Arc<Shutdown>,
-        waiting: Waiting,
-    ) -> Self {
-        Self {
-            id,
-            node,
-            state: State::default(),
-            inbox,
-            peers,
-            outgoing: Vec::new(),
-            next_tick: Instant::now() + TICK,
-            iterations: 0,
-            source,
-            shutdown,
-            waiting,
-            has_finished: false,
-        }
-    }
-
-    fn run(mut self) -> (State, CommandSource) {
+    fn run(mut self) -> Self {
         while !self.shutdown.stop.load(Ordering::Relaxed) {
             self.handle_inputs();
             self.poll();
             self.serve_client();
             self.check_end();
         }
-        (self.state, self.source)
+        self
     }
 
     /// Waits for an input or the next tick. Then takes all inputs that have arrived, so that they
     /// share a poll.
     fn handle_inputs(&mut self) {
-        if self.waiting == Waiting::YieldFirst && self.inbox.is_empty() {
-            thread::yield_now();
+        match self.wait() {
+            Some(message) => self.node.receive(message),
+            None => self.tick(),
         }
-        match self.inbox.recv_deadline(self.next_tick) {
-            Ok(input) => self.handle(input),
-            Err(RecvTimeoutError::Timeout) => self.tick(),
-            Err(RecvTimeoutError::Disconnected) => {
-                unreachable!("replica {} has a sender to itself", self.id)
-            }
-        }
-        while let Ok(input) = self.inbox.try_recv() {
-            self.handle(input);
+        while let Ok(message) = self.inbox.try_recv() {
+            self.node.receive(message);
         }
         self.iterations += 1;
         if self.iterations.is_multiple_of(ITERATIONS_PER_CLOCK_READING)
@@ -240,10 +149,21 @@ impl<N: Node> Worker<N> {
         }
     }
 
-    fn handle(&mut self, input: Input<N>) {
-        match input {
-            Input::Message(message) => self.node.receive(message),
-            Input::Commands(commands) => self.node.propose(commands),
+    /// Returns the next message, or `None` once it is time to tick.
+    fn wait(&self) -> Option<N::Message> {
+        if self.mode == Mode::Spinning {
+            if self.inbox.is_empty() {
+                thread::yield_now();
+            }
+            // Crossbeam spins and yields here before it parks the thread.
+            return self.inbox.recv_deadline(self.next_tick).ok();
+        }
+        // This parks at once, as in `Replica::start`. Without the second channel, the macro would
+        // turn into `recv_timeout`, which spins.
+        select! {
+            recv(self.inbox) -> message => message.ok(),
+            recv(never::<()>()) -> _ => None,
+            default(self.next_tick.saturating_duration_since(Instant::now())) => None,
         }
     }
 
@@ -256,7 +176,7 @@ impl<N: Node> Worker<N> {
         self.node.poll(&mut self.state, &mut self.outgoing);
         for (to, message) in self.outgoing.drain(..) {
             // This fails only at the end, when all replicas stop.
-            let _ = self.peers[to].send(Input::Message(message));
+            let _ = self.peers[to].send(message);
         }
     }
 
@@ -264,24 +184,13 @@ impl<N: Node> Worker<N> {
         if !self.node.leads() {
             return;
         }
-        let count = self.state.count;
-        match &mut self.source {
-            CommandSource::None => {}
-            CommandSource::SameThread(client) => {
-                let numbers = client.next(count);
-                if client.is_finished() {
-                    self.shutdown.announce(client.proposed());
-                } else if !numbers.is_empty() {
-                    self.node.propose(numbers.map(N::Command::numbered).collect());
-                    self.poll();
-                }
-            }
-            CommandSource::OtherThread { progress, reported } => {
-                if *reported != Some(count) {
-                    *reported = Some(count);
-                    let _ = progress.send(count);
-                }
-            }
+        let Some(client) = &mut self.client else { return };
+        let numbers = client.next(self.state.count);
+        if client.is_finished() {
+            self.shutdown.announce(client.proposed());
+        } else if !numbers.is_empty() {
+            self.node.propose(numbers.map(N::Command::numbered).collect());
+            self.poll();
         }
     }
 

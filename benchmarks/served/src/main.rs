@@ -3,7 +3,6 @@
 
 mod baseline;
 mod baseline_client;
-mod budgets;
 mod chart;
 mod control;
 mod control_plane;
@@ -24,7 +23,6 @@ use std::time::Duration;
 
 const USAGE: &str = "\
 Usage: cargo run --release -p served -- [OPTION …] [SYSTEM …]
-       cargo run --release -p served -- budgets [--update]
 
 Each run measures every system once, in a new cluster. The tables show the medians of the runs.
 
@@ -36,9 +34,6 @@ Each run measures every system once, in a new cluster. The tables show the media
                commands,single-calls,reads-beside-writes,groups,idle-groups,snapshot,
                large-state,disk-space,slow-disk,distant-quorum. Default: all
 SYSTEM         baseline, library, kv or etcd. Default: all. etcd must be on the PATH
-
-`budgets` counts the instructions and allocations of kv's write, and fails if they exceed
-write-budgets.json. It needs valgrind.
 ";
 
 const MEASUREMENTS: [&str; 5] = ["write", "read", "watch", "failover", "control-plane"];
@@ -80,7 +75,6 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match arguments.first().map(String::as_str) {
         Some("serve-baseline") => baseline::serve(&arguments[1..]),
-        Some("budgets") => budgets::check(&arguments[1..]),
         _ => match parse(&arguments) {
             Some(options) => measure_all(&options),
             None => {

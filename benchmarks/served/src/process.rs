@@ -3,30 +3,9 @@
 use crate::load::Result;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
-use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
+use std::process::{Child, Command};
 use std::time::Duration;
 use std::{env, fs};
-
-/// While this is set, servers are started under callgrind, which writes its profiles there.
-static PROFILES: Mutex<Option<PathBuf>> = Mutex::new(None);
-
-/// Runs `start` so that each process that it spawns leaves a profile in `dir` when it exits.
-pub fn under_callgrind<T>(dir: &Path, start: impl FnOnce() -> T) -> T {
-    *PROFILES.lock().expect("no thread has panicked") = Some(dir.into());
-    let started = start();
-    *PROFILES.lock().expect("no thread has panicked") = None;
-    started
-}
-
-fn with_callgrind(command: &Command, dir: &Path) -> Command {
-    let mut valgrind = Command::new("valgrind");
-    valgrind.args(["--tool=callgrind", "--quiet", "--compress-strings=no"]);
-    valgrind.arg(format!("--callgrind-out-file={}/%p", dir.display()));
-    valgrind.arg(command.get_program()).args(command.get_args());
-    valgrind.stdout(Stdio::null()).stderr(Stdio::null());
-    valgrind
-}
 
 /// A process that is killed when it is dropped.
 pub struct Process {
@@ -43,9 +22,6 @@ impl Drop for Process {
 
 impl Process {
     pub fn spawn(mut command: Command) -> Result<Process> {
-        if let Some(dir) = &*PROFILES.lock().expect("no thread has panicked") {
-            command = with_callgrind(&command, dir);
-        }
         match command.spawn() {
             Ok(child) => Ok(Process { child, command }),
             Err(error) => {
@@ -72,13 +48,6 @@ impl Process {
     /// Sends SIGKILL, and does not wait for the process to end.
     pub fn kill(&mut self) -> Result<()> {
         Ok(self.child.kill()?)
-    }
-
-    /// Asks the process to stop, and waits until it has.
-    pub fn terminate(mut self) -> Result<()> {
-        self.signal("TERM")?;
-        self.child.wait()?;
-        Ok(())
     }
 
     pub fn signal(&self, name: &str) -> Result<()> {

@@ -1,9 +1,9 @@
 //! Little Raft from this repository.
 //!
-//! With several threads, this uses `Replica::start`. With one thread, it uses the sans-I/O
-//! protocol, `Raft`, in a loop like that in its documentation. Both take snapshots, so that memory
-//! stays bounded. Replica 0 is the first to stand for election. The others have such long
-//! election timeouts that they practically never get in its way.
+//! We measure both the sans-I/O protocol, `Raft`, in the same loops as its peers, and
+//! `Replica::start`, which brings its own. Both take snapshots, so that memory stays bounded, and
+//! apply transitions by reference. Replica 0 is the first to stand for election. The others have
+//! such long election timeouts that they practically never get in its way.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -15,12 +15,11 @@ use little_raft::{
 };
 
 use super::{RETAINED, System, with_command};
-use crate::blocking::{self, Machine, Network, Parts, Transition};
-use crate::client::{Client, Measurement};
+use crate::client::Measurement;
 use crate::command::{Command, State};
 use crate::node::{self, Node};
-use crate::placement;
-use crate::scenario::{Placement, Setup};
+use crate::replica::{self, Machine, Network, Parts, Transition};
+use crate::scenario::{MODES, Mode, Setup};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// How many commands are applied between two snapshots. A replica keeps the log back to the snapshot
@@ -32,39 +31,29 @@ const TICK: Duration = Duration::from_millis(10);
 pub fn system() -> System {
     System {
         name: "little-raft",
-        about: "this repository's library: `Replica` in threads, `Raft` in one thread",
-        package: "little_raft",
-        supports: |_| true,
-        measure: |setup| with_command!(setup.scenario.payload, measure(setup)),
-    }
-}
-
-/// Comparing this with [`system`] in threads shows the cost of `Replica`.
-pub fn pure_in_threads() -> System {
-    System {
-        name: "little-raft-pure",
-        about: "the same protocol, `Raft`, in threads with the loop of the other sans-I/O \
-                protocols",
-        package: "little_raft",
-        supports: |scenario| scenario.placement != Placement::AllInOne,
+        modes: &MODES,
         measure: |setup| with_command!(setup.scenario.payload, measure_pure(setup)),
     }
 }
 
-fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
-    match setup.scenario.placement {
-        Placement::AllInOne => measure_pure::<C>(setup),
-        Placement::WithLeader | Placement::OnItsOwn => {
-            blocking::measure::<C, _>(setup, Client::new(setup), start)
-        }
+pub fn with_replica() -> System {
+    System {
+        name: "little-raft-replica",
+        // `Replica::start` needs a thread, and never spins.
+        modes: &[Mode::Blocking],
+        measure: |setup| with_command!(setup.scenario.payload, measure_replica(setup)),
     }
 }
 
-fn measure_pure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
-    placement::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id)))
+fn measure_replica<C: Command>(setup: &Setup) -> Result<Measurement, String> {
+    replica::measure(setup, start::<C>)
 }
 
-fn start<C: Command>(parts: Parts<C, Message<Transition<C>, State>>) {
+fn measure_pure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
+    node::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id)))
+}
+
+fn start<C: Command>(parts: Parts<Message<Transition<C>, State>>) {
     let replica = Replica::new(
         parts.id,
         parts.peer_ids,
@@ -91,7 +80,7 @@ impl<C: Command> StateMachineTransition for Transition<C> {
     }
 }
 
-impl<C: Command> StateMachine<Transition<C>, State> for Machine<C> {
+impl<C: Command> StateMachine<Transition<C>, State> for Machine {
     fn register_transition_state(&mut self, _: u64, _: TransitionState) {}
 
     fn apply_transition(&mut self, transition: Transition<C>) {

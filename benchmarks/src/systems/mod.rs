@@ -7,7 +7,7 @@ mod openraft;
 mod tikv_raft;
 
 use crate::client::Measurement;
-use crate::scenario::{Scenario, Setup};
+use crate::scenario::{Mode, Setup};
 
 /// The maximum number of applied commands that any system keeps in a replica's log. At this size
 /// the log fits in the CPU's caches, and compaction is still almost free.
@@ -15,24 +15,20 @@ const RETAINED: usize = 16 * 1024;
 
 pub struct System {
     pub name: &'static str,
-    /// One line for `--list`: what it is, and how it is used.
-    pub about: &'static str,
-    /// The name of its package in `Cargo.lock`, for its version in the report.
-    pub package: &'static str,
-    pub supports: fn(&Scenario) -> bool,
+    /// The modes in which it can run.
+    pub modes: &'static [Mode],
     /// Runs in a process of its own, so it does not have to clean up threads or memory.
     pub measure: fn(&Setup) -> Result<Measurement, String>,
 }
 
 pub fn all() -> Vec<System> {
     vec![
+        little_raft::with_replica(),
+        little_raft::system(),
         omnipaxos::batched(),
         omnipaxos::one_by_one(),
         tikv_raft::system(),
-        tikv_raft::without_yield(),
         openraft::system(),
-        little_raft::system(),
-        little_raft::pure_in_threads(),
     ]
 }
 
@@ -44,17 +40,11 @@ pub fn named(name: &str) -> Option<System> {
 macro_rules! with_command {
     ($payload:expr, $function:ident($($argument:expr),*)) => {
         match $payload {
-            $crate::scenario::Payload::Fixed16 => {
-                $function::<$crate::command::Fixed<16>>($($argument),*)
+            $crate::scenario::Payload::ByValue => {
+                $function::<$crate::command::Fixed>($($argument),*)
             }
-            $crate::scenario::Payload::Fixed256 => {
-                $function::<$crate::command::Fixed<256>>($($argument),*)
-            }
-            $crate::scenario::Payload::Bytes16 => {
-                $function::<$crate::command::Counted<16>>($($argument),*)
-            }
-            $crate::scenario::Payload::Bytes256 => {
-                $function::<$crate::command::Counted<256>>($($argument),*)
+            $crate::scenario::Payload::Bytes => {
+                $function::<$crate::command::Counted>($($argument),*)
             }
         }
     };

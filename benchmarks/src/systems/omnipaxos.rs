@@ -18,26 +18,23 @@ use omnipaxos::{ClusterConfig, OmniPaxos, OmniPaxosConfig, ServerConfig};
 use super::{RETAINED, System, with_command};
 use crate::client::Measurement;
 use crate::command::{Command, State};
-use crate::node::Node;
-use crate::placement::measure;
-use crate::scenario::Setup;
+use crate::node::{Node, measure};
+use crate::scenario::{MODES, Setup};
 
+/// A batch is one forwarded proposal, which is the only way to propose many commands at once.
 pub fn batched() -> System {
     System {
         name: "omnipaxos-batch",
-        about: "a batch is one forwarded proposal, the only way to propose many commands at once",
-        package: "omnipaxos",
-        supports: |_| true,
+        modes: &MODES,
         measure: |setup| with_command!(setup.scenario.payload, measure_batched(setup)),
     }
 }
 
+/// Calls `append` for each command.
 pub fn one_by_one() -> System {
     System {
         name: "omnipaxos-append",
-        about: "`append()` for each command",
-        package: "omnipaxos",
-        supports: |_| true,
+        modes: &MODES,
         measure: |setup| with_command!(setup.scenario.payload, measure_one_by_one(setup)),
     }
 }

@@ -22,40 +22,18 @@ use raft::{
 use super::{RETAINED, System};
 use crate::client::Measurement;
 use crate::command::{Command, Counted, Fixed, State};
-use crate::node::{Node, REPLICAS};
-use crate::placement::measure;
-use crate::scenario::{Payload, Placement, Setup};
-use crate::threads::{self, Waiting};
+use crate::node::{Node, REPLICAS, measure};
+use crate::scenario::{MODES, Payload, Setup};
 
 const STATIC_COMMANDS: u64 = 4096;
-const LARGEST_STATIC: usize = 256;
 
 pub fn system() -> System {
     System {
-        name: "tikv-raft",
-        about: "`RawNode`, many entries in one proposal; \"by value\" means static `Bytes`",
-        package: "raft",
-        supports: |_| true,
+        name: "raft-rs",
+        modes: &MODES,
         measure: |setup| match setup.scenario.payload {
-            Payload::Fixed16 => measure_with::<Static<16>>(setup),
-            Payload::Fixed256 => measure_with::<Static<256>>(setup),
-            Payload::Bytes16 => measure_with::<Counted<16>>(setup),
-            Payload::Bytes256 => measure_with::<Counted<256>>(setup),
-        },
-    }
-}
-
-/// The loop that most programs would write. On two cores it can be faster than the one that yields.
-pub fn without_yield() -> System {
-    System {
-        name: "tikv-raft-no-yield",
-        about: "the same, in a loop that waits on its channel without yielding first",
-        package: "raft",
-        supports: |scenario| {
-            scenario.placement != Placement::AllInOne && scenario.payload == Payload::Fixed16
-        },
-        measure: |setup| {
-            threads::measure(setup, [0, 1, 2].map(Replica::<Static<16>>::new), Waiting::Receive)
+            Payload::ByValue => measure_with::<Static>(setup),
+            Payload::Bytes => measure_with::<Counted>(setup),
         },
     }
 }
@@ -66,14 +44,14 @@ fn measure_with<C: Command + Into<Bytes>>(setup: &Setup) -> Result<Measurement, 
 
 /// A command from a static table. The numbers repeat, in the same way at all replicas.
 #[derive(Clone, Debug)]
-struct Static<const SIZE: usize>(&'static [u8]);
+struct Static(&'static [u8]);
 
-static TABLE: LazyLock<Vec<Fixed<LARGEST_STATIC>>> =
+static TABLE: LazyLock<Vec<Fixed>> =
     LazyLock::new(|| (0..STATIC_COMMANDS).map(Fixed::numbered).collect());
 
-impl<const SIZE: usize> Command for Static<SIZE> {
+impl Command for Static {
     fn numbered(number: u64) -> Self {
-        Self(&TABLE[(number % STATIC_COMMANDS) as usize].as_slice()[..SIZE])
+        Self(TABLE[(number % STATIC_COMMANDS) as usize].as_slice())
     }
 
     fn as_slice(&self) -> &[u8] {
@@ -81,14 +59,14 @@ impl<const SIZE: usize> Command for Static<SIZE> {
     }
 }
 
-impl<const SIZE: usize> From<Static<SIZE>> for Bytes {
-    fn from(command: Static<SIZE>) -> Bytes {
+impl From<Static> for Bytes {
+    fn from(command: Static) -> Bytes {
         Bytes::from_static(command.0)
     }
 }
 
-impl<const SIZE: usize> From<Counted<SIZE>> for Bytes {
-    fn from(command: Counted<SIZE>) -> Bytes {
+impl From<Counted> for Bytes {
+    fn from(command: Counted) -> Bytes {
         command.into_bytes()
     }
 }
