@@ -123,6 +123,7 @@ impl<S: Service> Node<S> {
         let first = node.handle.submit(command());
         async move {
             let mut outcome = first.await?;
+            let mut tried_at = began;
             loop {
                 match outcome {
                     Outcome::TooEarly => {}
@@ -135,7 +136,8 @@ impl<S: Service> Node<S> {
                         return Ok(outcome);
                     }
                 }
-                node.wait_until_running(began).await?;
+                node.wait_until_running(began, tried_at).await?;
+                tried_at = system::now();
                 let attempt = node.in_time(began, node.handle.submit(command()));
                 outcome = attempt.await.unwrap_or(Err(Error::OutcomeUnknown))?;
             }
@@ -178,15 +180,17 @@ impl<S: Service> Node<S> {
         self.shared.wait_for(look).await?
     }
 
-    /// Waits for a moment, and then until the state is neither new nor frozen.
-    async fn wait_until_running(&self, call_began: Instant) -> Result<(), CallError> {
-        let began = system::now();
+    /// Waits until the state is neither new nor frozen, and a moment has passed since `tried_at`. A
+    /// caller may wait for a thousand calls in turn, so that moment must not begin anew for each.
+    async fn wait_until_running(
+        &self, call_began: Instant, tried_at: Instant,
+    ) -> Result<(), CallError> {
         let look = || {
             let header = self.shared.header();
             let reason = match &header.migration_error {
                 Some(error) if header.enabled.is_none() && header.version < S::VERSION => error,
                 _ if system::now() - call_began < self.call_timeout => {
-                    return (header.running().is_some() && system::now() - began >= TICK)
+                    return (header.running().is_some() && system::now() - tried_at >= TICK)
                         .then_some(Ok(()));
                 }
                 _ if header.trial.is_some() => "a migration is running: try again later",
@@ -237,7 +241,7 @@ impl<S: Service> Node<S> {
                     self.wait_for_witnesses(&before, began).await?;
                     return result;
                 }
-                Run::StateIsNew => self.wait_until_running(began).await?,
+                Run::StateIsNew => self.wait_until_running(began, system::now()).await?,
                 Run::TimeIsOld => match self.tick(began).await {
                     Ok(_) => min_time = 0,
                     Err(_) if is_blocking => self.wait_for_change(changes).await?,

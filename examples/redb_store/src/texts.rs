@@ -22,9 +22,7 @@ pub(crate) enum Command {
 
 /// Returns whether the command has changed anything.
 pub(crate) fn execute(
-    changes: &WriteTransaction,
-    command: Command,
-    term: Term,
+    changes: &WriteTransaction, command: Command, term: Term,
 ) -> StoreResult<bool> {
     let mut texts = changes.open_table(TEXTS)?;
     match command {

@@ -295,3 +295,12 @@ fn dropping_the_last_client_frees_the_directory_and_the_port() {
         assert_eq!(log.add("line").wait(), Ok(count));
     }
 }
+
+#[test]
+fn a_burst_that_comes_before_the_cluster_serves_does_not_wait_once_for_each_call() {
+    let cluster = Cluster::new(1);
+    let log = cluster.start::<Log>(0).client();
+    for call in Vec::from_iter((0..1500).map(|_| log.add("line"))) {
+        call.wait().unwrap();
+    }
+}

@@ -20,12 +20,13 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const COUNTS: [&str; 3] = ["allocations", "system calls", "hand-offs"];
 /// The subject, the writes in a round, and the most of each count for a round. How a burst is divided
-/// into entries depends on the scheduler, so there we only pin the allocations.
+/// into entries depends on the scheduler, so there we only pin the allocations. Each budget is 5 to 20 %
+/// above what we have measured, depending on how much that varies.
 const BUDGETS: [(&str, usize, &[usize]); 4] = [
-    ("library", 1, &[0, 0, 0]),
-    ("sqlite", 1, &[0, 0, 0]),
-    ("library", 1000, &[0]),
-    ("sqlite", 1000, &[0]),
+    ("library", 1, &[150, 31, 25]),
+    ("sqlite", 1, &[240, 34, 33]),
+    ("library", 1000, &[12_300]),
+    ("sqlite", 1000, &[63_000]),
 ];
 const ROUNDS: usize = 50;
 /// This lets the followers hear of the commit and apply it, which is a part of the cost.
