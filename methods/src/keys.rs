@@ -19,6 +19,9 @@ const OVERHEAD: usize = 300;
 /// A checkpoint deletes at most this many more keys than it adds. After a long outage, millions may
 /// have expired, and the writes must not wait for them all.
 const EXTRA_DELETIONS: u64 = 2000;
+/// In a large table, each random key costs a page of its own, and all calls wait for that write.
+/// This keeps it to about 16 MB.
+const MAX_WAITING: usize = 4000;
 
 /// A key as it travels with its call.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -94,6 +97,11 @@ impl Keys {
     pub(crate) fn attach(&mut self, table: &dyn KeyTable) -> StoreResult<()> {
         self.in_table = Some(table.count()?);
         Ok(())
+    }
+
+    /// Whether so many are waiting for the table that a checkpoint is due.
+    pub(crate) fn needs_checkpoint(&self) -> bool {
+        self.in_table.is_some() && self.first_calls.len() >= MAX_WAITING
     }
 
     pub(crate) fn move_to(&mut self, table: &dyn KeyTable, now: u64) -> StoreResult<()> {

@@ -61,9 +61,11 @@ fn main() -> StoreResult<()> {
 
 fn fill_with_keys(host: &Host, config: Config) -> StoreResult<()> {
     const KEYS: u64 = 10_000_000;
+    const ORDERED: u64 = KEYS - 100_000;
     let draw = |node: &Replicated<Events>, number: u64| {
-        // They are scattered over the index, as random IDs would be.
-        let key = format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        // Filling in order is quick. The last ones are scattered over the index, like random IDs.
+        let place = if number < ORDERED { number } else { number * 2_654_435_761 % ORDERED };
+        let key = format!("{place:08}-{number:08}");
         node.client().with_key(&key, Duration::from_secs(86_400)).draw()
     };
     let began = Instant::now();
@@ -77,7 +79,7 @@ fn fill_with_keys(host: &Host, config: Config) -> StoreResult<()> {
         for call in Vec::from_iter((end - 1000..end).map(|number| draw(&node, number))) {
             call.wait()??;
         }
-        if end % (KEYS / 10) == 0 {
+        if end % (KEYS / 10) == 0 || end == ORDERED {
             report(&format!("{end} keys"));
         }
     }

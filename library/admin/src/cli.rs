@@ -106,8 +106,8 @@ pub fn command() -> clap::Command {
 ///
 /// `open` gets a host's directory, and returns the store that goes with it. For a
 /// [`State`](little_raft_cluster::State), any value will do. `recover` changes that store, so return
-/// a copy if its replica should be able to run again. `restore` passes an empty, temporary directory,
-/// and tests the backup on the new store that you create there.
+/// a copy if its replica should be able to run again. `restore` passes an empty, temporary
+/// directory, and tests the backup on the new store that you create there.
 pub fn run<S: Store>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
     open: impl FnMut(&Path) -> StoreResult<S>,

@@ -199,7 +199,8 @@ impl<S: Service> ServiceStore<S> {
         let inner = self.inner.get_mut();
         inner.position = S::Kind::IS_DURABLE.then_some(position);
         let unsaved_since = *inner.unsaved_since.get_or_insert_with(system::now);
-        if sync || system::now() - unsaved_since >= CHECKPOINT_DELAY {
+        let is_due = system::now() - unsaved_since >= CHECKPOINT_DELAY;
+        if sync || is_due || inner.own.keys.needs_checkpoint() {
             inner.checkpoint()?;
         }
         inner.publish();

@@ -19,9 +19,9 @@ use std::{env, fs, io, thread};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const COUNTS: [&str; 3] = ["allocations", "system calls", "hand-offs"];
-/// The subject, the writes in a round, and the most of each count for a round. How a burst is divided
-/// into entries depends on the scheduler, so there we only pin the allocations. Each budget is 5 to 20 %
-/// above what we have measured, depending on how much that varies.
+/// The subject, the writes in a round, and the most of each count for a round. How a burst is
+/// divided into entries depends on the scheduler, so there we only pin the allocations. Each budget
+/// is 5 to 20 % above what we have measured, depending on how much that varies.
 const BUDGETS: [(&str, usize, &[usize]); 4] = [
     ("library", 1, &[150, 31, 25]),
     ("sqlite", 1, &[240, 34, 33]),
