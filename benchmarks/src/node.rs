@@ -2,20 +2,9 @@
 //! threads, channels or clocks. All systems that implement [`Node`] are measured by the same code,
 //! in several threads and in one.
 
-use crate::client::Measurement;
 use crate::command::{Command, State};
-use crate::scenario::{Mode, Setup};
-use crate::{one_thread, threads};
 
 pub const REPLICAS: usize = 3;
-
-/// Measures three nodes, with one thread or several as the scenario says.
-pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
-    match setup.scenario.mode {
-        Mode::OneThread => one_thread::measure(setup, nodes),
-        Mode::Blocking | Mode::Spinning => threads::measure(setup, nodes),
-    }
-}
 
 /// One replica. The one with id 0 must become the leader.
 pub trait Node: Send + 'static {

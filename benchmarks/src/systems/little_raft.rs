@@ -50,7 +50,7 @@ fn measure_replica<C: Command>(setup: &Setup) -> Result<Measurement, String> {
 }
 
 fn measure_pure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
-    node::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id)))
+    super::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id)))
 }
 
 fn start<C: Command>(parts: Parts<Message<Transition<C>, State>>) {

@@ -7,7 +7,9 @@ mod openraft;
 mod tikv_raft;
 
 use crate::client::Measurement;
+use crate::node::{Node, REPLICAS};
 use crate::scenario::{Mode, Setup};
+use crate::{one_thread, threads};
 
 /// The maximum number of applied commands that any system keeps in a replica's log. At this size
 /// the log fits in the CPU's caches, and compaction is still almost free.
@@ -34,6 +36,14 @@ pub fn all() -> Vec<System> {
 
 pub fn named(name: &str) -> Option<System> {
     all().into_iter().find(|system| system.name == name)
+}
+
+/// Measures three nodes, with one thread or several as the scenario says.
+fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
+    match setup.scenario.mode {
+        Mode::OneThread => one_thread::measure(setup, nodes),
+        Mode::Blocking | Mode::Spinning => threads::measure(setup, nodes),
+    }
 }
 
 /// Calls a generic function with the command type that a scenario's payload asks for.

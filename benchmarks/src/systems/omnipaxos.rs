@@ -15,10 +15,11 @@ use omnipaxos::messages::sequence_paxos::{PaxosMessage, PaxosMsg};
 use omnipaxos::storage::{Entry, NoSnapshot, StopSign, Storage, StorageOp, StorageResult};
 use omnipaxos::{ClusterConfig, OmniPaxos, OmniPaxosConfig, ServerConfig};
 
+use super::measure;
 use super::{RETAINED, System, with_command};
 use crate::client::Measurement;
 use crate::command::{Command, State};
-use crate::node::{Node, measure};
+use crate::node::Node;
 use crate::scenario::{MODES, Setup};
 
 /// A batch is one forwarded proposal, which is the only way to propose many commands at once.

@@ -19,10 +19,11 @@ use raft::{
     Config, Error, GetEntriesContext, RaftState, RawNode, StateRole, Storage, StorageError, util,
 };
 
+use super::measure;
 use super::{RETAINED, System};
 use crate::client::Measurement;
 use crate::command::{Command, Counted, Fixed, State};
-use crate::node::{Node, REPLICAS, measure};
+use crate::node::{Node, REPLICAS};
 use crate::scenario::{MODES, Payload, Setup};
 
 const STATIC_COMMANDS: u64 = 4096;
