@@ -144,8 +144,20 @@ impl<S: Service> Node<S> {
         }
     }
 
+    /// Like [`write`](Self::write), as the last step of a call that has used some of its time.
+    pub(crate) async fn write_in_time(
+        self: &Arc<Self>, began: Instant, command: impl Fn() -> Command + Send + 'static,
+    ) -> Result<Outcome, CallError> {
+        if system::now() - began >= self.call_timeout {
+            return Err(Error::Timeout.into());
+        }
+        self.in_time(began, self.write(command)).await.map_err(|_| Error::OutcomeUnknown)?
+    }
+
     /// Waits for a step of a call, unless the call's time is up first, or the replica stops.
-    async fn in_time<R>(&self, began: Instant, step: impl Future<Output = R>) -> Result<R, Error> {
+    pub(crate) async fn in_time<R>(
+        &self, began: Instant, step: impl Future<Output = R>,
+    ) -> Result<R, Error> {
         let is_late = || (system::now() - began >= self.call_timeout).then_some(());
         let mut timeout = pin!(self.shared.wait_for(is_late));
         let mut step = pin!(step);
@@ -180,8 +192,8 @@ impl<S: Service> Node<S> {
         self.shared.wait_for(look).await?
     }
 
-    /// Waits until the state is neither new nor frozen, and a moment has passed since `tried_at`. A
-    /// caller may wait for a thousand calls in turn, so that moment must not begin anew for each.
+    /// Waits until the state is neither new nor frozen, and a moment has passed since `tried_at`. If
+    /// we counted from now, a caller that awaits a thousand calls in turn would pause for each.
     async fn wait_until_running(
         &self, call_began: Instant, tried_at: Instant,
     ) -> Result<(), CallError> {
@@ -243,10 +255,9 @@ impl<S: Service> Node<S> {
                 }
                 Run::StateIsNew => self.wait_until_running(began, system::now()).await?,
                 Run::TimeIsOld => match self.tick(began).await {
-                    Ok(_) => min_time = 0,
+                    Ok(()) => min_time = 0,
                     Err(_) if is_blocking => self.wait_for_change(changes).await?,
-                    Err(error) if error.is_definite() => return Err(error),
-                    Err(_) => return Err(Error::Timeout.into()),
+                    Err(error) => return Err(error),
                 },
                 Run::Yielded => {
                     return Err(CallError::NotDone("the query took more than a minute".into()));
@@ -260,9 +271,14 @@ impl<S: Service> Node<S> {
         }
     }
 
-    /// Brings the cluster time up to date.
-    async fn tick(self: &Arc<Self>, began: Instant) -> Result<Outcome, CallError> {
-        self.in_time(began, self.write(|| Command::new(&Action::Tick))).await?
+    /// Brings the cluster time up to date. A tick that is applied late does no harm, so all errors
+    /// are definite.
+    pub(crate) async fn tick(self: &Arc<Self>, began: Instant) -> Result<(), CallError> {
+        match self.in_time(began, self.write(|| Command::new(&Action::Tick))).await? {
+            Ok(_) => Ok(()),
+            Err(error) if error.is_definite() => Err(error),
+            Err(_) => Err(Error::Timeout.into()),
+        }
     }
 
     /// Waits until a blocking query should run again. It only fails if the replica stops.

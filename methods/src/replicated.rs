@@ -144,10 +144,14 @@ impl<S: Service> Replicated<S> {
         let node = self.node().clone();
         let statement = statement.to_string();
         Call::new(async move {
+            let began = system::now();
             // In an idle cluster, the dry run would see an old time.
-            node.write(|| Command::new(&Action::Tick)).await?;
-            node.handle.read(|store| store.dry_run(&console, &statement)).await??;
-            match node.write(move || Command::new(&Action::Statement(&statement))).await? {
+            node.tick(began).await?;
+            let dry_run = node.handle.read(|store| store.dry_run(&console, &statement));
+            let verdict = node.in_time(began, dry_run).await??;
+            verdict?;
+            let command = move || Command::new(&Action::Statement(&statement));
+            match node.write_in_time(began, command).await? {
                 Outcome::Returned(table) => Ok(downcast(table)),
                 Outcome::Failed(error) => Err(error),
                 _ => unreachable!("a statement has no key, and this is its last attempt"),
@@ -208,11 +212,12 @@ impl<S: Service> Replicated<S> {
     pub fn reset_time(&self) -> Call<()> {
         let node = self.node().clone();
         Call::new(async move {
+            let began = system::now();
             // This has the leader's time, and shows whether the clocks are known.
-            node.write(|| Command::new(&Action::Tick)).await?;
+            node.tick(began).await?;
             let to = node.shared.clock.lock().without_lead(system::now()).ok_or(Error::Timeout)?;
             if node.shared.header().time.saturating_sub(to.time) > TOLERANCE {
-                node.write(move || Command::new(&Action::ResetTime(to))).await?;
+                node.write_in_time(began, move || Command::new(&Action::ResetTime(to))).await?;
             }
             Ok(())
         })

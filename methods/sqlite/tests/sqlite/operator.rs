@@ -1,7 +1,7 @@
 //! What an operator can see and repair, and the idempotency keys, which should never need one.
 
 use crate::cluster::{v1, v2};
-use crate::support::{Cluster, gauge, wait_for, wait_for_phase, wait_for_warning};
+use crate::support::{Cluster, gauge, make_leader, wait_for, wait_for_phase, wait_for_warning};
 use little_raft_cluster::backup;
 use little_raft_cluster::health::Phase;
 use little_raft_methods::console::Value;
@@ -182,4 +182,16 @@ fn a_statement_whose_dry_run_is_slow_or_fails_never_reaches_the_log() {
         node.execute(&format!("INSERT INTO t VALUES {values}")).wait().unwrap_err();
         assert_eq!(RUNS.swap(0, SeqCst), 1);
     }
+}
+
+#[test]
+fn a_statement_that_never_gets_to_its_dry_run_has_definitely_failed() {
+    let mut cluster = Cluster::new(2);
+    cluster.config.call_timeout = Duration::from_secs(1);
+    let [node, other] = cluster.start_all::<v1::Notes, 2>();
+    wait_for("a statement", || node.execute("DELETE FROM notes").wait().ok());
+    make_leader(&node);
+    drop(other);
+    let error = node.execute("DELETE FROM notes").wait().unwrap_err();
+    assert!(error.is_definite(), "{error:?}");
 }
