@@ -45,7 +45,8 @@ impl Command for Counted {
     fn numbered(number: u64) -> Self {
         // `from_owner` puts the count and the bytes into one allocation; `from(Vec)` would
         // allocate a second time when the buffer is first shared.
-        Self(Bytes::from_owner(Fixed::numbered(number).0))
+        let Fixed(bytes) = Fixed::numbered(number);
+        Self(Bytes::from_owner(bytes))
     }
 
     fn as_slice(&self) -> &[u8] {

@@ -18,7 +18,7 @@ const TICK: Duration = Duration::from_millis(10);
 const ITERATIONS_PER_CLOCK_READING: u32 = 64;
 /// How long followers may take, after the last command, to apply what the leader applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often we check whether a run has ended: rarely, so that it hardly disturbs the replicas.
+/// How often we check whether a run has ended. Checking more often would disturb the replicas.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Stops all replicas together when each of them has applied all commands, so that no follower

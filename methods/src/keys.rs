@@ -87,7 +87,9 @@ impl Keys {
     ) -> StoreResult<Option<FirstCall>> {
         let name = name(method, key);
         let mut first = self.first_calls.get(&name).cloned();
-        if let (None, Some(table)) = (&first, table) {
+        if first.is_none()
+            && let Some(table) = table
+        {
             first = table.get(&name)?.map(|value| postcard::from_bytes(&value)).transpose()?;
         }
         Ok(first.filter(|first| first.expires_at > now))
@@ -99,7 +101,7 @@ impl Keys {
         Ok(())
     }
 
-    /// Whether so many are waiting for the table that a checkpoint is due.
+    /// New keys stay in memory until a checkpoint moves them to the table, so many need one early.
     pub(crate) fn needs_checkpoint(&self) -> bool {
         self.in_table.is_some() && self.first_calls.len() >= MAX_WAITING
     }

@@ -19,6 +19,7 @@ pub(crate) struct Proposals {
     term: Term,
     queue: VecDeque<Transition>,
     bytes: usize,
+    command_count: usize,
     /// For each stream, the position of the next command that we accept.
     streams: HashMap<StreamID, u64>,
     /// Whether the core has appended any proposals since its latest status.
@@ -31,6 +32,7 @@ impl Proposals {
             term,
             queue: VecDeque::new(),
             bytes: 0,
+            command_count: 0,
             streams: HashMap::new(),
             has_appended: false,
         }
@@ -69,7 +71,7 @@ impl Proposals {
     }
 
     pub(crate) fn push(&mut self, transition: Transition) {
-        self.bytes += transition.size();
+        self.count(&transition);
         self.queue.push_back(transition);
     }
 
@@ -82,7 +84,7 @@ impl Proposals {
     }
 
     pub(crate) fn command_count(&self) -> usize {
-        self.queue.iter().map(|it| it.commands().len()).sum()
+        self.command_count
     }
 
     /// The oldest proposals, as many as should go into one entry. They stay in the queue, because
@@ -106,7 +108,7 @@ impl Proposals {
         {
             let stamp =
                 Transition::Commands { stream: StreamID::STAMPS, commands: Commands::one(command) };
-            self.bytes += stamp.size();
+            self.count(&stamp);
             self.queue.push_front(stamp.clone());
             batch.insert(0, stamp);
         }
@@ -131,9 +133,15 @@ impl Proposals {
         }
     }
 
+    fn count(&mut self, transition: &Transition) {
+        self.bytes += transition.size();
+        self.command_count += transition.commands().len();
+    }
+
     fn remove_oldest(&mut self) -> Transition {
         let transition = self.queue.pop_front().expect("the core only appends what we offer it");
         self.bytes -= transition.size();
+        self.command_count -= transition.commands().len();
         transition
     }
 }

@@ -93,7 +93,8 @@ impl DataDir {
     /// Writes the manifest again if it is missing or corrupt.
     pub(crate) fn repair_manifest(&self) -> io::Result<()> {
         let path = self.path.join(MANIFEST);
-        if !is_damaged(read_value::<Manifest>(&path, MAGIC)) {
+        // Every group calls this, so we only verify the checksum, and don't decode all their names.
+        if !is_damaged(read_value::<()>(&path, MAGIC)) {
             return Ok(());
         }
         self.write(|| write_value(&path, MAGIC, &**self.written.lock()))

@@ -23,9 +23,11 @@ use std::path::{Path, PathBuf, absolute};
 /// at a time, but each new segment costs an fsync of the directory.
 const SEGMENT_SIZE: u64 = 64 << 20;
 
-/// A new segment's file grows to its full size in about this many steps, which is 1 MiB at a time
-/// by default. The value is arbitrary. Larger steps would mean fewer slow fsyncs, but longer ones.
-const GROWTH_STEPS: u64 = 64;
+/// A new segment's file begins with this fraction of its full size, and then keeps doubling, because
+/// an fsync that extends a file is slow. The value is arbitrary, and keeps an idle log small.
+const FIRST_FRACTION: u64 = 64;
+/// It grows by at most this much at a time, so that no single fsync takes long.
+const MAX_GROWTH: u64 = 1 << 20;
 /// A segment ends with a whole record. If that has made it this much too long, we don't reuse it.
 const SPARE_EXCESS: u64 = 2 << 20;
 
@@ -323,9 +325,8 @@ where
         let Some(segment) = self.segments.back_mut() else {
             return Err(io::Error::other("there is no segment to write to"));
         };
-        // A file that ends within a sector would look like a torn write.
-        let growth = (self.segment_size / GROWTH_STEPS) / SECTOR as u64 * SECTOR as u64;
         let start = segment.end;
+        let growth = growth(start + record.len() as u64, self.segment_size);
         segment.append(self.owner, self.next_record, &record, growth)?;
         segment.max_index = segment.max_index.max(last);
         let place = Place {
@@ -526,6 +527,14 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
     }
 }
 
+/// How many zeros we add after a record that ends at about `end`, if it has to extend its file.
+fn growth(end: u64, segment_size: u64) -> u64 {
+    let wanted = end.max(segment_size / FIRST_FRACTION).min(MAX_GROWTH);
+    let bytes = wanted.min(segment_size.saturating_sub(end));
+    // A file that ends within a sector would look like a torn write.
+    bytes - bytes % SECTOR as u64
+}
+
 /// The index of the log's last entry once this update has been applied.
 fn last_index<T, D>(update: &LogUpdate<T, D>) -> io::Result<Index> {
     let LogUpdate { first, base, entries, .. } = update;
@@ -544,4 +553,16 @@ fn decode<V: DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
     let path = path.display();
     let message = format!("{path} was written by another kind of program: use that one");
     Err(io::Error::new(ErrorKind::InvalidData, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::growth;
+
+    #[test]
+    fn a_file_doubles_in_whole_sectors_but_not_beyond_its_segment() {
+        let ends = [100, 100_000, 1_000_000, 2_000_000];
+        assert_eq!(ends.map(|end| growth(end, 1 << 20)), [16_384, 99_840, 48_128, 0]);
+        assert_eq!(growth(20 << 20, 64 << 20), 1 << 20);
+    }
 }
