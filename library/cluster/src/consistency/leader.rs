@@ -6,11 +6,14 @@
 //! We only send a snapshot once a later round has had the chance to outvote us. If that round ends
 //! in a dispute, or too few members are there to hold one, the snapshot goes out all the same,
 //! because a member must be able to catch up. Its state then counts towards no quorum.
+//!
+//! A digest and a snapshot may each need a copy of the state, so they take turns. A routine round
+//! waits while a member is writing a snapshot, but only until the next round would be due.
 
 use super::result::Reports;
 use super::{REST_FACTOR, ROLLOUT_SPEEDUP};
 use crate::api::config::Config;
-use crate::api::health::{MemberHealth, Phase, ReleaseID};
+use crate::api::health::{MemberHealth, Phase, ReleaseID, SnapshotTask};
 use crate::protocol::check::{Accepted, CheckResult, DigestReport, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
@@ -29,8 +32,10 @@ pub(crate) struct ConsistencyCheck {
     knows_members_at: Instant,
     stage: Stage,
     request: Option<Urgency>,
-    /// When the latest round began, when it ended, and how long our own digest took.
-    began_at: Option<Instant>,
+    /// Since when the next routine round has been due.
+    due_since: Option<Instant>,
+    /// When the latest round became due, when it ended, and how long our own digest took.
+    was_due_at: Option<Instant>,
     ended_at: Option<Instant>,
     cost: Duration,
     /// The latest round of ours that we have survived.
@@ -72,7 +77,8 @@ impl ConsistencyCheck {
             knows_members_at: now + config.shortest_election_timeout(),
             stage: Stage::Idle,
             request: None,
-            began_at: None,
+            due_since: None,
+            was_due_at: None,
             ended_at: None,
             cost: Duration::ZERO,
             // The bootstrap has already checked that the initial states agree.
@@ -138,9 +144,12 @@ impl ConsistencyCheck {
         &mut self, group: &Group<'_>, holds_snapshot: bool, now: Instant, output: &mut Output,
     ) -> Option<Transition> {
         match &self.stage {
-            Stage::Idle if self.is_due(group, holds_snapshot, now) => {
+            Stage::Idle => {
+                if !self.should_begin(group, holds_snapshot, now) {
+                    return None;
+                }
                 self.stage = Stage::Proposed;
-                self.began_at = Some(now);
+                self.was_due_at = self.due_since.take().or(Some(now));
                 Some(Transition::ComputeHash {
                     is_requested: self.request.take() == Some(Urgency::Requested),
                 })
@@ -157,7 +166,7 @@ impl ConsistencyCheck {
         }
     }
 
-    fn is_due(&self, group: &Group<'_>, holds_snapshot: bool, now: Instant) -> bool {
+    fn should_begin(&mut self, group: &Group<'_>, holds_snapshot: bool, now: Instant) -> bool {
         if holds_snapshot || self.request >= Some(Urgency::Now) || group.has_verifying_member() {
             // The members need a moment to tell us that the previous round was enough for them.
             return self.ended_at.is_none_or(|at| now - at >= 3 * self.retry_interval);
@@ -168,7 +177,11 @@ impl ConsistencyCheck {
         }
         let is_wanted =
             self.request.is_some() || (self.interval.is_some() && group.successor().is_some());
-        is_wanted && self.began_at.is_none_or(|at| now - at >= rest)
+        if !is_wanted || self.was_due_at.is_some_and(|at| now - at < rest) {
+            return false;
+        }
+        let due_since = *self.due_since.get_or_insert(now);
+        group.is_rolling_out() || !group.is_writing_a_snapshot() || now - due_since >= rest
     }
 
     fn conclude(&self, round: &Round, group: &Group<'_>, now: Instant) -> Option<CheckResult> {
@@ -238,6 +251,10 @@ impl Group<'_> {
         self.members().any(|member| member.phase == Phase::Verifying)
     }
 
+    fn is_writing_a_snapshot(&self) -> bool {
+        self.members().filter_map(|it| it.progress).any(|it| it.task == SnapshotTask::Writing)
+    }
+
     fn is_rolling_out(&self) -> bool {
         self.members().filter_map(|member| member.release).any(|it| it != self.accepted.release)
     }
@@ -262,4 +279,38 @@ fn is_behind_the_log(id: ReplicaID, status: &Status) -> bool {
 fn is_replaying(id: ReplicaID, status: &Status, health: &GroupHealth) -> bool {
     let is_loading = |it: &MemberHealth| it.phase == Phase::Loading && it.progress.is_none();
     health.member(id).is_some_and(is_loading) && !is_behind_the_log(id, status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::progress::Meters;
+
+    #[test]
+    fn a_routine_round_waits_for_a_snapshot_but_rounds_get_no_rarer() {
+        let meters = Meters::default();
+        let _writing = meters.start(SnapshotTask::Writing, None);
+        let mut member = MemberHealth::unknown(1, "1".into(), true);
+        member.progress = meters.read().pop();
+        let group = Group {
+            status: &Status::default(),
+            health: &GroupHealth { members: vec![member], can_spare_a_voter: false },
+            is_displaced: &|_| false,
+            accepted: Accepted { index: 1, release: ReleaseID::default(), waiver: None },
+            needs_repair: &|_| false,
+        };
+        let began = Instant::now();
+        let mut check = ConsistencyCheck::new(1, &Config::new(["1"]), began);
+        let mut rounds = Vec::new();
+        for second in 0..=15 {
+            let now = began + Duration::from_secs(second);
+            check.on_request(Urgency::Routine);
+            while check.poll(&group, false, now, &mut Output::default()).is_some() {
+                rounds.push(second);
+                check.stage = Stage::Idle;
+                check.on_request(Urgency::Routine);
+            }
+        }
+        assert_eq!(rounds, [5, 10, 15]);
+    }
 }

@@ -439,6 +439,7 @@ impl Driver {
     }
 
     fn on_digest(&mut self, index: Index, outcome: DigestOutcome, cost: Duration, now: Instant) {
+        self.snapshot_policy.is_digesting = false;
         if let Some(digest) = outcome.digest() {
             Action::Digests { round: index, state: digest.in_any_order }.observe();
             if let Some(check) = self.router.consistency_check() {
@@ -501,6 +502,7 @@ impl Driver {
     fn queue_digest(&mut self, round: Option<Purpose>) {
         let latest_reference = || self.shared.log.lock().latest_reference();
         if let Some(purpose) = self.router.verifier.on_entry(self.queued, round, latest_reference) {
+            self.snapshot_policy.is_digesting = true;
             self.worker.push(Work::Digest(purpose));
         }
     }

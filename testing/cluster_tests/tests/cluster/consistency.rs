@@ -6,11 +6,13 @@ use little_raft_cluster::backup::{Recovery, recover};
 use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::Phase;
 use little_raft_cluster::{Error, Handle, State, Store};
+use parking_lot::Mutex;
 use priority_queue::PriorityQueue;
 use rust_decimal::Decimal;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 const DISPUTE: &str = "sees that the replicas' states differ";
@@ -261,4 +263,45 @@ fn an_upgrade_that_makes_the_replicas_differ_is_rejected() {
     for replica in &[1, 2, 3].map(|id| disks.start::<StampedSum>(id)) {
         wait_until_eq(|| replica.health().phase, Phase::Rejected);
     }
+}
+
+static HELD_COPIES: AtomicUsize = AtomicUsize::new(0);
+static GATE: Mutex<()> = Mutex::new(());
+
+/// While the test holds the gate, whoever encodes a copy of this state has to wait.
+#[derive(Clone, Default, Deserialize)]
+struct Gated;
+
+impl Serialize for Gated {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        HELD_COPIES.fetch_add(1, SeqCst);
+        let _gate = GATE.lock();
+        HELD_COPIES.fetch_sub(1, SeqCst);
+        to.serialize_unit_struct("Gated")
+    }
+}
+
+impl State for Gated {
+    type Command = ();
+    type Outcome = ();
+
+    fn apply(&mut self, (): ()) {}
+}
+
+#[test]
+fn a_snapshot_makes_no_second_copy_of_a_state_that_is_being_compared() {
+    let mut config = calm(1);
+    config.snapshot_bytes = usize::MAX;
+    let replica = alone::<Gated>(config, Memory::default()).unwrap();
+    replica.submit(()).wait().unwrap();
+    let gate = GATE.lock();
+    replica.submit(()).wait().unwrap();
+    wait_until_eq(|| HELD_COPIES.load(SeqCst), 1);
+    let snapshot = replica.snapshot();
+    for _ in 0..100 {
+        replica.submit(()).wait().unwrap();
+    }
+    assert_eq!(HELD_COPIES.load(SeqCst), 1);
+    drop(gate);
+    snapshot.wait().unwrap();
 }

@@ -55,6 +55,8 @@ pub(crate) struct SnapshotPolicy {
     urgent_again_at: Option<Instant>,
     /// Whether a snapshot has not made any progress for a long time.
     pub(crate) is_stalled: bool,
+    /// Whether we are waiting for a digest.
+    pub(crate) is_digesting: bool,
     is_durable: bool,
     /// The index of the last snapshot that we have begun, whatever has become of it.
     begun_at: Index,
@@ -92,6 +94,7 @@ impl SnapshotPolicy {
             is_urgent: false,
             urgent_again_at: None,
             is_stalled: false,
+            is_digesting: false,
             is_durable: false,
             begun_at: 0,
             requested_at: 0,
@@ -153,6 +156,10 @@ impl SnapshotPolicy {
     ) -> Option<Encoder> {
         let stage = self.shared.status.stage();
         if self.is_taking || queued.index == 0 || !stage.is_applying() {
+            return None;
+        }
+        // The digest of a `State` needs a copy of it too, and we don't want two at once.
+        if self.is_digesting && self.shared.apply_mode == ApplyMode::Inline {
             return None;
         }
         let is_wanted = self.shared.update_calls(|calls, wakers| {
