@@ -170,6 +170,8 @@ fn play(situation: Situation) {
         Situation::ForeignStore => mistakes::swap_stores(),
         Situation::LateRequests => situations::late_requests(),
         Situation::Failovers => situations::failovers(),
+        Situation::RareHeartbeats => situations::rare_heartbeats(),
+        Situation::QuietSurvivor => stories::bootstrap_beside_survivor(),
         Situation::Priority => situations::priority(),
         Situation::DistantReplica => situations::distant_replica(),
         Situation::LargeWrites => situations::large_writes(),

@@ -26,7 +26,7 @@ pub(crate) const FIRST_CLONE: MachineID = 50;
 pub(crate) const STRANGER: MachineID = 99;
 
 /// A trouble for which the library promises a figure, or that random faults seldom bring about. It
-/// takes three hosts with the default timeouts, and no other faults.
+/// usually takes three hosts with the default timeouts, and no other faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
 pub enum Situation {
@@ -66,6 +66,10 @@ pub enum Situation {
     LateRequests,
     /// Leaders are killed on disks that take 30 ms. Most failovers take a single term.
     Failovers,
+    /// Groups with rare heartbeats replace the leaders on a frozen host within 2 s.
+    RareHeartbeats,
+    /// The last member of such a group keeps an empty machine from bootstrapping another.
+    QuietSurvivor,
     /// One replica has a higher priority, and leads unless the operator chooses another.
     Priority,
     /// A replica joins under load, through a long and thin link, with a single snapshot.
@@ -457,6 +461,16 @@ impl Scenario {
             Situation::ForeignStore => {
                 self.kind = Kind::DurableStore;
                 self.groups = 2;
+            }
+            Situation::RareHeartbeats => {
+                self.config = self.config.clone().for_many_groups();
+                self.groups = 4;
+                self.slow_code = 0.0;
+                self.locks_per_preemption = 1_000_000;
+            }
+            Situation::QuietSurvivor => {
+                self.initial_members = 2;
+                self.config = Config::new([1, 2].map(name_of)).for_many_groups();
             }
             Situation::ElectionStorm => self.groups = 40,
             Situation::RollingRestart => self.groups = 6,

@@ -257,6 +257,22 @@ pub(crate) fn failovers() {
     check!(2 * quick > ROUNDS, IN_TIME, "only {quick} failovers have taken a single term");
 }
 
+/// With `Config::for_many_groups`, an election timeout takes 5 to 10 s, and we never wait for one.
+pub(crate) fn rare_heartbeats() {
+    for frozen in 1..=3 {
+        make_leader_of_all(frozen);
+        let other = frozen % 3 + 1;
+        wait_until_a_voter_can_be_spared(other);
+        let began = now();
+        inject(Fault::Pause, frozen, began + seconds(4));
+        for group in 0..scenario().groups {
+            time_of(other, group, |client| client.read_one());
+        }
+        check!(now() - began < seconds(2), IN_TIME, "the elections took {:?}", now() - began);
+        scheduler::sleep(seconds(6));
+    }
+}
+
 /// Machine 3 has the highest priority. It leads unless it is down, or the operator wants another.
 pub(crate) fn priority() {
     let expect_leader = |machine: MachineID| {

@@ -161,6 +161,24 @@ fn wipe_sole_initial_member() {
     bootstrap_alone(1, expect_to_yield);
 }
 
+/// Machine 1 is replaced by an empty one that is told to bootstrap alone. The only other member has
+/// no leader and gets no packets, but has to speak up in time.
+pub(crate) fn bootstrap_beside_survivor() {
+    switch_off(1);
+    network::with(|wires| wires.stale_names.insert(1, (FIRST_CLONE, NEVER)));
+    scheduler::sleep(SETTLING_TIME + dice::up_to(SETTLING_TIME));
+    mistakes::run_outsider(FIRST_CLONE, || {
+        let mut config = scenario().config.clone().bootstrapping();
+        config.seeds = vec![name_of(1)];
+        let (_host, replica) = mistakes::start(CLUSTER, &name_of(1), config)?;
+        scheduler::sleep(SETTLING_TIME);
+        expect_to_yield(&replica, true);
+        count("bootstraps that a survivor has prevented");
+        Ok(())
+    });
+    scheduler::sleep(2 * SETTLING_TIME);
+}
+
 /// One voter is erased while the others go on, and is then told to bootstrap alone.
 pub(crate) fn erase_one_member(voters: &BTreeSet<MachineID>) {
     count("erased members");

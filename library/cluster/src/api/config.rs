@@ -189,10 +189,11 @@ impl Config {
 
     /// Makes an idle group much cheaper, with a heartbeat each second and election timeouts of 5 to
     /// 10 s. The hosts watch each other instead, once for all their groups, so a leader whose host
-    /// is silent for 400 ms is still replaced within a second. Use it on all hosts.
+    /// is silent for 400 ms is usually replaced within a second. Use it on all hosts.
     ///
-    /// The price is that it takes those 5 to 10 s to replace a leader whose disk hangs, and that a
-    /// replica takes ten times as long to notice and report most other trouble.
+    /// The price is that it takes those 5 to 10 s if the leader's disk hangs, if the quick election
+    /// fails, or if that needs a voter that has only just restarted. A replica also takes ten times
+    /// as long to notice and report most other trouble.
     #[must_use]
     pub fn for_many_groups(self) -> Config {
         Config {
@@ -252,8 +253,8 @@ impl Config {
         self.heartbeat_interval / self.slowdown()
     }
 
-    /// How long an existing group gets to reach a replica before that bootstraps another. A group
-    /// with a leader only does so with its next heartbeat.
+    /// How long an existing group gets to reach a replica before that bootstraps another. It does so
+    /// once in each heartbeat interval, whether or not it has a leader.
     pub(crate) fn listening_time(&self) -> Duration {
         let extra = self.heartbeat_interval - self.retry_interval();
         self.shortest_election_timeout() / self.slowdown() + extra.min(CENTURY)

@@ -4,9 +4,11 @@
 //! millisecond before it announces a commit, in case a new entry can carry the commit index. But a
 //! caller with one write in flight has no new entry until it hears of the last. So such a follower
 //! gets a heartbeat of its own, and the others, for whom nobody is waiting, cost no extra message.
+//!
+//! The response to that heartbeat would only repeat the previous one, so the follower drops it.
 
-use crate::protocol::message::RaftBody;
-use little_raft::{Body, Index, LogId, ReplicaID};
+use crate::protocol::message::{RaftBody, RaftMessage};
+use little_raft::{Body, Index, LogId, ReplicaID, Term};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -62,6 +64,30 @@ impl CommitNotifier {
     }
 }
 
+/// The follower's side. If the first of two equal responses is lost, the leader finds out about
+/// those entries with its next heartbeat, as it would after any other loss.
+#[derive(Default)]
+pub(crate) struct ResponseFilter {
+    latest: Option<Acknowledged>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Acknowledged {
+    term: Term,
+    last: LogId,
+    sent_at: Duration,
+}
+
+impl ResponseFilter {
+    pub(crate) fn is_repeat(&mut self, message: &RaftMessage) -> bool {
+        let Body::AppendResponse { success: true, last, sent_at, .. } = message.body else {
+            return false;
+        };
+        let acknowledged = Acknowledged { term: message.term, last, sent_at };
+        self.latest.replace(acknowledged) == Some(acknowledged)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,6 +113,23 @@ mod tests {
         assert_eq!(receivers(&mut notifier, 5), [2]);
         notifier.on_outgoing(2, &append(6, 5));
         assert!(receivers(&mut notifier, 6).is_empty());
+    }
+
+    #[test]
+    fn a_follower_only_drops_a_response_that_says_nothing_new() {
+        let mut filter = ResponseFilter::default();
+        let mut is_repeat = |term, success, index, seconds| {
+            let last = LogId { term: 1, index };
+            let sent_at = Duration::from_secs(seconds);
+            let body = Body::AppendResponse { success, last, commit: 0, sent_at };
+            filter.is_repeat(&RaftMessage::new(2, 1, term, body))
+        };
+        assert!(!is_repeat(1, true, 5, 1));
+        assert!(is_repeat(1, true, 5, 1));
+        assert!(!is_repeat(1, false, 5, 1), "a rejection");
+        assert!(!is_repeat(1, true, 6, 1), "another entry");
+        assert!(!is_repeat(1, true, 6, 2), "a later heartbeat");
+        assert!(!is_repeat(2, true, 6, 2), "another leader");
     }
 
     #[test]

@@ -10,6 +10,9 @@
 //! A bootstrap has to be unanimous. If a majority were enough, two wiped disks would start a second
 //! group while the third one has the data. An offer is never stored, so a replica with the wrong
 //! list or state only has to be restarted with the right one.
+//!
+//! A host may have hundreds of joiners, so they don't poll quickly. They send a round of requests
+//! each heartbeat interval, and in between only ask those who are likely to have news.
 
 use crate::api::address::Address;
 use crate::api::config::{Config, Consent, Joining};
@@ -22,6 +25,7 @@ use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, MemberMeta}
 use little_raft::ReplicaID;
 use little_raft_system as system;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 use std::time::{Duration, Instant};
 
 pub(crate) struct Joiner {
@@ -37,6 +41,10 @@ pub(crate) struct Joiner {
     is_lost: bool,
     wants_to_join: bool,
     nonce: u64,
+    round_interval: Duration,
+    next_round_at: Instant,
+    /// Whom we ask before the next round.
+    to_ask: BTreeSet<Address>,
     /// We don't bootstrap before this time, so that an existing group, or a replica with another
     /// list of initial members, can reach us first.
     listens_until: Instant,
@@ -101,6 +109,9 @@ impl Joiner {
             // Joining some group would silently drop the backup.
             wants_to_join: config.joining != Joining::Never && !is_restore,
             nonce: system::random(),
+            round_interval: config.heartbeat_interval,
+            next_round_at: system::now(),
+            to_ask: BTreeSet::new(),
             listens_until: system::now() + config.listening_time(),
             response_lifetime: config.longest_election_timeout(),
             heard: BTreeMap::new(),
@@ -130,9 +141,32 @@ impl Joiner {
 
     /// Our seeds, and whoever has reached out to us. A copy never calls the members in its log,
     /// because they may be those of production, while it was meant for staging.
-    pub(crate) fn discovery_targets(&self) -> BTreeSet<&Address> {
+    fn discovery_targets(&self) -> BTreeSet<&Address> {
         let known = self.seeds.iter().chain(self.heard.keys()).chain(self.existing.values());
         known.filter(|address| **address != self.own.address).collect()
+    }
+
+    /// Returns the addresses that should get a discovery request now.
+    pub(crate) fn take_due_targets(&mut self, now: Instant) -> BTreeSet<Address> {
+        if now >= self.next_round_at {
+            self.to_ask = self.discovery_targets().into_iter().cloned().collect();
+            self.next_round_at = now + self.round_interval;
+            if now < self.listens_until {
+                self.next_round_at = self.next_round_at.min(self.listens_until);
+            }
+        }
+        take(&mut self.to_ask)
+    }
+
+    pub(crate) fn next_round_at(&self) -> Instant {
+        self.next_round_at
+    }
+
+    /// The network may have dropped what we sent before it had this connection.
+    pub(crate) fn on_connected(&mut self, address: Address) {
+        if self.discovery_targets().contains(&address) {
+            self.to_ask.insert(address);
+        }
     }
 
     /// Takes the groups that our host has left.
@@ -176,6 +210,11 @@ impl Joiner {
             if let Some((own, other)) = offer.as_ref().zip(other) {
                 let is_same = compare(own, other, from.to_string()).is_ok();
                 self.has_backed_another |= is_same && *from < self.own.address;
+                // The sender may have just finished listening. Only the lower address asks back, or
+                // two joiners would never stop.
+                if is_same && self.own.address < *from {
+                    self.to_ask.insert(from.clone());
+                }
             }
             Presence::Joiner { offer }
         };
@@ -207,6 +246,10 @@ impl Joiner {
         // Whoever restores a backup knows that there was an earlier group.
         if !self.is_restore || expected == self.own.id {
             self.existing.insert(group, from.clone());
+        }
+        // The group has just been bootstrapped with us, or is adding us.
+        if expected == self.own.id {
+            self.to_ask.insert(from.clone());
         }
     }
 
@@ -381,4 +424,47 @@ fn compare(
         return Err(NotMemberReason::OtherState { address });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn joiner(id: ReplicaID) -> Joiner {
+        let config = Config::for_tests(2).for_many_groups();
+        let seeds = config.check().expect("valid settings");
+        let offer = BootstrapOffer { initial_members: seeds.clone(), digest: 0, is_restore: false };
+        Joiner::new(id, Address::of(id), None, &config, seeds, Some(offer), false)
+    }
+
+    /// Delivers a request and its response, if one is due, and returns whether it was.
+    fn ask(from: &mut Joiner, to: &mut Joiner, now: Instant) -> bool {
+        let is_due = from.take_due_targets(now).contains(&to.own.address);
+        if is_due {
+            let response = to.on_request(&from.own.address, &from.request(), now);
+            from.on_response(to.own.address.clone(), None, &to.header(), response, now);
+        }
+        is_due
+    }
+
+    #[test]
+    fn a_bootstrap_waits_for_no_further_round_once_the_last_joiner_has_listened() {
+        let moment = Duration::from_millis(1);
+        let mut first = joiner(1);
+        let mut last = joiner(2);
+        let earlier = first.listens_until;
+        let now = earlier + moment;
+        last.listens_until = now;
+        assert!(ask(&mut last, &mut first, earlier) && ask(&mut first, &mut last, earlier));
+        assert!(matches!(first.decide(earlier), Decision::Wait(_)));
+
+        assert!(ask(&mut last, &mut first, now) && ask(&mut first, &mut last, now));
+        assert!(matches!(first.decide(now), Decision::Bootstrap(_)));
+        assert!(!ask(&mut last, &mut first, now), "they keep asking each other");
+
+        let header = Header { to: Some(2), ..first.header() };
+        let message = PeerMessage::DiscoveryRequest(first.request());
+        last.on_packet(&first.own.address, Some(GroupID(1)), &header, &message, now);
+        assert!(ask(&mut last, &mut first, now));
+    }
 }

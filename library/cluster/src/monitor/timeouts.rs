@@ -14,6 +14,7 @@
 use crate::api::config::Config;
 use crate::protocol::stats::{Measurement, PeerStats};
 use little_raft::Hint;
+use std::mem::take;
 use std::time::Duration;
 
 /// The shortest election timeout has room for this many writes. A leader's write can take three
@@ -34,12 +35,20 @@ pub(crate) struct Timeouts {
     factor: u32,
     /// What it divides them by, until it has had its first leader.
     speedup: u32,
+    /// Whether we have set the core's timeout to zero, and have yet to put it back.
+    has_expired: bool,
 }
 
 impl Timeouts {
     pub(crate) fn new(config: &Config) -> Timeouts {
         let shortest = config.shortest_election_timeout();
-        Timeouts { shortest, longest: config.longest_election_timeout(), factor: 1, speedup: 1 }
+        Timeouts {
+            shortest,
+            longest: config.longest_election_timeout(),
+            factor: 1,
+            speedup: 1,
+            has_expired: false,
+        }
     }
 
     pub(crate) fn factor(&self) -> u32 {
@@ -68,7 +77,13 @@ impl Timeouts {
         self.factor = self.factor_for(write_time);
         // Slow disks need their time from the start.
         self.speedup = speedup.div_ceil(self.factor_for(write_time.saturating_mul(speedup)));
-        (self.factor, self.speedup) != before
+        take(&mut self.has_expired) || (self.factor, self.speedup) != before
+    }
+
+    /// Returns a hint that makes the core campaign at once.
+    pub(crate) fn expire(&mut self) -> Hint {
+        self.has_expired = true;
+        Hint::ElectionTimeout(Duration::ZERO, Duration::ZERO)
     }
 
     /// Only powers of two, so that the usual jitter of a disk seldom changes it.

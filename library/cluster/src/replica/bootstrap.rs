@@ -43,6 +43,7 @@ pub(crate) fn call(shared: &Shared, backup: Option<&Path>) -> Result<(), Error> 
     admit(shared, &calls, is_restore)?;
     let pending = calls.bootstrap.begin(BootstrapRequest { backup });
     drop(calls);
+    shared.mailbox.wake();
     pending.wait()
 }
 

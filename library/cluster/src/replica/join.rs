@@ -21,22 +21,21 @@ use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::{GroupID, MemberMeta, ORIGIN, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::replica_storage::{OpenLog, ReplicaStorage, begin_log};
-use crate::transport::inbox::Received;
+use crate::transport::inbox::{PeerEventKind, Received};
 use crate::transport::sender::PacketSender;
+use crate::util::logger::LASTING;
 use crate::util::stack::with_large_stack;
 use little_raft::Status;
 use little_raft_system as system;
 use std::io;
 use std::mem::replace;
-use std::time::{Duration, Instant};
-
-/// A joiner checks its timeouts, and looks for a call to bootstrap, at least this often.
-const MAX_WAIT: Duration = Duration::from_millis(100);
+use std::time::Instant;
 
 /// A member's metadata and its log. The caller stores the metadata, along with our new incarnation.
 pub(super) struct Joined {
     pub(super) member_meta: MemberMeta,
     pub(super) log: OpenLog,
+    pub(super) has_bootstrapped: bool,
 }
 
 /// Returns once we belong to a group at our address, or `None` if the replica has to stop first.
@@ -56,13 +55,12 @@ pub(super) fn join_group(
     }
     if let Some(member_meta) = previous.filter(|it| it.address == shared.mailbox.address).cloned() {
         let log = storage.open_log(&member_meta, snapshot_bytes)?;
-        return Ok(Some(Joined { member_meta, log }));
+        return Ok(Some(Joined { member_meta, log, has_bootstrapped: false }));
     }
     let offer = standing_offer(shared, &meta)?;
     let joiner = new_joiner(shared, storage, previous, offer)?;
     let group_id = previous.map(|member_meta| member_meta.group);
-    Join { shared, sender, storage, previous, joiner, call: None, group_id, discover_at: None }
-        .run()
+    Join { shared, sender, storage, previous, joiner, call: None, group_id }.run()
 }
 
 fn new_joiner(
@@ -112,8 +110,6 @@ struct Join<'a> {
     joiner: Joiner,
     call: Option<Call>,
     group_id: Option<GroupID>,
-    /// When we send the next discovery requests. `None` before the first time.
-    discover_at: Option<Instant>,
 }
 
 /// A call to bootstrap whose offer is open.
@@ -135,7 +131,11 @@ impl Join<'_> {
             for packet in self.sender.receive_packets() {
                 self.handle(packet, now);
             }
-            self.sender.take_events();
+            for event in self.sender.take_events() {
+                if event.kind == PeerEventKind::Reconnected {
+                    self.joiner.on_connected(event.about);
+                }
+            }
             self.joiner.forget_deleted_groups(now);
             if self.joiner.has_backed_another() {
                 self.set_effect(Effect::BackedAnother);
@@ -147,23 +147,26 @@ impl Join<'_> {
                 Decision::Wait(reason) => self.publish(reason, now),
                 Decision::Join(member_meta) => {
                     let log = self.open_log(&member_meta)?;
-                    return Ok(Some(self.finish("joins", member_meta, log)));
+                    return Ok(Some(self.finish(Joined {
+                        member_meta,
+                        log,
+                        has_bootstrapped: false,
+                    })));
                 }
                 Decision::Bootstrap(member_meta) => {
                     if let Some(log) = self.bootstrap(&member_meta)? {
                         self.set_effect(Effect::Created);
-                        return Ok(Some(self.finish("bootstraps", member_meta, log)));
+                        let joined = Joined { member_meta, log, has_bootstrapped: true };
+                        return Ok(Some(self.finish(joined)));
                     }
                 }
             }
-            if self.discover_at.is_none_or(|at| now >= at) {
-                self.discover_at = Some(now + self.shared.config.retry_interval());
-                for address in self.joiner.discovery_targets() {
-                    self.send(address, PeerMessage::DiscoveryRequest(self.joiner.request()));
-                }
+            for address in self.joiner.take_due_targets(now) {
+                self.send(&address, PeerMessage::DiscoveryRequest(self.joiner.request()));
             }
-            let deadline = now + MAX_WAIT;
-            self.shared.mailbox.wait(self.discover_at.map_or(deadline, |at| at.min(deadline)));
+            // The warning that we are waiting lapses unless we repeat it.
+            let warn_at = now + LASTING / 2;
+            self.shared.mailbox.wait(self.joiner.next_round_at().min(warn_at));
         }
         Ok(None)
     }
@@ -276,10 +279,11 @@ impl Join<'_> {
         self.storage.open_log(member_meta, self.shared.config.snapshot_bytes)
     }
 
-    fn finish(&self, action: &str, member_meta: MemberMeta, log: OpenLog) -> Joined {
+    fn finish(&self, joined: Joined) -> Joined {
         let name = self.shared.mailbox.logger.name();
-        log::info!("{name} {action} the group, with the ID {}", member_meta.id);
-        Joined { member_meta, log }
+        let action = if joined.has_bootstrapped { "bootstraps" } else { "joins" };
+        log::info!("{name} {action} the group, with the ID {}", joined.member_meta.id);
+        joined
     }
 
     fn handle(&mut self, Received { from, group_id, bytes }: Received, now: Instant) {

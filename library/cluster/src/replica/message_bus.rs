@@ -83,6 +83,10 @@ impl MessageBus {
         self.local_member.group()
     }
 
+    pub(super) fn is_of_our_group(&self, source: &Source) -> bool {
+        source.group_id == Some(self.group_id())
+    }
+
     pub(super) fn is_fenced(&self) -> bool {
         self.local_member.fenced().is_some()
     }
@@ -241,7 +245,7 @@ impl MessageBus {
         &mut self, source: &Source, response: DiscoveryResponse, leadership: Option<Leadership>,
     ) {
         if let Presence::Member(committed) = &response.presence {
-            if source.group_id == Some(self.group_id()) {
+            if self.is_of_our_group(source) {
                 self.local_member.on_response(source.id, source.mark, committed);
                 self.reported_leadership = self.reported_leadership.max(leadership);
             } else if let Some(group) = source.group_id {
@@ -314,15 +318,7 @@ impl MessageBus {
             self.shared.status.edit(|status| status.members = members);
         }
         if now >= self.discover_at {
-            let has_leader = status.leader.is_some() && !self.is_fenced();
-            for (address, member) in self.local_member.discovery_targets(has_leader) {
-                self.discover_at = now + self.shared.config.retry_interval();
-                self.send_to(
-                    &address,
-                    member,
-                    PeerMessage::DiscoveryRequest(self.local_member.request()),
-                );
-            }
+            self.discover_peers(status.leader.is_some() && !self.is_fenced(), now);
         }
         if let Some(change) = self.local_member.step_to_vote(self.stats.phase) {
             self.change_unattended(change);
@@ -333,6 +329,22 @@ impl MessageBus {
         if self.stop_at.is_some_and(|at| now >= at) && !awaits_answer() {
             self.shared.mailbox.halt();
         }
+    }
+
+    /// Sends a round of discovery requests, if we have any reason to.
+    fn discover_peers(&mut self, has_leader: bool, now: Instant) {
+        let targets = self.local_member.discovery_targets(has_leader);
+        if targets.is_empty() {
+            return;
+        }
+        for (address, member) in targets {
+            let request = self.local_member.request();
+            self.send_to(&address, member, PeerMessage::DiscoveryRequest(request));
+        }
+        // Wiped initial members bootstrap a second group unless they hear from us within their
+        // `listening_time`. The core may sleep for longer than that, so we set an alarm.
+        self.discover_at = now + self.shared.config.heartbeat_interval;
+        self.shared.wake_for_calls_at(self.discover_at);
     }
 
     /// Makes any change of the metadata durable, and begins to stop if we are now fenced. If the

@@ -25,6 +25,8 @@ pub(super) struct Monitor {
     pub(super) timeouts: Timeouts,
     /// `None` until we have heard from a leader.
     contact: Option<Contact>,
+    /// If we have just bootstrapped the group, the initial members that have joined it so far.
+    joined: Option<BTreeSet<ReplicaID>>,
     /// Our latest write as of the previous status.
     write: Option<LogWrite>,
     has_written_since_check: bool,
@@ -50,6 +52,7 @@ impl Monitor {
             peers: StatsByPeer::default(),
             timeouts: Timeouts::new(&shared.config),
             contact: None,
+            joined: None,
             write: None,
             has_written_since_check: false,
             max_rtt: None,
@@ -62,6 +65,18 @@ impl Monitor {
 
     pub(super) fn stats_of(&self, id: ReplicaID) -> Option<PeerStats> {
         if id == self.shared.mailbox.id() { Some(self.own) } else { self.peers.get(id) }
+    }
+
+    /// Nobody else has a log yet, so there is neither a leader nor a rival to wait for. We campaign
+    /// as soon as a quorum has joined.
+    pub(super) fn on_bootstrap(&mut self) {
+        self.joined = Some(BTreeSet::from([self.shared.mailbox.id()]));
+    }
+
+    pub(super) fn on_joined(&mut self, id: ReplicaID) {
+        if let Some(joined) = &mut self.joined {
+            joined.insert(id);
+        }
     }
 
     /// Forgets a peer that is down, and counts one that is streaming as alive.
@@ -137,6 +152,13 @@ impl Monitor {
             ));
         }
         let is_starting = self.contact.is_none() && status.leader.is_none();
+        let is_quorum = |joined: &mut BTreeSet<_>| {
+            status.membership.reached_by_quorum(|id| joined.contains(&id))
+        };
+        let has_quorum_joined = self.joined.take_if(is_quorum).is_some();
+        if has_quorum_joined && is_starting && !is_candidate {
+            return vec![self.timeouts.expire()];
+        }
         let speedup = if is_starting { self.shared.config.slowdown() } else { 1 };
         let has_changed = self.timeouts.adapt(time, speedup);
         let needs_time = is_candidate && has_written && self.timeouts.is_long_for_a_vote(own_time);

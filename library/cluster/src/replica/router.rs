@@ -5,6 +5,7 @@ use super::message_bus::{Delivery, MessageBus, Source};
 use super::monitor::Monitor;
 use super::shared::Shared;
 use crate::api::error::FenceReason;
+use crate::calls::commit_notifier::ResponseFilter;
 use crate::calls::reconfigure::ChangeRequest;
 use crate::consistency::leader::ConsistencyCheck;
 use crate::consistency::replica::{DigestVerifier, Verdict};
@@ -40,6 +41,7 @@ pub(super) struct Router {
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,
     confirming: VecDeque<Unconfirmed>,
+    responses: ResponseFilter,
     pub(super) snapshot_receiver: SnapshotReceiver,
     pub(super) wal: WalHandle,
     pub(super) monitor: Monitor,
@@ -85,12 +87,16 @@ impl Router {
             leader: None,
             to_confirm: VecDeque::new(),
             confirming: VecDeque::new(),
+            responses: ResponseFilter::default(),
         }
     }
 
     /// Sends a message from the core, except that the snapshot sender takes over any
     /// `InstallSnapshot`.
     pub(super) fn send_message(&mut self, message: RaftMessage) {
+        if self.responses.is_repeat(&message) {
+            return;
+        }
         let message = match &mut self.leader {
             Some(leader) => {
                 leader.commit_notifier.on_outgoing(message.to_id, &message.body);
@@ -308,6 +314,9 @@ impl Router {
 
             // Membership
             PeerMessage::DiscoveryRequest(request) => {
+                if self.bus.is_of_our_group(source) {
+                    self.monitor.on_joined(from);
+                }
                 self.bus.on_discovery_request(source, request, self.leadership);
             }
             PeerMessage::DiscoveryResponse { response, leadership } => {

@@ -96,7 +96,7 @@ fn run(shared: &Arc<Shared>, resources: Resources) -> io::Result<()> {
 /// [`AppliedFile`] allows. Returns `None` if the replica has to stop first.
 fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver, Preloaded)>> {
     let Resources { mut sender, mut storage, meta, .. } = resources;
-    let Some(Joined { mut member_meta, log }) =
+    let Some(Joined { mut member_meta, log, has_bootstrapped }) =
         join_group(shared, &mut sender, &mut storage, meta)?
     else {
         return Ok(None);
@@ -142,7 +142,10 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
         (Some(files), Some(stored)) if replays_other_release => files.fallback_in(stored),
         _ => None,
     };
-    let router = Router::new(shared.clone(), bus, verifier, files.clone(), wal.clone());
+    let mut router = Router::new(shared.clone(), bus, verifier, files.clone(), wal.clone());
+    if has_bootstrapped {
+        router.monitor.on_bootstrap();
+    }
     let mut driver =
         Driver::new(shared.clone(), router, owner, shown, files, applied_file, crash_marker)?;
     shared.update_calls(|calls, wakers| calls.bootstrap.on_member(wakers));

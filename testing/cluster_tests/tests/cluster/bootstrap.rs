@@ -423,3 +423,12 @@ fn a_mistyped_cluster_name_can_be_corrected_until_there_is_data() {
     drop((two, mistyped));
     write(&disks.bootstrap::<Numbers, 2>()[1], 0..5);
 }
+
+#[test]
+fn a_new_group_elects_its_first_leader_without_an_election_timeout() {
+    let mut disks = Disks::new(3, 0);
+    let (shortest, _) = disks.config.election_timeout_range;
+    disks.config.election_timeout_range = (shortest, 10_000 * DEADLINE);
+    let [_first, second, _third] = disks.bootstrap::<Sum, 3>();
+    assert_eq!(second.submit(1).wait(), Ok(1));
+}

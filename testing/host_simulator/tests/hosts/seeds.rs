@@ -242,6 +242,17 @@ fn a_failover_takes_one_term_even_if_a_vote_takes_longer_than_an_early_election(
 }
 
 #[test]
+fn groups_with_rare_heartbeats_replace_a_frozen_host_without_an_election_timeout() {
+    survive(Situation::RareHeartbeats, 3);
+}
+
+#[test]
+fn a_leaderless_member_with_rare_heartbeats_speaks_up_before_another_group_is_bootstrapped() {
+    let events = survive(Situation::QuietSurvivor, 8);
+    assert!(events.contains("bootstraps that a survivor has prevented"));
+}
+
+#[test]
 fn a_successor_with_a_slow_link_to_a_voter_hands_back() {
     survive(Situation::SlowLeaderLink, 2);
 }
