@@ -147,11 +147,8 @@ impl Join<'_> {
                 Decision::Wait(reason) => self.publish(reason, now),
                 Decision::Join(member_meta) => {
                     let log = self.open_log(&member_meta)?;
-                    return Ok(Some(self.finish(Joined {
-                        member_meta,
-                        log,
-                        has_bootstrapped: false,
-                    })));
+                    let joined = Joined { member_meta, log, has_bootstrapped: false };
+                    return Ok(Some(self.finish(joined)));
                 }
                 Decision::Bootstrap(member_meta) => {
                     if let Some(log) = self.bootstrap(&member_meta)? {
