@@ -25,6 +25,8 @@ use std::{env, thread};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const VALUE_BYTES: usize = 256;
+/// From this many groups on, we use `Config::for_many_groups` instead of the default settings.
+const MANY_GROUPS: usize = 64;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Store {
@@ -74,12 +76,16 @@ fn main() -> Result<()> {
         return Err("this program is started by `served`".into());
     };
     let host = Host::open_with(dir, "benchmark", address, Transport::tcp_at(listening))?;
+    let groups: usize = groups.parse()?;
     let mut config = Config::new(seeds).bootstrapping();
+    if groups >= MANY_GROUPS {
+        config = config.for_many_groups();
+    }
     // The snapshot of a large state takes longer than the default.
     config.call_timeout = Duration::from_secs(100);
     let rows = state_bytes.parse::<usize>()? / VALUE_BYTES;
     let mut replicas = Vec::new();
-    for group in 0..groups.parse()? {
+    for group in 0..groups {
         let mut store = Store { latest: value(), ..Store::default() };
         let rows = (0..rows).map(|row| (row, value()));
         match map.as_str() {

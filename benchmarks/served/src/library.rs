@@ -212,7 +212,8 @@ fn groups(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
 
 fn idle_groups(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
     let servers = Setup { more_groups: 63, ..Setup::default() }.start(dir)?;
-    thread::sleep(Duration::from_secs(1));
+    // New groups compare their states first.
+    thread::sleep(Duration::from_secs(10));
     let before = cpu_time(&servers)?;
     thread::sleep(DURATION);
     let per_process = (cpu_time(&servers)? - before) / 3;
