@@ -101,7 +101,7 @@ impl Keys {
         Ok(())
     }
 
-    /// New keys stay in memory until a checkpoint moves them to the table, so many need one early.
+    /// Whether too many new keys are waiting in memory for a checkpoint to move them to the table.
     pub(crate) fn needs_checkpoint(&self) -> bool {
         self.in_table.is_some() && self.first_calls.len() >= MAX_WAITING
     }
