@@ -259,18 +259,29 @@ pub(crate) fn failovers() {
 
 /// With `Config::for_many_groups`, an election timeout takes 5 to 10 s, and we never wait for one.
 pub(crate) fn rare_heartbeats() {
-    for frozen in 1..=3 {
-        make_leader_of_all(frozen);
-        let other = frozen % 3 + 1;
-        wait_until_a_voter_can_be_spared(other);
-        let began = now();
-        inject(Fault::Pause, frozen, began + seconds(4));
-        for group in 0..scenario().groups {
-            time_of(other, group, |client| client.read_one());
+    for restarts_third in [false, true] {
+        for (leader, follower, third) in [(1, 2, 3), (2, 3, 1), (3, 1, 2)] {
+            make_leader_of_all(leader);
+            wait_until_a_voter_can_be_spared(follower);
+            if restarts_third {
+                // It comes back knowing no leader, so it cannot share the follower's suspicion.
+                // It also misses a write, so only the follower can win that group's election.
+                inject(Fault::Kill, third, now() + seconds(2));
+                time_of_write(leader);
+            }
+            inject(Fault::Pause, leader, now() + seconds(10));
+            while scheduler::processes_on(third).is_empty() {
+                scheduler::sleep(millis(10));
+            }
+            let began = now();
+            for group in 0..scenario().groups {
+                time_of(follower, group, |client| client.read_one());
+            }
+            check!(now() - began < seconds(2), IN_TIME, "the elections took {:?}", now() - began);
+            scheduler::sleep(seconds(12));
         }
-        check!(now() - began < seconds(2), IN_TIME, "the elections took {:?}", now() - began);
-        scheduler::sleep(seconds(6));
     }
+    failovers();
 }
 
 /// Machine 3 has the highest priority. It leads unless it is down, or the operator wants another.

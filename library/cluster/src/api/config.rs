@@ -191,9 +191,8 @@ impl Config {
     /// 10 s. The hosts watch each other instead, once for all their groups, so a leader whose host
     /// is silent for 400 ms is usually replaced within a second. Use it on all hosts.
     ///
-    /// The price is that it takes those 5 to 10 s if the leader's disk hangs, if the quick election
-    /// fails, or if that needs a voter that has only just restarted. A replica also takes ten times
-    /// as long to notice and report most other trouble.
+    /// The price is that it takes those 5 to 10 s if the leader's disk hangs. A replica also takes
+    /// ten times as long to notice and report most other trouble.
     #[must_use]
     pub fn for_many_groups(self) -> Config {
         Config {

@@ -10,10 +10,13 @@
 //! quick for the follower, a silent leader is replaced as soon as ever.
 //!
 //! A leader or a candidate has to wait for a quorum, so it goes by the quorum's disks as well.
+//!
+//! Rare heartbeats need long timeouts too, but only while there is a leader to send them. During
+//! an election, a replica uses the usual ones.
 
 use crate::api::config::Config;
 use crate::protocol::stats::{Measurement, PeerStats};
-use little_raft::Hint;
+use little_raft::{Hint, ReplicaID};
 use std::mem::take;
 use std::time::Duration;
 
@@ -33,7 +36,7 @@ pub(crate) struct Timeouts {
     longest: Duration,
     /// What we have told the core to multiply them by.
     factor: u32,
-    /// What it divides them by, until it has had its first leader.
+    /// What it divides them by during an election.
     speedup: u32,
     /// Whether we have set the core's timeout to zero, and have yet to put it back.
     has_expired: bool,
@@ -99,6 +102,14 @@ impl Timeouts {
     /// Whether a candidate whose own vote took this long to write has to restart its timer.
     pub(crate) fn is_long_for_a_vote(&self, write_time: Duration) -> bool {
         write_time > self.shortest / EARLY_ELECTION_FRACTION
+    }
+
+    /// Returns the hints that divide this leader's lease by `speedup`. The core takes its length
+    /// from the timeout, which we then put back. A long timeout spreads the early elections of
+    /// many groups over more time, so fewer of them end in a split vote.
+    pub(crate) fn shorten_lease(&self, leader: ReplicaID, speedup: u32) -> [Hint; 3] {
+        let lease = self.shortest() / speedup;
+        [Hint::ElectionTimeout(lease, lease), Hint::Streaming(leader), self.hint()]
     }
 
     pub(crate) fn hint(&self) -> Hint {

@@ -159,7 +159,11 @@ impl Monitor {
         if has_quorum_joined && is_starting && !is_candidate {
             return vec![self.timeouts.expire()];
         }
-        let speedup = if is_starting { self.shared.config.slowdown() } else { 1 };
+        // A follower that suspects its leader is about to campaign, and we must not reset its timer.
+        let has_lost_leader = matches!(status.role, Role::Follower)
+            && self.contact.as_ref().is_some_and(|contact| contact.term == status.term);
+        let is_electing = status.leader.is_none() && !has_lost_leader;
+        let speedup = if is_electing { self.shared.config.slowdown() } else { 1 };
         let has_changed = self.timeouts.adapt(time, speedup);
         let needs_time = is_candidate && has_written && self.timeouts.is_long_for_a_vote(own_time);
         if !has_changed && !needs_time {

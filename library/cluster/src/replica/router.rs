@@ -120,7 +120,16 @@ impl Router {
     pub(super) fn take_hints(&mut self) -> Vec<Hint> {
         // The network's hints come last, so that ours cannot cancel a `Hint::Down` for the leader.
         let mut hints = take(&mut self.hints);
-        hints.extend(self.bus.take_hints());
+        let from_network = self.bus.take_hints();
+        // A follower ignores ordinary elections until the lease ends, even if its leader is down.
+        if self.shared.config.has_rare_heartbeats
+            && let Some(Leadership { leader, .. }) = self.leadership
+            && from_network.contains(&Hint::Down(leader))
+        {
+            hints
+                .extend(self.monitor.timeouts.shorten_lease(leader, self.shared.config.slowdown()));
+        }
+        hints.extend(from_network);
         for hint in &hints {
             self.monitor.on_hint(*hint, system::now());
         }
