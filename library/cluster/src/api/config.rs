@@ -189,7 +189,7 @@ impl Config {
 
     /// Makes an idle group much cheaper, with a heartbeat each second and election timeouts of 5 to
     /// 10 s. The hosts watch each other instead, once for all their groups, so a leader whose host
-    /// is silent for 400 ms is usually replaced within a second. Use it on all hosts.
+    /// is silent for 400 ms is usually replaced within a second or two. Use it on all hosts.
     ///
     /// The price is that it takes those 5 to 10 s if the leader's disk hangs. A replica also takes
     /// ten times as long to notice and report most other trouble.

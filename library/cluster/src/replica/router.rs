@@ -126,8 +126,8 @@ impl Router {
             && let Some(Leadership { leader, .. }) = self.leadership
             && from_network.contains(&Hint::Down(leader))
         {
-            hints
-                .extend(self.monitor.timeouts.shorten_lease(leader, self.shared.config.slowdown()));
+            let speedup = self.shared.config.slowdown();
+            hints.extend(self.monitor.timeouts.shorten_lease(leader, speedup));
         }
         hints.extend(from_network);
         for hint in &hints {
