@@ -58,9 +58,7 @@ pub fn inspect_backup(path: &Path) -> io::Result<Contents> {
 pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
     let raft = Directory::at(dir)?.raft();
     let Some(replica) = little_raft_cluster::backup::inspect(raft, GROUP)? else { return Ok(None) };
-    if replica.last.index == 0
-        || replica.fenced == Some(little_raft_cluster::error::FenceReason::Diverged)
-    {
+    if replica.last.index == 0 || replica.has_diverged {
         return Ok(Some(NodeData { id: None, replica, contents: None }));
     }
     let mut recovery = Recovery::accepting_loss();

@@ -10,7 +10,7 @@ use crate::header::Header;
 use crate::maintenance::TICK;
 use crate::service::Service;
 use crate::service_store::ServiceStore;
-use crate::shared::{Shared, Summary};
+use crate::shared::Shared;
 use crate::views;
 use little_raft_cluster::{Bookmark, Error, Handle, Pending, STACK_BYTES};
 use little_raft_system as system;
@@ -119,7 +119,6 @@ impl<S: Service> Node<S> {
     ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
         let node = self.clone();
         let began = system::now();
-        let before = node.shared.header();
         let first = node.handle.submit(command());
         async move {
             let mut outcome = first.await?;
@@ -129,12 +128,7 @@ impl<S: Service> Node<S> {
                     Outcome::TooEarly => {}
                     // The stamp before it has made some keys expire.
                     Outcome::NoRoomForKey if node.shared.summary.lock().keys.has_room() => {}
-                    outcome => {
-                        node.wait_for_witnesses(&before, began)
-                            .await
-                            .map_err(|_| Error::OutcomeUnknown)?;
-                        return Ok(outcome);
-                    }
+                    outcome => return Ok(outcome),
                 }
                 node.wait_until_running(began, tried_at).await?;
                 tried_at = system::now();
@@ -166,30 +160,6 @@ impl<S: Service> Node<S> {
             Poll::Pending => timeout.as_mut().poll(context).map(|end| end.and(Err(Error::Timeout))),
         })
         .await
-    }
-
-    /// Waits until we know that our state has skipped no timer so far. See `witnesses.rs`.
-    ///
-    /// `before` is the header from before the call ran. We need it because a snapshot may have
-    /// replaced the state that the call saw, and the traces of a skipped timer with it.
-    async fn wait_for_witnesses(&self, before: &Header, began: Instant) -> Result<(), Error> {
-        let shown = self.shared.header();
-        if shown.timers_other_than(S::TIMERS).next().is_none() {
-            return Ok(());
-        }
-        let look = || {
-            let latest = self.shared.header();
-            let testimony = self.shared.testimony.lock();
-            let objection = |header| testimony.objection(header, S::TIMERS);
-            if let Some(reason) = objection(before).or_else(|| objection(&shown)) {
-                return Some(Err(Error::Outdated(reason.into())));
-            }
-            if latest.timers_other_than(S::TIMERS).all(|timer| testimony.covers(&shown, timer)) {
-                return Some(Ok(()));
-            }
-            (system::now() - began >= self.call_timeout).then_some(Err(Error::Timeout))
-        };
-        self.shared.wait_for(look).await?
     }
 
     /// Waits until the state is neither new nor frozen, and a moment has passed since `tried_at`. If
@@ -240,7 +210,7 @@ impl<S: Service> Node<S> {
             if is_blocking {
                 began = system::now();
             }
-            let Summary { header: before, changes, .. } = self.shared.summary.lock().clone();
+            let changes = self.shared.summary.lock().changes;
             let run = match self.run_once(&query, bookmark, min_time, &mut began).await {
                 // A blocking query outlasts the loading of a snapshot, or a long migration.
                 Err(Error::Timeout | Error::NotCurrent | Error::Busy) if is_blocking => {
@@ -249,10 +219,7 @@ impl<S: Service> Node<S> {
                 run => run?,
             };
             match run {
-                Run::Over(result) => {
-                    self.wait_for_witnesses(&before, began).await?;
-                    return result;
-                }
+                Run::Over(result) => return result,
                 Run::StateIsNew => self.wait_until_running(began, system::now()).await?,
                 Run::TimeIsOld => match self.tick(began).await {
                     Ok(()) => min_time = 0,

@@ -16,7 +16,7 @@ pub enum CallError {
     /// cannot be serialized, or its key is invalid. A migration that fails ends like this too. The
     /// text says which.
     Invalid(String),
-    /// An earlier call with this idempotency key has run, but its arguments were not the same. A
+    /// An earlier call with this idempotency key has run, but with another method or other arguments. A
     /// retry can fail like this too, if it has rebuilt a `HashSet` among them, or if a release has
     /// changed their types.
     KeyInUse,
@@ -63,8 +63,8 @@ impl fmt::Display for CallError {
                 write!(f, "the call was not done: {reason}")
             }
             CallError::KeyInUse => f.write_str(
-                "a call with this key was done earlier, with other arguments: if this is a new \
-                 call and not a retry, give it a new key",
+                "a call with this key was done earlier, with another method or other arguments: \
+                 if this is a new call and not a retry, give it a new key",
             ),
             CallError::Panicked => f.write_str("the method has panicked: see the node's log"),
             CallError::Unreadable(reason) => {

@@ -25,13 +25,9 @@ pub(crate) struct Header {
     pub(crate) stamped_in: Option<Term>,
     /// What `term()` returns, which is the term of the latest command.
     pub(crate) term: Term,
-    /// That of the backup from which the group was bootstrapped, or 0. Initial members have to
+    /// The checksum of the backup that this group was restored from, or 0. Initial members have to
     /// notice if their backups differ, even if only in the idempotency keys.
     pub(crate) checksum_of_backup: u32,
-    /// How many commands have been applied, and how often each timer has fired. `witnesses.rs`
-    /// explains why we count them.
-    pub(crate) commands: u64,
-    pub(crate) firings: Arc<BTreeMap<String, u64>>,
     /// The timers that are overdue, by their names.
     pub(crate) timer_failures: Arc<BTreeMap<String, TimerFailure>>,
     /// The cluster version, which says what the data means.
@@ -87,8 +83,6 @@ impl Header {
             stamped_in: None,
             term: 0,
             checksum_of_backup: 0,
-            commands: 0,
-            firings: Arc::default(),
             timer_failures: Arc::default(),
             version,
             checksum: None,
@@ -114,7 +108,7 @@ impl Header {
     /// What nodes compare beside the user's data. The rest only depends on the log.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = FnvHasher::default();
-        hasher.write(&encode(&(self.version, self.checksum_of_backup, &self.firings)));
+        hasher.write(&encode(&(self.version, self.checksum_of_backup)));
         hasher.finish()
     }
 
@@ -124,19 +118,9 @@ impl Header {
         self.time.saturating_add(self.set_back_by)
     }
 
-    pub(crate) fn firings_of(&self, timer: &str) -> u64 {
-        self.firings.get(timer).copied().unwrap_or_default()
-    }
-
-    pub(crate) fn count_firing(&mut self, timer: &str) {
-        let firings = self.firings_of(timer).saturating_add(1);
-        Arc::make_mut(&mut self.firings).insert(timer.into(), firings);
-    }
-
-    /// The enabled timers that a release lacks if it only has `own_timers`.
-    pub(crate) fn timers_other_than(&self, own_timers: &[&str]) -> impl Iterator<Item = &str> {
-        let enabled = self.enabled.iter().flat_map(|program| &program.timers);
-        enabled.map(String::as_str).filter(|timer| !own_timers.contains(timer))
+    /// Fails if a timer is enabled that `S` does not have.
+    pub(crate) fn check_timers<S: Service>(&self) -> StoreResult<()> {
+        self.enabled.as_deref().map_or(Ok(()), Program::check_timers::<S>)
     }
 
     pub(crate) fn context(&self) -> Context {
@@ -155,12 +139,25 @@ impl Header {
 }
 
 impl Program {
+    /// Fails if this program has a timer that `S` lacks. Timers are not in the log, so `S` would skip
+    /// that one without noticing.
+    pub(crate) fn check_timers<S: Service>(&self) -> StoreResult<()> {
+        let Some(timer) = self.timers.iter().find(|it| !S::TIMERS.contains(&it.as_str())) else {
+            return Ok(());
+        };
+        Err(outdated(format!(
+            "the timer `{timer}` is enabled, but this release does not have it. To delete a timer, \
+             first roll out a release that marks it as `retired`"
+        )))
+    }
+
     pub(crate) fn of<S: Service>() -> Program {
+        let timers = S::TIMERS.iter().filter(|timer| !S::RETIRED_TIMERS.contains(timer));
         Program {
             version: S::VERSION,
             checksum: S::migration_checksums().pop(),
             commands: S::COMMANDS.iter().map(ToString::to_string).collect(),
-            timers: S::TIMERS.iter().map(ToString::to_string).collect(),
+            timers: timers.map(ToString::to_string).collect(),
             queries: S::QUERIES.iter().map(ToString::to_string).collect(),
         }
     }

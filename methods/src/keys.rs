@@ -29,7 +29,7 @@ pub(crate) struct Key<'a> {
     pub(crate) text: &'a str,
     /// In microseconds.
     pub(crate) lifetime: u64,
-    /// A digest of the call's arguments.
+    /// A digest of the call's method and arguments.
     pub(crate) arguments: u64,
     /// Set if the caller's node has no room for new keys. The nodes cannot each decide that when
     /// they apply the call, because two releases may store the same result in different sizes.
@@ -55,7 +55,7 @@ pub(crate) struct Keys {
 /// What we remember about the first call with a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct FirstCall {
-    /// A digest of its arguments.
+    /// A digest of its method and arguments.
     pub(crate) arguments: u64,
     pub(crate) ending: Ending,
     expires_at: u64,
@@ -69,10 +69,10 @@ pub(crate) enum Ending {
     Panicked,
 }
 
-/// Keys are scoped to a method, so two methods can both use the same order number. The name of a
-/// method has no spaces.
-fn name(method: &str, key: &Key<'_>) -> Bytes {
-    format!("{method} {}", key.text).into()
+/// A key belongs to the group. If each method had its own, a retry would run a second time after an
+/// upgrade that has renamed the method.
+fn name(key: &Key<'_>) -> Bytes {
+    Bytes::copy_from_slice(key.text.as_bytes())
 }
 
 fn size(name: &Bytes, first: &FirstCall) -> usize {
@@ -83,9 +83,9 @@ fn size(name: &Bytes, first: &FirstCall) -> usize {
 impl Keys {
     /// A key that has expired may still be in one node's table, and gone from another's.
     pub(crate) fn get(
-        &self, method: &str, key: &Key<'_>, table: Option<&dyn KeyTable>, now: u64,
+        &self, key: &Key<'_>, table: Option<&dyn KeyTable>, now: u64,
     ) -> StoreResult<Option<FirstCall>> {
-        let name = name(method, key);
+        let name = name(key);
         let mut first = self.first_calls.get(&name).cloned();
         if first.is_none()
             && let Some(table) = table
@@ -117,9 +117,9 @@ impl Keys {
     }
 
     /// Remembers the outcome of the first call with a key.
-    pub(crate) fn remember(&mut self, method: &str, key: &Key<'_>, ending: Ending, now: u64) {
+    pub(crate) fn remember(&mut self, key: &Key<'_>, ending: Ending, now: u64) {
         let expires_at = now.saturating_add(key.lifetime.max(1));
-        self.insert(name(method, key), FirstCall { arguments: key.arguments, ending, expires_at });
+        self.insert(name(key), FirstCall { arguments: key.arguments, ending, expires_at });
     }
 
     pub(crate) fn insert(&mut self, name: Bytes, first: FirstCall) {

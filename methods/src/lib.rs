@@ -4,6 +4,8 @@
 //! [sqlite]: https://docs.rs/little_raft_sqlite
 //! [testkit]: https://docs.rs/little_raft_testkit
 //! [types]: little_raft_cluster::State#changing-your-types
+//! [upgrades]: little_raft_cluster::State#changing-your-types
+
 //!
 #![doc = include_str!("../README.md")]
 
@@ -43,7 +45,6 @@ mod state_dir;
 mod timers;
 mod upgrade;
 mod views;
-mod witnesses;
 
 #[cfg(feature = "check")]
 pub mod check;

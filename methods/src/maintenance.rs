@@ -12,7 +12,6 @@ use crate::service_store::ServiceStore;
 use crate::shared::Shared;
 use crate::state::Kind;
 use crate::upgrade::{Member, Situation};
-use crate::witnesses::Testimony;
 use little_raft_cluster::health::Status;
 use little_raft_cluster::{Error, Handle, Pending, ReplicaID};
 use little_raft_system as system;
@@ -45,7 +44,6 @@ struct Note {
     /// A digest of the node's [`Program`].
     program: u64,
     engine: Option<String>,
-    testimony: Testimony,
 }
 
 pub(crate) struct Maintenance<S: Service> {
@@ -81,7 +79,6 @@ impl<S: Service> Maintenance<S> {
             wall_clock: 0,
             program: little_raft_codec::digest(&program).expect("a program is only names"),
             engine: S::Kind::engine().map(String::from),
-            testimony: Testimony::default(),
         };
         let for_stamps = shared.clone();
         handle.stamp_entries(move || {
@@ -129,24 +126,14 @@ impl<S: Service> Maintenance<S> {
 
     fn do_what_is_due(&mut self, has_state: bool, now: Instant) {
         let header = self.shared.header();
-        // While the library hides our state, that may have skipped a timer under another release.
-        let testimony = Testimony::of(&header, if has_state { S::TIMERS } else { &[] });
-        let is_awaited = testimony != self.own.testimony
-            && self.recent_notes().values().any(|note| note.program != self.own.program);
-        let is_note_due =
-            is_awaited || self.published_at.is_none_or(|at| now - at >= NOTE_INTERVAL);
+        let is_note_due = self.published_at.is_none_or(|at| now - at >= NOTE_INTERVAL);
         if is_note_due {
             self.published_at = Some(now);
             self.own.wall_clock = microseconds((self.wall_clock)());
-            self.own.testimony = testimony;
-            // It would take hundreds of timers to make it too large.
             let _ = self.handle.publish_note(encode(&self.own));
         }
         let Some(status) = self.handle.status() else { return };
         let notes = self.recent_notes();
-        for note in notes.values() {
-            self.shared.testimony.lock().merge(&note.testimony);
-        }
         let clock_of = |id| notes.get(&id).map(|note| note.wall_clock);
         let quorum = status.membership.reached_by_quorum(clock_of);
         if let Some(quorum) = quorum {
@@ -158,13 +145,11 @@ impl<S: Service> Maintenance<S> {
             return self.publish_warnings(Vec::new());
         }
         let is_leader = status.leader == Some(self.handle.id());
-        // The store can only tell the library that it is outdated when it gets a command.
-        let is_outdated = self.shared.testimony.lock().objection(&header, S::TIMERS).is_some();
-        if is_outdated || (is_leader && self.is_tick_due(now)) {
+        if is_leader && self.is_tick_due(now) {
             submit_unless_pending(&self.handle, &mut self.tick, &Action::Tick);
         }
         if header.running() != Some(&self.program) {
-            self.advance_upgrade(&header, status.leader, members);
+            self.advance_upgrade(&header, is_leader, members);
         }
         self.snapshot_after_enable(now);
         if is_note_due {
@@ -172,20 +157,13 @@ impl<S: Service> Maintenance<S> {
         }
     }
 
-    fn advance_upgrade(
-        &mut self, header: &Header, leader: Option<ReplicaID>, members: Vec<Member>,
-    ) {
-        let health = self.handle.health();
-        let leader_health = health.members.iter().find(|member| Some(member.id) == leader);
-        let leader_release = leader_health.and_then(|member| member.release);
+    fn advance_upgrade(&mut self, header: &Header, is_leader: bool, members: Vec<Member>) {
         let situation = Situation {
             header,
             program: &self.program,
             has_migration: S::MIGRATE.is_some(),
             incarnation: self.shared.incarnation,
-            is_leader: leader == Some(self.handle.id()),
-            is_accepted: health.is_release_accepted,
-            leader_runs_another_release: leader_release.is_some_and(|it| it != health.release),
+            is_leader,
             verdict: self.shared.verdict_for(header),
             members,
         };
@@ -195,8 +173,8 @@ impl<S: Service> Maintenance<S> {
         }
     }
 
-    /// The entries before an `Enable` need the old rules, which the next release may have deleted.
-    /// The library's own snapshot at the acceptance comes too early to cover them all.
+    /// The entries before an `Enable` need the old rules and timers, which the next release may have
+    /// deleted. A clean stop would save the state too, but we may be killed.
     fn snapshot_after_enable(&mut self, now: Instant) {
         if let Some(request) = &mut self.snapshot
             && let Some(Poll::Ready(result)) = request.pending.as_mut().map(poll_once)
@@ -271,12 +249,6 @@ impl<S: Service> Maintenance<S> {
                  right, run `reset-time`"
                     .into(),
             );
-        }
-        for timer in header.timers_other_than(S::TIMERS) {
-            warnings.push(format!(
-                "lacks the timer `{timer}`, so until its release is enabled, it only answers calls \
-                 while a node with that timer is serving"
-            ));
         }
         let is_waiting = header.enabled.as_deref() != Some(&self.program);
         for (id, address) in self.handle.members() {

@@ -13,7 +13,8 @@ use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
 use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
-use little_raft_cluster::{Config, Error, Handle, Host, Term};
+use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Term};
+use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, digest_exactly, encode_command};
 use little_raft_system as system;
 use little_raft_system::thread::{self, JoinHandle};
@@ -223,13 +224,13 @@ impl<S: Service> Replicated<S> {
         })
     }
 
-    /// Stops the replica, and blocks until it has let go of its network and its log.
+    /// Stops the replica cleanly, as [`Handle::stop`] does.
     ///
     /// # Errors
-    /// The same as for [`wait_until_stopped`](Self::wait_until_stopped).
-    pub fn stop(&self) -> io::Result<()> {
-        let _ = self.handle().stop();
-        self.wait_until_stopped()
+    /// As for [`Handle::stop`] and [`wait_until_stopped`](Self::wait_until_stopped).
+    pub fn stop(&self) -> io::Result<Stopped> {
+        let stopped = self.handle().stop()?;
+        self.wait_until_stopped().map(|()| stopped)
     }
 
     /// Blocks for as long as the replica runs.
@@ -300,7 +301,8 @@ impl<S: Service> Caller<S> {
     {
         let write = encode_arguments(method, arguments).and_then(|encoded| {
             let digest = self.key.as_ref().and_then(|_| digest_exactly(arguments).ok());
-            self.write(method, encoded, digest.unwrap_or_default())
+            let digest = mix(mix_bytes(method.as_bytes()), digest.unwrap_or_default());
+            self.write(method, encoded, digest)
         });
         Call::new(async move {
             match write?.await? {

@@ -37,6 +37,10 @@ pub trait Service: Sized + Send + 'static {
     #[doc(hidden)]
     const TIMERS: &'static [&'static str];
 
+    /// Those of the [`TIMERS`](Self::TIMERS) that stop firing once this release is enabled.
+    #[doc(hidden)]
+    const RETIRED_TIMERS: &'static [&'static str] = &[];
+
     /// The highest cluster version that the methods support.
     #[doc(hidden)]
     const VERSION: u32 = 1;

@@ -6,7 +6,6 @@ use crate::header::Header;
 use crate::keys::KeyUsage;
 use crate::migration::Verdict;
 use crate::views::Views;
-use crate::witnesses::Testimony;
 use event_listener::Event;
 use little_raft_cluster::Error;
 use little_raft_system as system;
@@ -29,8 +28,6 @@ pub(crate) struct Shared {
     pub(crate) warnings: Mutex<Vec<String>>,
     pub(crate) clock: Mutex<Clock>,
     pub(crate) views: Mutex<Views>,
-    /// What the notes of all nodes have said about their timers.
-    pub(crate) testimony: Mutex<Testimony>,
     /// Why the state must no longer be used. A read can find that out too, but only the maintenance
     /// thread can stop the replica for it.
     pub(crate) failure: OnceLock<String>,
@@ -87,7 +84,6 @@ impl Shared {
             warnings: Mutex::default(),
             clock: Mutex::default(),
             views: Mutex::default(),
-            testimony: Mutex::default(),
             failure: OnceLock::new(),
             stop: OnceLock::new(),
             stopping: Condvar::default(),

@@ -142,8 +142,6 @@ impl<'a, S: Service> Timers<'a, S> {
         let due = match self.run(timer, |state| state.due_time(timer))? {
             Ok(due) => due.map(microseconds),
             Err(error) => {
-                // A node that lacks this timer misses the backoff, and has to find that out.
-                self.header.count_firing(timer);
                 return Ok(Some(self.back_off(timer, &format!("its time is unknown: {error}"))));
             }
         };
@@ -175,7 +173,6 @@ impl<'a, S: Service> Timers<'a, S> {
     }
 
     fn fire(&mut self, timer: &'static str, due: u64) -> StoreResult<()> {
-        self.header.count_firing(timer);
         let error = self.run(timer, |state| state.call_timer(timer))?.err();
         let earlier = self.calls.get(timer);
         let count = earlier.map_or(1, |earlier| earlier.count + 1);
@@ -228,7 +225,9 @@ fn stays_due(timer: &str) -> String {
 /// # Panics
 /// Where the cluster would warn: if a timer stays due, or its time is an error.
 pub fn run_timers<S: Service>(state: &mut S) -> Vec<&'static str> {
-    try_timers(state, S::TIMERS).unwrap_or_else(|error| panic!("{error}"))
+    let is_enabled = |timer: &&str| !S::RETIRED_TIMERS.contains(timer);
+    let enabled = Vec::from_iter(S::TIMERS.iter().copied().filter(is_enabled));
+    try_timers(state, &enabled).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Like [`run_timers`], but for a cluster in which only these timers are enabled.

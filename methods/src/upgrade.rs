@@ -1,9 +1,8 @@
 //! Rolling upgrades of the user's program, and migrations of its data.
 //!
-//! Once the library has accepted a release, the leader *enables* its [`Program`] through the log,
-//! which raises the cluster version and allows its new methods. All members must also name that
-//! program in their notes. Acceptance alone does not prove that they have it, because an operator
-//! can force that, a member can go back afterwards, and `Config::release` may never change.
+//! Once all members name the same [`Program`] in their notes, the leader *enables* it through the
+//! log. That raises the cluster version, allows its new methods and timers, and ends the timers that
+//! it has retired.
 //!
 //! If that needs a migration, we cannot simply log `Enable`. The migration may not fit the data,
 //! and then no release could get past that entry: the new one fails at it, and the old one lacks
@@ -35,10 +34,6 @@ pub(crate) struct Situation<'a> {
     pub(crate) has_migration: bool,
     pub(crate) incarnation: u64,
     pub(crate) is_leader: bool,
-    /// Whether the library has accepted our release.
-    pub(crate) is_accepted: bool,
-    /// If so, we act in its place. Otherwise a new group with two builds might never serve.
-    pub(crate) leader_runs_another_release: bool,
     /// The outcome of our own trial, if it is the one in `header` and has finished.
     pub(crate) verdict: Option<Verdict>,
     /// All members, including us.
@@ -71,28 +66,16 @@ impl Situation<'_> {
                 Some(Step::Fail("the node that tried the migration has stopped".into()))
             }
             Some(_) => None,
-            None if !self.is_leader && !self.leader_runs_another_release => None,
-            None if !self.is_upgrade_due() => None,
+            None if !self.is_leader || !self.is_upgrade_due() => None,
             None if program.version == header.version || !self.has_migration => Some(enable()),
-            None => self.step_towards_migration(),
+            None if header.migration_error.is_some() => None,
+            None => Some(Step::Prepare { runner: self.incarnation }),
         }
-    }
-
-    fn step_towards_migration(&self) -> Option<Step> {
-        // The migration may fail, and nobody answers calls while a timer has no witness.
-        if let Some(enabled) = self.header.enabled.as_deref()
-            && !enabled.timers.is_subset(&self.program.timers)
-        {
-            let timers = &enabled.timers & &self.program.timers;
-            return Some(Step::Enable(Program { timers, ..enabled.clone() }));
-        }
-        self.header.migration_error.is_none().then_some(Step::Prepare { runner: self.incarnation })
     }
 
     fn is_upgrade_due(&self) -> bool {
         self.header.enabled.as_deref() != Some(self.program)
             && self.program.version >= self.header.version
-            && self.is_accepted
             && self.do_all_agree()
     }
 
@@ -152,8 +135,6 @@ mod tests {
             has_migration: true,
             incarnation: US,
             is_leader: true,
-            is_accepted: true,
-            leader_runs_another_release: false,
             verdict: None,
             members: vec![Member::Heard { incarnation: US, has_our_program: true }, peer],
         }
@@ -169,24 +150,6 @@ mod tests {
         assert_eq!(Situation { is_leader: false, ..leader(&header, NEW) }.next_step(), None);
         let step = Situation { has_migration: false, ..leader(&header, NEW) }.next_step();
         assert_eq!(step, Some(Step::Enable(program(2))));
-    }
-
-    #[test]
-    fn only_a_node_of_the_accepted_release_begins_an_upgrade() {
-        for header in [serving(None), Header::new(2)] {
-            assert_eq!(Situation { is_accepted: false, ..leader(&header, NEW) }.next_step(), None);
-            let follower = Situation { is_leader: false, ..leader(&header, NEW) };
-            assert!(
-                Situation { leader_runs_another_release: true, ..follower }.next_step().is_some()
-            );
-        }
-    }
-
-    #[test]
-    fn a_deleted_timer_is_retired_before_a_migration_that_may_fail() {
-        let old = Program { timers: ["ring".into()].into(), ..program(1) };
-        let header = Header { enabled: Some(Arc::new(old)), ..serving(None) };
-        assert_eq!(leader(&header, NEW).next_step(), Some(Step::Enable(program(1))));
     }
 
     #[test]

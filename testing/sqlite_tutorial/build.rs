@@ -1,4 +1,5 @@
-//! Takes the program out of the README, once as it is and once with the README's diff.
+//! Takes the program out of the README, as it is, with the README's diff, and with a rule that was
+//! changed by mistake.
 
 use std::path::PathBuf;
 use std::{env, fs};
@@ -16,4 +17,5 @@ fn main() {
     let out = PathBuf::from(env::var_os("OUT_DIR").unwrap());
     fs::write(out.join("1.rs"), first).unwrap();
     fs::write(out.join("2.rs"), first.replace(removed, added)).unwrap();
+    fs::write(out.join("bad.rs"), first.replace("VALUES (?, ", "VALUES (upper(?), ")).unwrap();
 }

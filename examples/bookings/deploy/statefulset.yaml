@@ -17,6 +17,9 @@ spec:
   replicas: 3
   # For the same reason.
   podManagementPolicy: Parallel
+  # A restarted node compares its state with the others a moment after it is ready. If it has diverged
+  # by then, the rollout stops at that pod. Allow more time if comparing your data takes longer.
+  minReadySeconds: 30
   # Kubernetes keeps the volumes when you scale down or delete this, unless a
   # `persistentVolumeClaimRetentionPolicy` says otherwise. Do not add one: with `Delete`, scaling to
   # zero would delete all data.

@@ -12,7 +12,9 @@ fn main() -> ExitCode {
     let (log, _guard) = tracing_appender::non_blocking(io::stderr());
     let mut logger = Builder::from_env(Env::new().default_filter_or("info"));
     logger.target(Target::Pipe(Box::new(log))).init();
-    cli::main::<Bookings>(env::args(), |node| {
+    // `web::serve` handles the signals, and finishes its requests before the node stops.
+    let configure = |settings: &mut cli::Settings| settings.stops_on_signal = false;
+    cli::main_with::<Bookings>(env::args(), configure, |node| {
         let bookings = node.client();
         if let Ok(url) = env::var("WEBHOOK") {
             thread::spawn(move || outbox::run(&node, &url));

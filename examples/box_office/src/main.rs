@@ -22,6 +22,7 @@ fn main() -> io::Result<ExitCode> {
 
 fn run(dir: &str, http: &str, address: &str, seeds: &[&str]) -> io::Result<ExitCode> {
     let admin = Admin::open(Host::open(dir, "box-office", address)?)?;
+    admin.stop_on_signal()?;
     let replica = admin.start("show", Config::new(seeds).bootstrapping(), Show::new(3))?;
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(TcpListener::bind(http))?;

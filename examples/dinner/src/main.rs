@@ -4,6 +4,8 @@
 use clap::Parser;
 use little_raft_cluster::{Config, Handle, Host, State};
 use serde::{Deserialize, Serialize};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use std::error::Error;
 use std::io::{self, Write, stdin, stdout};
 use std::path::PathBuf;
@@ -98,6 +100,10 @@ fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
 fn talk(own: &str, guest: Handle<Table>) -> io::Result<()> {
     writeln!(stdout(), "seated at {own}; Ctrl-C to leave")?;
     let guest = Arc::new(guest);
+    // A clean stop saves the state, so that the next build has no commands to apply again.
+    let mut signals = Signals::new([SIGTERM, SIGINT])?;
+    let stopper = guest.clone();
+    thread::spawn(move || signals.forever().next().map(|_| stopper.stop()));
     let speaker = guest.clone();
     let name = own.to_string();
     thread::spawn(move || {

@@ -10,6 +10,8 @@ use std::num::NonZero;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::spawn_blocking;
 
 const USAGE: &str = "usage: flags DIR HTTP_ADDRESS RAFT_ADDRESS SEED...";
 
@@ -27,7 +29,7 @@ pub(crate) fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Serves until a shard fails.
+/// Serves until a shard fails, or the process is told to stop.
 #[tokio::main]
 async fn run(arguments: &[String]) -> Result<()> {
     let [dir, http, address, seeds @ ..] = arguments else { return Err(USAGE.into()) };
@@ -38,8 +40,16 @@ async fn run(arguments: &[String]) -> Result<()> {
     let host = Host::open(dir, "flags", address)?;
     let shards = shards::start(&host, setting("GROUPS", 4)?, &config)?;
     let failure = try_join_all(shards.iter().cloned().map(shards::stopped));
-    let server = axum::serve(TcpListener::bind(http).await?, web::routes(shards.into()));
-    tokio::try_join!(server.into_future(), failure)?;
+    let server = axum::serve(TcpListener::bind(http).await?, web::routes(shards.clone().into()));
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        result = async { tokio::try_join!(server.into_future(), failure) } => drop(result?),
+        _ = terminate.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
+    }
+    // A clean stop saves the flags, so that the next build has no commands to apply again. Each shard
+    // logs how that went.
+    try_join_all(shards.into_iter().map(|shard| spawn_blocking(move || shard.stop()))).await?;
     Ok(())
 }
 

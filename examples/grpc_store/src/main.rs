@@ -22,6 +22,8 @@ use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use store::{Map, StoreService};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::spawn_blocking;
 use tonic::Response;
 use tonic::transport::{Endpoint, Server};
 use transport::{PATIENCE, PeerService, root_cause, transport};
@@ -96,11 +98,17 @@ async fn serve(dir: PathBuf, address: &str, seeds: Vec<String>) -> Result<(), Bo
         .serve(own);
     let cannot_serve = |error| format!("cannot serve at {own}: {}", root_cause(&error));
     // If its disk fails or it is removed, the replica stops, and so should this process.
-    let stopping = tokio::task::spawn_blocking(move || replica.wait_until_stopped());
+    let watched = replica.clone();
+    let stopping = spawn_blocking(move || watched.wait_until_stopped());
+    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         served = serving => served.map_err(cannot_serve)?,
         stopped = stopping => stopped??,
+        _ = terminate.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
     }
+    // A clean stop saves the state, so that the next build has no commands to apply again.
+    spawn_blocking(move || replica.stop()).await??;
     Ok(())
 }
 

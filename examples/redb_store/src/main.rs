@@ -16,6 +16,8 @@ mod texts;
 use db::Db;
 use little_raft_cluster::{Config, Error, Handle, Host, StoreResult};
 use redb::ReadableDatabase;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use std::sync::Arc;
 use std::{env, fs, io, path::Path, thread};
 use texts::Command;
@@ -32,6 +34,10 @@ fn main() -> StoreResult<()> {
     let db = Db::open(&dir.join("texts.redb"))?;
     let replica =
         Arc::new(host.start("texts", Config::new(seeds).bootstrapping().joining(), db)?);
+    // A clean stop saves the state, so that the next build has no commands to apply again.
+    let mut signals = Signals::new([SIGTERM, SIGINT])?;
+    let stopper = replica.clone();
+    thread::spawn(move || signals.forever().next().map(|_| stopper.stop()));
     let announcer = replica.clone();
     thread::spawn(move || announce_when_elected(&announcer));
     let server = replica.clone();
@@ -47,7 +53,7 @@ fn serve(replica: &Handle<Db>) -> io::Result<()> {
             Err(error) => println!("error: {error}"),
         }
     }
-    replica.stop()
+    replica.stop().map(drop)
 }
 
 fn answer(replica: &Handle<Db>, request: &str) -> StoreResult<String> {

@@ -24,6 +24,10 @@ mod texts;
 
 use little_raft_cluster::store::create_dir;
 use little_raft_cluster::{Config, Handle, Host, StoreResult};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use std::sync::Arc;
+use std::thread;
 use std::{env, io, path::Path};
 use texts::{Command, Texts};
 
@@ -46,14 +50,23 @@ fn serve<S: Texts>(dir: &Path, address: &str, seeds: &[String]) -> StoreResult<(
     create_dir(&dir.join("texts"))?;
     let host = Host::open(dir.join("raft"), "texts", address)?;
     let store = S::open(&dir.join("texts"))?;
-    let replica = host.start("texts", Config::new(seeds).bootstrapping().joining(), store)?;
-    for request in io::stdin().lines() {
-        match answer(&replica, &request?) {
-            Ok(text) => println!("ok {text}"),
-            Err(error) => println!("error: {error}"),
+    let config = Config::new(seeds).bootstrapping().joining();
+    let replica = Arc::new(host.start("texts", config, store)?);
+    // A clean stop saves the state, so that the next build has no commands to apply again.
+    let mut signals = Signals::new([SIGTERM, SIGINT])?;
+    let stopper = replica.clone();
+    thread::spawn(move || signals.forever().next().map(|_| stopper.stop()));
+    let server = replica.clone();
+    thread::spawn(move || {
+        for request in io::stdin().lines().map_while(Result::ok) {
+            match answer(&server, &request) {
+                Ok(text) => println!("ok {text}"),
+                Err(error) => println!("error: {error}"),
+            }
         }
-    }
-    Ok(replica.stop()?)
+        server.stop()
+    });
+    Ok(replica.wait_until_stopped()?)
 }
 
 fn answer(replica: &Handle<impl Texts>, request: &str) -> StoreResult<String> {

@@ -26,6 +26,23 @@ fn unusable(error: io::Error) -> Status {
 }
 
 impl Server {
+    /// For the commands that repair a node which cannot serve. They go by the users that it has.
+    fn check_root_locally(&self, request: &Request<Empty>) -> Result<(), Status> {
+        let store = self.database.any_store().ok_or(Failure::NotCurrent)?;
+        Ok(store.access().check_root(&client_of(request)?.caller)?)
+    }
+
+    /// A client with several endpoints may have reached another node than it meant to.
+    fn check_has_diverged(&self) -> Result<(), Status> {
+        if self.database.has_diverged() {
+            return Ok(());
+        }
+        let name = &self.database.own().name;
+        Err(Status::failed_precondition(format!(
+            "{name} has not diverged, so nothing was done; name only the node that has as the endpoint"
+        )))
+    }
+
     /// Whoever uploads a backup decides what the cluster contains, and who its users are.
     fn check_may_upload(&self, client: &Client, token: &str) -> Result<(), Status> {
         let is_root = client.caller.credential == Some(Credential::Root(true));
@@ -95,10 +112,22 @@ impl Operator for Arc<Server> {
     }
 
     async fn keep_cluster(&self, request: Request<Empty>) -> RpcResult<Empty> {
-        let store = self.database.any_store().ok_or(Failure::NotCurrent)?;
-        store.access().check_root(&client_of(&request)?.caller)?;
-        drop(store);
+        self.check_root_locally(&request)?;
         self.database.keep_cluster().await?;
+        Ok(Response::new(Empty {}))
+    }
+
+    async fn replace_data(&self, request: Request<Empty>) -> RpcResult<Empty> {
+        self.check_root_locally(&request)?;
+        self.check_has_diverged()?;
+        self.database.replace_data().await?;
+        Ok(Response::new(Empty {}))
+    }
+
+    async fn keep_state(&self, request: Request<Empty>) -> RpcResult<Empty> {
+        self.check_root_locally(&request)?;
+        self.check_has_diverged()?;
+        self.database.keep_state().await?;
         Ok(Response::new(Empty {}))
     }
 

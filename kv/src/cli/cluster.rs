@@ -70,6 +70,19 @@ pub(crate) async fn keep(client: &Client, output: Output) -> Result<(), Failure>
     Ok(output.print(&json!({}), || "the cluster goes on".into())?)
 }
 
+pub(crate) async fn replace_data(client: &Client, output: Output) -> Result<(), Failure> {
+    client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::replace_data).await?;
+    Ok(output
+        .print(&json!({}), || "the node is fetching the leader's data; see `kv status`".into())?)
+}
+
+pub(crate) async fn keep_state(client: &Client, output: Output) -> Result<(), Failure> {
+    client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::keep_state).await?;
+    Ok(output.print(&json!({}), || {
+        "the node keeps its data; run `kv replace-data` with the others".into()
+    })?)
+}
+
 pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let nodes = match ask(client).await {
         Ok(nodes) => nodes,

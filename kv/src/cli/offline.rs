@@ -57,6 +57,7 @@ fn describe_node(node: &NodeData) -> String {
     ];
     lines.extend(node.contents.map(|contents| format!("it has {}", describe(contents))));
     lines.extend(replica.fenced.map(|reason| format!("it has stopped for good: {reason:?}")));
+    lines.extend(replica.has_diverged.then(|| "its data has diverged".into()));
     lines.extend(replica.fatal_command.as_ref().map(|command| format!("it has died in {command}")));
     lines.join("\n")
 }
@@ -67,7 +68,7 @@ fn node_json(node: &NodeData) -> Value {
         "id": node.id, "raft": replica.address, "members": replica.members,
         "last_term": replica.last.term, "last_index": replica.last.index,
         "commit_index": replica.commit, "fenced": replica.fenced, "fatal_command": replica.fatal_command,
-        "contents": node.contents.map(contents_json),
+        "has_diverged": replica.has_diverged, "contents": node.contents.map(contents_json),
     })
 }
 

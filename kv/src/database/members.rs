@@ -92,7 +92,7 @@ impl Database {
                 )));
             }
             if let Some(nominee) = self.nominee_at(&plan.raft)
-                && nominee.phase.needs_other_release()
+                && nominee.phase.needs_operator()
             {
                 return Err(Failure::Refused(Error::NotPromoted(nominee.phase).to_string()));
             }

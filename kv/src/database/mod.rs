@@ -156,9 +156,11 @@ impl From<Error> for Failure {
         match error {
             Error::Timeout => Failure::NotDone(BEHIND.into()),
             Error::Stopped => Failure::Stopped,
-            Error::NotMember(_) | Error::Fenced(_) | Error::Obsolete | Error::NotCurrent => {
-                Failure::NotCurrent
-            }
+            Error::NotMember(_)
+            | Error::Fenced(_)
+            | Error::Obsolete
+            | Error::Diverged { .. }
+            | Error::NotCurrent => Failure::NotCurrent,
             error if error.is_definite() => Failure::NotDone(error.to_string()),
             _ => Failure::OutcomeUnknown,
         }
@@ -311,6 +313,21 @@ impl Database {
     /// Decides for this cluster, although a restored one has the address of one of its members.
     pub(crate) async fn keep_cluster(&self) -> Result<(), Failure> {
         Ok(self.replica.call(Handle::keep_group).await?)
+    }
+
+    /// Whether this node's data differs from that of a quorum.
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.node_status().is_some_and(|status| status.health.phase == Phase::Diverged)
+    }
+
+    /// Begins to replace this node's data with the leader's.
+    pub(crate) async fn replace_data(&self) -> Result<(), Failure> {
+        Ok(self.replica.call(Handle::replace_data).await?)
+    }
+
+    /// Serves this node's data again, although it has diverged.
+    pub(crate) async fn keep_state(&self) -> Result<(), Failure> {
+        Ok(self.replica.call(Handle::keep_state).await?)
     }
 
     /// Subscribes to changes of the store from now on.
@@ -543,9 +560,10 @@ async fn follow_role(database: Arc<Database>, role: watch::Sender<Role>) {
             since: if has_new_leader { Instant::now() } else { old.since },
             is_outsider: matches!(
                 status.health.phase,
-                Phase::Waiting | Phase::Removed | Phase::Obsolete
+                Phase::Waiting | Phase::Removed | Phase::Obsolete | Phase::Diverged
             ),
-            is_current: old.is_current || seen.is_some_and(|update| update.applied > 0),
+            is_current: status.health.phase != Phase::Diverged
+                && (old.is_current || seen.is_some_and(|update| update.applied > 0)),
         };
         role.send_if_modified(|role| {
             *role = new;

@@ -83,8 +83,6 @@ fn settings(config: &Config) -> raft::Config {
     settings.max_pending_bytes = memory;
     settings.catch_up_bytes = CATCH_UP_BYTES;
     settings.consistency_check_interval = Some(CONSISTENCY_CHECK_INTERVAL);
-    // The cluster's version makes all releases behave the same.
-    settings.release = Some("kv".into());
     settings
 }
 
@@ -237,7 +235,7 @@ impl Replica {
     /// Stops the replica, and releases its port and its files. This blocks.
     pub(super) fn stop(&self) -> io::Result<()> {
         let parts = self.parts.write().unwrap_or_else(PoisonError::into_inner).take();
-        let result = parts.map_or(Ok(()), |parts| parts.handle.stop());
+        let result = parts.map_or(Ok(()), |parts| parts.handle.stop().map(drop));
         if let Some(reason) = self.failure.get() {
             return Err(io::Error::other(reason.clone()));
         }
@@ -245,7 +243,6 @@ impl Replica {
         let reason = match error.downcast::<Error>()? {
             Error::Fenced(FenceReason::Removed) => return Ok(()),
             Error::Fenced(FenceReason::RolledBack) => "its data directory is an old copy",
-            Error::Fenced(FenceReason::Diverged) => "its data differs from that of the other nodes",
             Error::Fenced(FenceReason::Superseded) => {
                 "it has created a second cluster beside its old one"
             }

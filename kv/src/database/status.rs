@@ -171,6 +171,12 @@ impl Database {
                  restore was a mistake, stop it, and run `kv keep-cluster` with this node"
                     .into()
             }
+            (Phase::Diverged, _) => {
+                "has diverged, which means that its data differs from that of a quorum; run `kv \
+                 replace-data` with this node. If no node is healthy, restore a backup, or as a last \
+                 resort, run `kv keep-state` with one of them"
+                    .into()
+            }
             (Phase::Removed, _) => format!(
                 "was removed from the cluster; to bring it back, start it with an empty data \
                  directory, and run `{}`",

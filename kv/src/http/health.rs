@@ -18,9 +18,13 @@ pub(super) async fn probe(server: &Server, uri: &Uri) -> Result<Response, Status
         "/readyz/non_learner" if database.node_status().is_some_and(|it| it.is_learner()) => {
             return Err(Status::unavailable("this node is a learner"));
         }
-        // A node that finds corruption stops, so being alive is enough.
-        "/readyz/data_corruption" => {}
-        "/readyz/non_learner" | "/livez" | "/livez/serializable_read" => {}
+        "/readyz/data_corruption" if database.has_diverged() => {
+            return Err(Status::unavailable("this node's data differs from that of a quorum"));
+        }
+        "/readyz/data_corruption"
+        | "/readyz/non_learner"
+        | "/livez"
+        | "/livez/serializable_read" => {}
         path => return Err(Status::not_found(format!("there is no check at {path}"))),
     }
     Ok(response("text/plain; charset=utf-8", "ok\n"))

@@ -32,7 +32,7 @@ fn txn(requests: impl IntoIterator<Item = Op>) -> Action {
     Action::Txn(TxnRequest { success, ..TxnRequest::default() })
 }
 
-fn put(key: &'static str, value: &str, lease: i64) -> Action {
+pub(crate) fn put(key: &'static str, value: &str, lease: i64) -> Action {
     let value = value.repeat(20).into();
     txn([Op::RequestPut(PutRequest { key: key.into(), value, lease, ..PutRequest::default() })])
 }
@@ -83,13 +83,13 @@ fn actions() -> Vec<Action> {
     ]
 }
 
-fn calls(second: u64, action: Action) -> Vec<Vec<u8>> {
+pub(crate) fn calls(second: u64, action: Action) -> Vec<Vec<u8>> {
     let command = Command { response_limit: u64::MAX, action: Some(action), ..Command::default() };
     let batch = Call::batch(vec![command.encode_to_vec().into()], RETENTION);
     vec![Call::stamp(second * 1000, 0).encode_to_vec(), batch.encode_to_vec()]
 }
 
-fn apply(store: &mut DurableStore, calls: &[Vec<u8>]) -> Outcome {
+pub(crate) fn apply(store: &mut DurableStore, calls: &[Vec<u8>]) -> Outcome {
     let results =
         calls.iter().map(|call| store.execute(Call::decode(&call[..]).unwrap(), 1).unwrap());
     Outcome { result: results.flatten().last() }

@@ -1,8 +1,12 @@
-//! Tests restoring and importing data into a new cluster, and numbered replicas.
+//! Tests restoring and importing data into a new cluster, replacing a node's data, and numbered
+//! replicas.
 
 use crate::cli::{finish, program, run};
 use crate::common::processes::Processes;
 use crate::common::{Cluster, TIMEOUT, eventually, send, try_send};
+use crate::formats::{apply, calls, put};
+use kv::store::DurableStore;
+use little_raft_cluster::Store as _;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::process::Stdio;
@@ -311,4 +315,27 @@ async fn an_import_says_which_limits_its_keys_need() {
     let backup = source.dir.path().join("backup");
     let imported = run("", &["import", backup.to_str().unwrap(), "--from", &source.http[0]]);
     assert!(imported.code == 0 && imported.err.contains("key_bytes: 45000"), "{imported:?}");
+}
+
+#[tokio::test]
+async fn a_node_that_has_diverged_stays_up_and_serves_again_once_its_data_is_replaced() {
+    let mut cluster = Processes::start(3, "").await;
+    send(&cluster.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
+    cluster.signal(0, "-TERM");
+    assert_eq!(cluster.wait(0), Some(0));
+    let path = cluster.dir.path().join("data/node1/state/current");
+    let mut store = DurableStore::open(&path).unwrap();
+    apply(&mut store, &calls(0, put("fruit", "lemon", 0)));
+    store.commit(store.committed().unwrap().unwrap(), true).unwrap();
+    drop(store);
+    cluster.spawn(0);
+
+    let get = async |path| try_send(&cluster.http[0], "GET", path, &[], "", TIMEOUT).await;
+    let has_diverged = async || get("/readyz").await.is_ok_and(|it| it.text().contains("diverged"));
+    eventually("it has diverged", has_diverged).await;
+    assert_eq!(get("/kv/fruit").await.unwrap().status, 503);
+    assert_eq!(get("/livez").await.unwrap().status, 200);
+    run(&cluster.http[1], &["replace-data"]).fails(1, "has not diverged");
+    assert_eq!(run(&cluster.http[0], &["replace-data"]).code, 0);
+    eventually("it is repaired", async || get("/kv/fruit").await.unwrap().text() == "apple").await;
 }

@@ -46,7 +46,7 @@ enum Command {
         #[arg(long)]
         live: bool,
     },
-    /// Waits until all voters are serving, so that it is safe to take one down
+    /// Waits until all voters are serving and have been compared, so that it is safe to take one down
     Wait {
         /// How long to wait before failing
         seconds: u64,
@@ -61,10 +61,13 @@ enum Command {
     MakeLeader { address: String },
     /// Compares the data of all members now, and fails unless they agree
     Check,
-    /// Accepts this replica's release and data as right, although they differ from the others'
+    /// Replaces this replica's data with that of a healthy member, after it has diverged
+    ReplaceData,
+    /// Lets a diverged replica serve the state that it has, if no member is healthy
     ///
-    /// Only use this if you know that the difference is harmless, and then finish the rollout.
-    AcceptRelease,
+    /// This is the last resort, because that state may contradict answers that clients have had.
+    /// Try the previous build first. Run this at one replica, and `replace-data` at the others.
+    KeepState,
     /// Lets an obsolete group serve again. Stop the restored group that has replaced it first
     KeepGroup,
     /// Writes the state of a group to a file on this machine, or with `-` to standard output
@@ -162,7 +165,8 @@ fn carry_out<S: Store>(
         Command::Remove { address } => change(Action::Remove, address, "is no longer a member"),
         Command::MakeLeader { address } => change(Action::MakeLeader, address, "is the leader"),
         Command::Check => client()?.check(),
-        Command::AcceptRelease => client()?.accept_release(),
+        Command::ReplaceData => client()?.replace_data(),
+        Command::KeepState => client()?.keep_state(),
         Command::KeepGroup => client()?.keep_group(),
         Command::Backup { file } if is_dash(file) => client()?.stream_backup(out),
         Command::Backup { file } => client()?.backup(file),

@@ -95,7 +95,7 @@ pub(crate) fn describe_health(group: &str, health: &Health) -> String {
         }
     }
     lines.extend(health.members.iter().filter_map(describe_promotion));
-    lines.extend(describe_rollout(health));
+    lines.extend(health.members.iter().filter_map(describe_check));
     lines.extend(health.details.iter().map(|detail| format!("  {detail}")));
     lines.extend(health.progress.iter().map(|it| format!("  it is {}", describe_progress(it))));
     lines.extend(health.warnings.iter().map(|warning| format!("  warning: it {warning}")));
@@ -112,16 +112,17 @@ fn describe_promotion(member: &MemberHealth) -> Option<String> {
     ))
 }
 
-/// `None` if all members run the accepted release.
-fn describe_rollout(health: &Health) -> Option<String> {
-    let others =
-        health.members.iter().filter(|it| it.release.is_some_and(|it| it != health.release));
-    let others = String::from_iter(
-        others.map(|it| format!("; {} runs {}", it.address, it.release.unwrap_or_default())),
-    );
-    let state = if health.is_release_accepted { "accepted" } else { "not accepted" };
-    let is_over = health.members.is_empty() || (health.is_release_accepted && others.is_empty());
-    (!is_over).then(|| format!("  its release {} is {state}{others}", health.release))
+/// `None` unless a member that is serving keeps `wait` from succeeding.
+fn describe_check(member: &MemberHealth) -> Option<String> {
+    let address = &member.address;
+    match member.last_check {
+        _ if !member.is_ready() => None,
+        None => Some(format!("  {address} has not been compared with the others since its start")),
+        Some(check) if check.differs => {
+            Some(format!("  {address} has found a difference at log index {}", check.index))
+        }
+        Some(_) => None,
+    }
 }
 
 fn cells(member: &MemberHealth, health: &Health) -> [String; 6] {
@@ -150,6 +151,7 @@ pub(crate) fn describe_inspection(group: &str, found: &Inspection) -> String {
         format!("  snapshot: {}", DecimalBytes(found.snapshot_bytes)),
     ];
     lines.extend(found.fenced.map(|reason| format!("  {reason}")));
+    lines.extend(found.has_diverged.then(|| "  its state has diverged".into()));
     lines.extend(
         found.fatal_command.as_ref().map(|command| format!("  it died while it applied {command}")),
     );

@@ -59,7 +59,6 @@ fn report(group: &str, health: &Health) {
     set("little_raft_voters", voters().count() as f64);
     set("little_raft_ready_voters", voters().filter(|voter| voter.is_ready()).count() as f64);
     set("little_raft_can_spare_a_voter", health.can_spare_a_voter.into());
-    set("little_raft_release_is_accepted", health.is_release_accepted.into());
     set("little_raft_warnings", health.warnings.len() as f64);
     set("little_raft_log_write_duration_seconds", health.write_time.as_secs_f64());
     for (name, value) in &health.gauges {

@@ -153,13 +153,14 @@ impl Client<'_> {
         }
     }
 
-    /// A health report is a moment old, and says nothing about a disk that has hung while it was
-    /// idle.
+    /// A health report says nothing about a disk that has hung while it was idle. It may also be from
+    /// before a member's restart, which the report after a probe cannot.
     fn pass_probes(&self, healths: &Healths) -> bool {
-        healths.keys().all(|group| {
+        let pass = |group: &String| {
             let request = AdminRequest::Act { group: group.clone(), action: Action::Probe };
             matches!(self.request(&request), Ok(AdminResponse::Done))
-        })
+        };
+        healths.keys().all(pass) && self.healths().is_ok_and(|it| it.values().all(is_complete))
     }
 
     /// Changes the members or the leader of each group, one after the other.
@@ -201,7 +202,7 @@ impl Client<'_> {
                 Some(member) if member.is_voter && member.is_ready() => {
                     return self.act(group, &Action::AddVoter(address.into()), Some(address));
                 }
-                Some(member) if member.phase.needs_other_release() => {
+                Some(member) if member.phase.needs_operator() => {
                     return Err(Error::NotPromoted(member.phase).into());
                 }
                 _ if promotion.is_some() => seen_at = Instant::now(),
@@ -220,19 +221,78 @@ impl Client<'_> {
         }
     }
 
-    pub(crate) fn accept_release(&self) -> StoreResult<Report> {
-        self.act_on_all(&Action::AcceptRelease, "the release of this replica is accepted")
+    /// Without `--group`, this is for the groups that need an operator, or else for the only one.
+    pub(crate) fn replace_data(&self) -> StoreResult<Report> {
+        let mut healths = self.running_healths()?;
+        if healths.len() > 1 {
+            healths.retain(|_, health| health.phase.needs_operator());
+        }
+        if healths.is_empty() {
+            return Err("no group has diverged here: name the one to replace with --group".into());
+        }
+        for (group, health) in &healths {
+            if healthy_peer(health).is_none_or(|peer| !peer.is_voter) {
+                let advice = "no other voter is serving, so there is no data to fetch: start one, \
+                              make a healthy learner a voter, or go back to the previous build";
+                return Err(format!("{advice}\n{}", describe_health(group, health)).into());
+            }
+            self.act(group, &Action::ReplaceData, None)?;
+        }
+        for group in healths.keys() {
+            self.watch_replacement(group).map_err(|error| format!("{group}: {error}"))?;
+        }
+        Ok(Report::done("this replica has the data of the leader, and is serving".into()))
+    }
+
+    /// Waits until the new data has passed a check, because a faulty build may spoil it again.
+    fn watch_replacement(&self, group: &str) -> StoreResult<()> {
+        let bar = Bar::new(format!("{group}: waiting"));
+        let mut active_at = Instant::now();
+        loop {
+            let health = self.healths()?.remove(group).ok_or("it has stopped")?;
+            show_progress(&bar, group, &health, Some(&health.address));
+            let own = member_at(&health, Some(&health.address));
+            if health.phase == Phase::Serving && own.is_some_and(MemberHealth::has_passed_check) {
+                return Ok(());
+            }
+            let is_busy = |it: &MemberHealth| it.progress.is_some_and(|it| it.idle < MAX_IDLE);
+            let is_catching_up =
+                matches!(health.phase, Phase::Loading | Phase::Verifying | Phase::Serving);
+            if is_catching_up || health.members.iter().any(is_busy) {
+                active_at = Instant::now();
+            }
+            let differs = own.and_then(|it| it.last_check).is_some_and(|it| it.differs);
+            if (health.phase == Phase::Serving && differs) || active_at.elapsed() > MAX_UNREACHABLE
+            {
+                let advice = "its data has not arrived, or has diverged again: check its build";
+                return Err(format!("{advice}\n{}", describe_health(group, &health)).into());
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    pub(crate) fn keep_state(&self) -> StoreResult<Report> {
+        let mut healths = self.running_healths()?;
+        healths.retain(|_, health| health.phase == Phase::Diverged);
+        if healths.is_empty() {
+            return Ok(Report::done("this replica has not diverged, so nothing was done".into()));
+        }
+        for (group, health) in &healths {
+            if let Some(MemberHealth { address, .. }) = healthy_peer(health) {
+                let advice = "run `replace-data` here to fetch its data";
+                return Err(format!("{group}: {address} is healthy, so {advice}").into());
+            }
+            self.act(group, &Action::KeepState, None)?;
+        }
+        Ok(Report::done("this replica keeps its state: run `replace-data` at the others".into()))
     }
 
     pub(crate) fn keep_group(&self) -> StoreResult<Report> {
-        self.act_on_all(&Action::KeepGroup, "the group goes on")
-    }
-
-    fn act_on_all(&self, action: &Action, outcome: &str) -> StoreResult<Report> {
         for group in self.healths()?.keys() {
-            self.act(group, action, None).map_err(|error| format!("{group}: {error}"))?;
+            self.act(group, &Action::KeepGroup, None)
+                .map_err(|error| format!("{group}: {error}"))?;
         }
-        Ok(Report::done(outcome.into()))
+        Ok(Report::done("the group goes on".into()))
     }
 
     pub(crate) fn check(&self) -> StoreResult<Report> {
@@ -377,8 +437,14 @@ fn voters(health: &Health) -> impl Iterator<Item = &MemberHealth> {
 /// Whether waiting would not make the group any safer.
 fn is_complete(health: &Health) -> bool {
     health.phase == Phase::Serving
-        && voters(health).all(MemberHealth::is_ready)
+        && voters(health).all(MemberHealth::has_passed_check)
         && (health.can_spare_a_voter || voters(health).count() < 3)
+}
+
+/// Another member that is serving, and a voter if there is one.
+fn healthy_peer(health: &Health) -> Option<&MemberHealth> {
+    let peers = health.members.iter().filter(|it| it.address != health.address && it.is_ready());
+    peers.max_by_key(|peer| peer.is_voter)
 }
 
 fn ready(healths: &Healths) -> Report {

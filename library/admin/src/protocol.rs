@@ -39,7 +39,8 @@ pub(crate) enum Action {
     MakeLeader(String),
     Probe,
     Check,
-    AcceptRelease,
+    ReplaceData,
+    KeepState,
     KeepGroup,
     Backup(PathBuf),
     /// With the backup to start from, if any.

@@ -6,9 +6,11 @@ use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING,
 use little_raft_cluster::backup::{self, inspect, list_groups};
 use little_raft_cluster::config::Bootstrap;
 use little_raft_cluster::health::{Health, Phase};
-use little_raft_cluster::{Config, Error, Handle, Host, Store, StoreResult};
+use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Store, StoreResult};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, ErrorKind};
 use std::net::Shutdown;
@@ -29,6 +31,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a new group gets for its first election, and how often we look. Both are arbitrary.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(30);
 const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// After a signal has stopped the replicas, `main` gets this long to return. It is arbitrary.
+const EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// Takes an operator's commands for a [`Host`], and reports its metrics, until it is dropped. The
 /// front page has an example.
@@ -53,6 +57,8 @@ struct Server {
     last_backups: Mutex<BTreeMap<String, SystemTime>>,
     handler: Mutex<Option<Handler>>,
     bootstrap_check: Mutex<Option<BootstrapCheck>>,
+    /// Held while a signal stops the replicas, so that `main` does not return before they have saved.
+    stopping: Mutex<()>,
     is_closing: AtomicBool,
 }
 
@@ -64,6 +70,8 @@ trait DynHandle: Send + Sync {
     fn health(&self) -> Health;
 
     fn act(&self, action: Action) -> AdminResponse;
+
+    fn stop(&self) -> io::Result<Stopped>;
 }
 
 impl Admin {
@@ -87,6 +95,7 @@ impl Admin {
             last_backups: Mutex::default(),
             handler: Mutex::default(),
             bootstrap_check: Mutex::default(),
+            stopping: Mutex::default(),
             is_closing: AtomicBool::new(false),
         });
         let mut admin = Admin { host, server: server.clone(), listener: None, watcher: None };
@@ -94,6 +103,27 @@ impl Admin {
         admin.listener = Some(spawn("raft admin", move || for_listener.accept(&listener))?);
         admin.watcher = Some(spawn("raft metrics", move || server.watch())?);
         Ok(admin)
+    }
+
+    /// From now on, SIGTERM and Ctrl-C [stop](Handle::stop) all replicas cleanly, so that they save
+    /// their states. Without that, the next build applies their latest commands again.
+    ///
+    /// If `main` does not return within a second after that, we end the process. The exit code is then
+    /// 1 if a replica has failed, and otherwise 0.
+    ///
+    /// # Errors
+    /// If the handler cannot be installed, or no thread can be started.
+    pub fn stop_on_signal(&self) -> io::Result<()> {
+        let mut signals = Signals::new([SIGTERM, SIGINT])?;
+        let server = Arc::downgrade(&self.server);
+        let stop = move || {
+            signals.forever().next();
+            let have_stopped = server.upgrade().is_none_or(|server| server.stop_replicas());
+            thread::sleep(EXIT_DELAY);
+            // `process::exit` flushes standard output, which may be a full pipe.
+            signal_hook::low_level::exit((!have_stopped).into());
+        };
+        spawn("raft signals", stop).map(drop)
     }
 
     /// The host that it was opened with.
@@ -190,6 +220,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Drop for Admin {
     fn drop(&mut self) {
+        drop(lock(&self.server.stopping));
         self.server.is_closing.store(true, SeqCst);
         // The only way to wake a thread from `accept` is to connect to it.
         let socket = self.server.admin_dir.socket();
@@ -211,6 +242,20 @@ impl fmt::Debug for Admin {
 }
 
 impl Server {
+    /// Stops all replicas at once, so that they share one deadline. Returns false if any has failed.
+    fn stop_replicas(&self) -> bool {
+        let _stopping = lock(&self.stopping);
+        let replicas = Vec::from_iter(lock(&self.groups).values().filter_map(Weak::upgrade));
+        thread::scope(|scope| {
+            for replica in &replicas {
+                // Without a thread, the replica is stopped below.
+                let _ = thread::Builder::new().spawn_scoped(scope, || replica.stop());
+            }
+        });
+        let failures = replicas.iter().filter(|replica| replica.stop().is_err());
+        failures.count() == 0
+    }
+
     fn accept(self: &Arc<Self>, listener: &UnixListener) {
         while !self.is_closing.load(SeqCst) {
             let server = self.clone();
@@ -412,6 +457,10 @@ impl<S: Store> DynHandle for Handle<S> {
         Handle::health(self)
     }
 
+    fn stop(&self) -> io::Result<Stopped> {
+        Handle::stop(self)
+    }
+
     fn act(&self, action: Action) -> AdminResponse {
         let call = match action {
             Action::AddVoter(address) => self.add_voter(&address),
@@ -420,7 +469,8 @@ impl<S: Store> DynHandle for Handle<S> {
             Action::MakeLeader(address) => self.transfer_leadership(&address),
             Action::Probe => self.probe_voters(),
             Action::Check => self.check_consistency(),
-            Action::AcceptRelease => self.accept_release(),
+            Action::ReplaceData => self.replace_data(),
+            Action::KeepState => self.keep_state(),
             Action::KeepGroup => self.keep_group(),
             Action::Bootstrap(None) => return finish_bootstrap(self, self.bootstrap()),
             Action::Bootstrap(Some(file)) => {

@@ -144,8 +144,8 @@ fn the_probes_and_the_status_follow_a_group_from_its_bootstrap_to_a_lost_quorum(
 }
 
 #[test]
-fn a_rollout_shows_in_the_status_and_a_check_needs_all_members() {
-    let mut machines = Machines::new(3, 0);
+fn a_check_needs_all_members() {
+    let machines = Machines::new(3, 0);
     let _first = machines.start(0);
     machines.fail(0, "check");
     let [_second, third] = [1, 2].map(|machine| machines.start(machine));
@@ -154,14 +154,72 @@ fn a_rollout_shows_in_the_status_and_a_check_needs_all_members() {
     machines.run(0, &format!("make-leader {}", machines.addresses[0]));
     drop(third);
     assert!(machines.fail(0, "check").contains("could not be compared"));
+}
 
-    machines.config.release = Some("the next one".into());
-    let _third = machines.start(2);
-    machines.run(2, "wait 60");
-    assert!(machines.run(2, "status").contains("is not accepted"));
-    machines.run(2, "accept-release");
-    wait_until(|| machines.run(2, "status").contains("is accepted"));
-    wait_until(|| machines.run(0, "status").contains("is not accepted"));
+/// A release that takes a fee.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Greedy {
+    value: i64,
+}
+
+impl State for Greedy {
+    type Command = i64;
+    type Outcome = ();
+
+    fn apply(&mut self, amount: i64) {
+        self.value += amount - 1;
+    }
+}
+
+/// Starts a machine with the release that takes a fee.
+fn start_greedy(machines: &Machines, machine: usize) -> (Arc<Handle<Greedy>>, Admin) {
+    let host = Host::open(machines.dir(machine), "test", &machines.addresses[machine]).unwrap();
+    let admin = Admin::open(host).unwrap();
+    (admin.start("main", machines.config.clone(), Greedy::default()).unwrap(), admin)
+}
+
+#[test]
+fn wait_stops_a_bad_rule_under_load_and_the_operator_replaces_the_data() {
+    let machines = Machines::new(3, 0);
+    let [first, _second, third] = [0, 1, 2].map(|machine| machines.start(machine));
+    machines.run(0, "wait 60");
+    assert!(machines.run(2, "keep-state").contains("nothing was done"));
+    drop(third);
+    let bad = start_greedy(&machines, 2);
+    first.replica.submit(100).wait().unwrap();
+    assert!(machines.fail(0, "wait 3").contains("not ready"));
+    wait_until(|| machines.json(2, "status")["main"]["phase"] == "diverged");
+    machines.fail(2, "health");
+    machines.run(2, "health --live");
+    wait_until(|| machines.run(2, "status").contains("serving"));
+    assert!(machines.fail(2, "keep-state").contains("is healthy"));
+    assert!(machines.run(2, "replace-data").contains("is serving"));
+    let (replica, _admin) = bad;
+    assert_eq!(replica.read(|it| it.value).wait(), Ok(100));
+    machines.run(0, "wait 60");
+}
+
+#[test]
+fn wait_fails_while_two_voters_differ() {
+    let machines = Machines::new(2, 0);
+    let [first, second] = [0, 1].map(|machine| machines.start(machine));
+    machines.run(0, "wait 60");
+    drop(second);
+    let _second = start_greedy(&machines, 1);
+
+    first.replica.submit(100).wait().unwrap();
+    wait_until(|| machines.run(0, "status").contains("has found a difference"));
+    machines.fail(0, "wait 1");
+    machines.run(1, "health");
+}
+
+#[test]
+fn data_is_only_replaced_if_another_voter_is_serving() {
+    let machines = Machines::new(1, 0);
+    let _only = machines.start(0);
+    machines.run(0, "wait 60");
+    assert!(machines.fail(0, "replace-data").contains("no other voter"));
+    machines.run(0, "health");
 }
 
 #[test]
@@ -361,14 +419,21 @@ impl State for Fragile {
 #[test]
 fn the_log_is_not_cut_at_a_command_that_once_succeeded() {
     let mut machines = Machines::new(1, 0);
-    // Both types stand for one program, whose panic therefore does not count against a new release.
-    machines.config.release = Some("the only one".into());
+    // Otherwise a check would be followed by a snapshot.
+    machines.config.consistency_check_interval = None;
     let program = machines.start(0);
     for amount in 1..=3 {
         program.replica.submit(amount).wait().unwrap();
     }
     let host = program.admin.host().clone();
     program.replica.stop().unwrap();
+    // As after a kill, only the initial snapshot is left.
+    for file in std::fs::read_dir(host.dir().join("groups/main")).unwrap() {
+        let name = file.unwrap().file_name().into_string().unwrap();
+        if name.ends_with(".state") && !name.ends_with("-0.state") {
+            std::fs::remove_file(host.dir().join("groups/main").join(name)).unwrap();
+        }
+    }
     for _ in 0..3 {
         host.start("main", machines.config.clone(), Fragile::default())
             .and_then(|replica| replica.wait_until_stopped())
@@ -393,8 +458,9 @@ fn inspect_notices_a_damaged_snapshot() {
     drop(program);
     assert_eq!(machines.json(0, &inspect)["main"]["address"], machines.addresses[0]);
     let files = fs::read_dir(machines.dir(0) + "/groups/main").unwrap();
-    let mut paths = files.map(|file| file.unwrap().path());
-    let snapshot = paths.find(|path| path.extension().is_some_and(|it| it == "state")).unwrap();
+    let paths = files.map(|file| file.unwrap().path());
+    let snapshot =
+        paths.filter(|path| path.extension().is_some_and(|it| it == "state")).max().unwrap();
     let mut bytes = fs::read(&snapshot).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(snapshot, bytes).unwrap();

@@ -9,6 +9,7 @@ use crate::api::pending::Pending;
 use crate::api::store::Store;
 use crate::backup::file::write_from;
 use crate::calls::Calls;
+use crate::calls::decisions::Decision;
 use crate::monitor::notes::MAX_NOTE_BYTES;
 use crate::protocol::message::Change;
 use crate::replica::bootstrap;
@@ -57,6 +58,15 @@ use std::{fmt, io};
 pub struct Handle<S: Store> {
     shared: Arc<Shared>,
     store: PhantomData<fn() -> S>,
+}
+
+/// What [`Handle::stop`] has achieved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stopped {
+    /// Whether the next start begins with the state that the replica had. If not, that start applies
+    /// the latest commands again, so make it with the same build. The log says why nothing was saved.
+    pub has_saved: bool,
 }
 
 /// A linearizable read that is in progress. Either [`wait`](Self::wait) for its result, or `.await`
@@ -223,7 +233,7 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// [`Error::NoAnswer`], [`Error::OtherGroup`], or [`Error::Removed`] if somebody removes it in
-    /// the meantime; [`Error::NotPromoted`] if it has the wrong release. After any other error, it
+    /// the meantime; [`Error::NotPromoted`] if it cannot use the data. After any other error, it
     /// may have become a learner already. The call is always safe to repeat.
     pub fn add_voter(&self, address: &str) -> Pending<()> {
         self.shared.add(address, true)
@@ -293,15 +303,32 @@ impl<S: Store> Handle<S> {
         self.shared.change(Ok(Change::Check))
     }
 
-    /// **Makes this replica's [release](crate::Config::release) the accepted one, and its state the
-    /// right one,** although it differs, or although not all members run it. The replicas of the
-    /// previous release carry on without being compared, so finish the rollout soon. Any that then
-    /// differ from this one replace their data.
+    /// **Replaces this replica's data with the leader's.** Use it if the replica has
+    /// [diverged](Error::Diverged), and going back to the previous build has not helped.
+    ///
+    /// It resolves once the replica has begun. From then on the replica counts as diverged, until it
+    /// has the new data. If it leads, it hands over first, so some other voter has to be healthy.
+    /// [`health`](Self::health) shows how far it has got. Repeat the call if the replica restarts
+    /// in the meantime.
     ///
     /// # Errors
     /// The call is always safe to repeat.
-    pub fn accept_release(&self) -> Pending<()> {
-        self.shared.change(Ok(Change::Accept(self.shared.release)))
+    pub fn replace_data(&self) -> Pending<()> {
+        self.shared.decide(Decision::ReplaceData)
+    }
+
+    /// **Lets a [diverged](Error::Diverged) replica serve the state that it has,** although that is
+    /// not what a quorum agreed on, and may contradict answers that callers have had. This is the
+    /// last resort for a group without a healthy member, and it needs no quorum. Call it at one
+    /// replica, and [`replace_data`](Self::replace_data) at the others.
+    ///
+    /// It does nothing if the replica has not diverged. If a quorum has another state, the replica
+    /// diverges again at the next check.
+    ///
+    /// # Errors
+    /// The call is always safe to repeat.
+    pub fn keep_state(&self) -> Pending<()> {
+        self.shared.decide(Decision::KeepState)
     }
 
     /// Lets all members of an [obsolete](Error::Obsolete) group serve again. It needs a quorum.
@@ -317,7 +344,7 @@ impl<S: Store> Handle<S> {
     /// it again. After a start, this waits until the replica has caught up with what it had shown.
     ///
     /// # Errors
-    /// [`Error::SnapshotFailed`], [`Error::ReleaseNotAccepted`], or [`Error::OutcomeUnknown`] if it
+    /// [`Error::SnapshotFailed`], [`Error::Diverged`], or [`Error::OutcomeUnknown`] if it
     /// takes too long. The call is always safe to repeat.
     pub fn snapshot(&self) -> Pending<()> {
         self.shared.snapshot()
@@ -330,13 +357,9 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// As for [`backup::write`](crate::backup::write). If the replica cannot be [read](Self::read),
-    /// or its release is [not accepted](Error::ReleaseNotAccepted), the error
-    /// [contains](io::Error::downcast) that [`Error`].
+    /// the error [contains](io::Error::downcast) that [`Error`].
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
         let writer = self.read(S::snapshot).wait().map_err(io::Error::other)?.map_err(to_io)?;
-        if !self.health().is_release_accepted {
-            return Err(io::Error::other(Error::ReleaseNotAccepted));
-        }
         write_from(file.as_ref(), writer, &self.shared.mailbox.meters)
     }
 
@@ -429,13 +452,19 @@ impl<S: Store> Handle<S> {
         self.shared.core_status()
     }
 
-    /// Stops the replica, and blocks until it has let go of its network and its storage.
+    /// Stops the replica cleanly, and blocks until it has let go of its network and its storage.
+    ///
+    /// The replica saves its state first, in a snapshot or by making its store durable. The next
+    /// start then has no commands to apply again, so a new build cannot change what they did. Call
+    /// this when your process gets SIGTERM, or let `little_raft_admin` do that for you.
     ///
     /// # Errors
-    /// The same as for [`wait_until_stopped`](Self::wait_until_stopped).
-    pub fn stop(&self) -> io::Result<()> {
-        self.shared.mailbox.halt();
-        self.wait_until_stopped()
+    /// As for [`wait_until_stopped`](Self::wait_until_stopped), or [`io::ErrorKind::TimedOut`] if
+    /// the disk or your store's code has not returned within
+    /// [`Config::stop_timeout`](crate::Config::stop_timeout). The replica then keeps its directory
+    /// until that changes, so end the process. Nothing is lost either way.
+    pub fn stop(&self) -> io::Result<Stopped> {
+        self.shared.stop().map(|has_saved| Stopped { has_saved })
     }
 
     /// Blocks for as long as the replica runs. Make this the last line of your `main`, so that the
@@ -538,6 +567,15 @@ impl Shared {
         })
     }
 
+    fn decide(&self, decision: Decision) -> Pending<()> {
+        let pending = self.call(|calls, deadline| {
+            self.lifecycle().admit_change()?;
+            calls.decisions.begin(decision, deadline)
+        });
+        self.mailbox.wake();
+        pending
+    }
+
     /// Queues a call, and wakes the replica.
     fn call(
         &self, queue: impl FnOnce(&mut Calls, Instant) -> Result<Pending<()>, Error>,
@@ -570,7 +608,10 @@ impl<S: Store> Drop for Handle<S> {
     fn drop(&mut self) {
         // If the replica failed, the error has already been logged.
         let _ = self.stop();
-        self.shared.state.release();
+        // A thread that hangs still needs the store when it comes back.
+        if !self.shared.has_given_up() {
+            self.shared.state.release();
+        }
     }
 }
 

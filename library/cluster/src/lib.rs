@@ -42,7 +42,7 @@ pub use api::pending::Pending;
 pub use api::snapshot_writer::SnapshotWriter;
 pub use api::state::State;
 pub use api::store::{Batch, Position, Store};
-pub use handle::{Handle, PendingRead};
+pub use handle::{Handle, PendingRead, Stopped};
 pub use host::Host;
 pub use little_raft::{Index, ReplicaID, Term};
 pub use replica::subscription::Subscription;
@@ -59,9 +59,7 @@ pub mod error {
 
 /// What a [`Handle`] reports about its replica and its group.
 pub mod health {
-    pub use crate::api::health::{
-        Health, LastCheck, MemberHealth, Note, Phase, Promotion, ReleaseID, Update,
-    };
+    pub use crate::api::health::{Health, LastCheck, MemberHealth, Note, Phase, Promotion, Update};
     pub use crate::api::health::{SnapshotProgress, SnapshotTask};
     pub use crate::replica::subscription::PendingUpdate;
     pub use little_raft::{LogId, Role, Status};

@@ -8,7 +8,6 @@ pub mod thread;
 
 use files::{FileSystem, RealFiles};
 use simulator::simulator;
-use std::io::{self, Read};
 use std::time::{Duration, Instant, SystemTime};
 use streams::{Network, Tcp};
 
@@ -32,20 +31,6 @@ pub fn random() -> u64 {
 /// This machine's files.
 pub fn files() -> &'static dyn FileSystem {
     simulator().map_or(&RealFiles, |simulator| simulator.files())
-}
-
-/// Reads the program that this process runs. All simulated processes have the same, empty one.
-///
-/// # Errors
-/// If it cannot be found or opened.
-pub fn executable() -> io::Result<Box<dyn Read>> {
-    if simulator().is_some() {
-        return Ok(Box::new(io::empty()));
-    }
-    // Unlike its path, this leads to the running program even if that was replaced.
-    let is_linux = cfg!(target_os = "linux");
-    let path = if is_linux { "/proc/self/exe".into() } else { std::env::current_exe()? };
-    Ok(Box::new(std::fs::File::open(path)?))
 }
 
 /// The file descriptors of a process.

@@ -174,6 +174,16 @@ impl<T> Latch<T> {
         self.value.get()
     }
 
+    /// Like [`wait`](Self::wait), but gives up at the deadline.
+    pub fn wait_until(&self, deadline: Instant) -> Option<&T> {
+        wait_in_simulator(Some(deadline), || self.value.get().is_some());
+        // A `OnceLock` cannot wait with a timeout.
+        while self.value.get().is_none() && crate::now() < deadline {
+            crate::thread::sleep(Duration::from_millis(1));
+        }
+        self.value.get()
+    }
+
     /// Blocks until the value is set.
     pub fn wait(&self) -> &T {
         wait_in_simulator(None, || self.value.get().is_some());

@@ -11,10 +11,11 @@ use proc_macro::TokenStream;
 use proc_macro2::{Ident, Span, TokenStream as Tokens, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::parse::Parser;
+use syn::punctuated::Punctuated;
 use syn::spanned::Spanned;
 use syn::{
     Attribute, Error, Expr, FnArg, GenericArgument, ImplItem, ImplItemFn, ItemImpl, LitInt, Pat,
-    PathArguments, ReceiverKind, Result, ReturnType, Type, Visibility,
+    PathArguments, ReceiverKind, Result, ReturnType, Token, Type, Visibility,
 };
 
 /// Makes the public methods of an `impl` block callable on a replicated state.
@@ -50,7 +51,8 @@ use syn::{
 ///
 /// A method marked `#[call_at(next_end)]` is a timer. The cluster calls it by itself, at the time
 /// that the method `next_end` returns as an `Option<SystemTime>`. Both may return a `Result`, whose
-/// error `status` shows.
+/// error `status` shows. To delete a timer, mark it `#[call_at(next_end, retired)]` in one release,
+/// and remove it in the next. It stops firing once the first of those releases is enabled.
 #[proc_macro_attribute]
 pub fn replicated(arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
@@ -132,7 +134,7 @@ fn read_options(arguments: Tokens) -> Result<Options> {
     Ok(options)
 }
 
-fn wrap_in_transactions(block: &mut ItemImpl, timers: &[(Ident, Ident)]) -> Result<()> {
+fn wrap_in_transactions(block: &mut ItemImpl, timers: &[Timer]) -> Result<()> {
     for item in &mut block.items {
         let ImplItem::Fn(item) = item else { continue };
         if let Some(method) = replicated_method(item, timers)? {
@@ -142,20 +144,43 @@ fn wrap_in_transactions(block: &mut ItemImpl, timers: &[(Ident, Ident)]) -> Resu
     Ok(())
 }
 
-/// Strips the `#[call_at(next_end)]` attributes, which the compiler would not recognize. Returns
-/// the name of each timer method, paired with the name of the method that says when it is due.
-fn take_timers(block: &mut ItemImpl) -> Result<Vec<(Ident, Ident)>> {
-    let mut timers = Vec::new();
+/// A method with `#[call_at(next_end)]` or `#[call_at(next_end, retired)]`.
+#[derive(Debug)]
+struct Timer {
+    method: Ident,
+    /// The method that says when it is due.
+    due_time: Ident,
+    is_retired: bool,
+}
+
+fn read_timer(method: &Ident, attribute: &Attribute) -> Result<Timer> {
+    let words = attribute.parse_args_with(Punctuated::<Ident, Token![,]>::parse_terminated)?;
+    match Vec::from_iter(&words)[..] {
+        [due_time, ref rest @ ..] if rest.iter().all(|word| *word == "retired") => Ok(Timer {
+            method: method.clone(),
+            due_time: due_time.clone(),
+            is_retired: !rest.is_empty(),
+        }),
+        _ => {
+            let message = "write `#[call_at(next_end)]`, or `#[call_at(next_end, retired)]`";
+            Err(Error::new(attribute.span(), message))
+        }
+    }
+}
+
+/// Strips the `#[call_at(…)]` attributes, which the compiler would not recognize.
+fn take_timers(block: &mut ItemImpl) -> Result<Vec<Timer>> {
+    let mut timers: Vec<Timer> = Vec::new();
     for item in &mut block.items {
         let ImplItem::Fn(item) = item else { continue };
         let is_timer = |attribute: &mut Attribute| attribute.path().is_ident("call_at");
         for attribute in item.attrs.extract_if(.., is_timer) {
-            if timers.iter().any(|(method, _)| *method == item.sig.ident) {
+            if timers.iter().any(|timer| timer.method == item.sig.ident) {
                 let message = "a timer can only have one `call_at`: name a method that returns the \
                                earlier of the two times";
                 return Err(Error::new(attribute.span(), message));
             }
-            timers.push((item.sig.ident.clone(), attribute.parse_args()?));
+            timers.push(read_timer(&item.sig.ident, &attribute)?);
             if item.sig.inputs.len() > 1 {
                 let message =
                     "the cluster calls this method by itself, so it cannot take arguments";
@@ -229,7 +254,7 @@ impl Argument<'_> {
     }
 }
 
-fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Result<Tokens> {
+fn generate(block: &ItemImpl, timers: &[Timer], options: Options) -> Result<Tokens> {
     if let Some((path, _)) = &block.trait_ {
         return Err(Error::new(
             path.span(),
@@ -255,7 +280,8 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
         methods.extend(replicated_method(item, timers)?);
     }
     let client = format_ident!("{}Client", segment.ident);
-    let service = service(state, &client, &methods, &options);
+    let retired = timers.iter().filter(|it| it.is_retired).map(|it| it.method.to_string());
+    let service = service(state, &client, &methods, &Vec::from_iter(retired), &options);
     let durable = options
         .sqlite
         .as_ref()
@@ -286,9 +312,9 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
         }
 
         impl #client {
-            /// Returns a client whose writes have this idempotency key. Of all calls of a method
-            /// with the same key, at any node, only the first runs. For `lifetime` after that, the
-            /// others get its result.
+            /// Returns a client whose writes have this idempotency key. Of all calls with the same
+            /// key, at any node, only the first runs. For `lifetime` after that, the others get its
+            /// result, or `KeyInUse` if they have another method or other arguments.
             pub fn with_key(&self, key: &str, lifetime: ::std::time::Duration) -> Self {
                 #client(self.0.with_key(key, lifetime))
             }
@@ -305,11 +331,9 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
 }
 
 /// Returns `None` for a function that neither clients nor the cluster can call.
-fn replicated_method<'a>(
-    item: &'a ImplItemFn, timers: &'a [(Ident, Ident)],
-) -> Result<Option<Method<'a>>> {
-    let called_at = timers.iter().find(|(name, _)| *name == item.sig.ident);
-    let called_at = called_at.map(|(_, time)| time);
+fn replicated_method<'a>(item: &'a ImplItemFn, timers: &'a [Timer]) -> Result<Option<Method<'a>>> {
+    let called_at = timers.iter().find(|timer| timer.method == item.sig.ident);
+    let called_at = called_at.map(|timer| &timer.due_time);
     let is_public = matches!(item.vis, Visibility::Public(_));
     if called_at.is_some() || (is_public && item.sig.receiver().is_some()) {
         return method(item, called_at).map(Some);
@@ -446,7 +470,9 @@ fn in_poll(ty: &Type) -> Option<&Type> {
 }
 
 /// Generates the implementation of `Service`, which dispatches calls by method name.
-fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) -> Tokens {
+fn service(
+    state: &Type, client: &Ident, methods: &[Method], retired: &[String], options: &Options,
+) -> Tokens {
     let version =
         options.sqlite.as_ref().map_or_else(|| options.version.to_token_stream(), sqlite::version);
     let migrate = options.migrate.as_ref().map(|migrate| {
@@ -480,6 +506,7 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
             const COMMANDS: &'static [&'static str] = &[#(#names),*];
             const QUERIES: &'static [&'static str] = &[#(#query_names),*];
             const TIMERS: &'static [&'static str] = &[#(#timer_names),*];
+            const RETIRED_TIMERS: &'static [&'static str] = &[#(#retired),*];
             const VERSION: u32 = #version;
             #migrate
             #(const UNCHECKED_FIELDS: &'static [&'static str] = &#unchecked_fields;)*

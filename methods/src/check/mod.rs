@@ -186,6 +186,7 @@ impl<S: Service> Check<S> {
             methods.corpus.add(&system_time(BEGIN + minutes * 60_000_000));
         }
         S::list_methods(&mut methods);
+        methods.timers.retain(|timer| !S::RETIRED_TIMERS.contains(timer));
         Check { methods, service: PhantomData }
     }
 

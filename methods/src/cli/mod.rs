@@ -28,7 +28,7 @@ use clap::{Args, FromArgMatches, Subcommand};
 use little_raft_admin::Admin;
 use little_raft_cluster::config::Consent;
 use little_raft_cluster::transport::Transport;
-use little_raft_cluster::{Config, Host, StoreResult};
+use little_raft_cluster::{Config, Host, Stopped, StoreResult};
 use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -93,6 +93,9 @@ pub struct Settings {
     pub config: Config,
     /// See [`ServiceStore::with_max_key_bytes`].
     pub max_key_bytes: usize,
+    /// Whether SIGTERM and Ctrl-C stop the node cleanly. To finish your requests first, switch this
+    /// off, handle those signals in `serve`, and return from it. Default: true.
+    pub stops_on_signal: bool,
 }
 
 #[derive(Debug, Args)]
@@ -136,8 +139,8 @@ struct Options {
 /// [`std::env::args`] does. Return the exit code from `main`.
 ///
 /// For `run`, we call `serve` on a thread of its own, once the node is a member of the cluster. The
-/// node stops when `serve` returns, and this function returns when the node stops. Install a logger
-/// first, and handle signals in `serve` if you want to finish your requests.
+/// node stops cleanly when `serve` returns, and on SIGTERM or Ctrl-C. This function returns when the
+/// node stops. Install a logger first.
 pub fn main<S: Service>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
     serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
@@ -201,11 +204,14 @@ pub fn main_with<S: Service>(
 }
 
 fn carry_out<S: Service>(
-    command: Command, dir: Option<&Path>, run: impl FnOnce(&Path, &Options) -> StoreResult<()>,
+    command: Command, dir: Option<&Path>, run: impl FnOnce(&Path, &Options) -> StoreResult<Stopped>,
 ) -> StoreResult<String> {
     let dir = dir.ok_or("name the node's directory with --data");
     match command {
-        Command::Run(options) => run(dir?, &options).map(|()| "the node has stopped".into()),
+        Command::Run(options) => Ok(match run(dir?, &options)?.has_saved {
+            true => "the node has saved its state, and has stopped".into(),
+            false => "the node has stopped without saving its state".into(),
+        }),
         Command::Online(request) => little_raft_admin::ask(dir?, &request),
         Command::TryMigration { backup } => {
             let trial = try_migration::<S>(backup)?;
@@ -256,10 +262,14 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
 fn run<S: Service>(
     dir: &Path, options: &Options, configure: impl FnOnce(&mut Settings),
     serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
-) -> StoreResult<()> {
+) -> StoreResult<Stopped> {
     let host = Host::open_with(dir, &options.cluster, &options.address, options.transport()?)?;
-    let Settings { config, max_key_bytes } = options.settings::<S>(host.address(), configure);
+    let Settings { config, max_key_bytes, stops_on_signal } =
+        options.settings::<S>(host.address(), configure);
     let admin = Admin::open(host)?;
+    if stops_on_signal {
+        admin.stop_on_signal()?;
+    }
     let dir = admin.host().dir().to_path_buf();
     let store = ServiceStore::open(state_dir(&dir, GROUP))?.with_max_key_bytes(max_key_bytes);
     let shared = store.shared.clone();
@@ -275,7 +285,7 @@ fn run<S: Service>(
     });
     while replica.handle().group_id().is_none() {
         if replica.handle().status().is_none() {
-            return Ok(replica.wait_until_stopped()?);
+            return Ok(replica.stop()?);
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -291,7 +301,8 @@ fn run<S: Service>(
     };
     thread::Builder::new().name("serve".into()).spawn(serve_and_stop)?;
     replica.wait_until_stopped()?;
-    std::mem::replace(&mut *served.lock(), Ok(()))
+    std::mem::replace(&mut *served.lock(), Ok(()))?;
+    Ok(replica.stop()?)
 }
 
 impl Options {
@@ -320,9 +331,10 @@ impl Options {
         if S::Kind::IS_DURABLE {
             config.snapshot_bytes = DURABLE_SNAPSHOT_BYTES;
         }
-        let mut settings = Settings { config, max_key_bytes: DEFAULT_MAX_KEY_BYTES };
+        let mut settings =
+            Settings { config, max_key_bytes: DEFAULT_MAX_KEY_BYTES, stops_on_signal: true };
         configure(&mut settings);
-        let Settings { mut config, max_key_bytes } = settings;
+        let Settings { mut config, max_key_bytes, stops_on_signal } = settings;
         if !self.seeds.is_empty() {
             config.seeds.clone_from(&self.seeds);
         }
@@ -333,7 +345,11 @@ impl Options {
             config = config.replacing();
         }
         config.leader_priority = self.leader_priority.unwrap_or(config.leader_priority);
-        Settings { config, max_key_bytes: self.max_key_bytes.unwrap_or(max_key_bytes) }
+        Settings {
+            config,
+            max_key_bytes: self.max_key_bytes.unwrap_or(max_key_bytes),
+            stops_on_signal,
+        }
     }
 }
 

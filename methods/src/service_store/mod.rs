@@ -187,11 +187,7 @@ impl<S: Service> ServiceStore<S> {
 
     pub(crate) fn execute(&mut self, command: Command, term: Term) -> StoreResult<Outcome> {
         check_not_failed(&self.shared)?;
-        let inner = self.inner.get_mut();
-        if let Some(reason) = self.shared.testimony.lock().objection(&inner.own.header, S::TIMERS) {
-            return Err(outdated(reason));
-        }
-        inner.apply(command.action().map_err(outdated)?, term)
+        self.inner.get_mut().apply(command.action().map_err(outdated)?, term)
     }
 
     fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
@@ -232,7 +228,9 @@ impl<S: Service> Store for ServiceStore<S> {
     }
 
     fn committed(&self) -> StoreResult<Option<Position>> {
-        Ok(self.inner.lock().position)
+        let inner = self.inner.lock();
+        inner.own.header.check_timers::<S>()?;
+        Ok(inner.position)
     }
 
     fn files(&self) -> Vec<PathBuf> {
@@ -253,13 +251,15 @@ impl<S: Service> Store for ServiceStore<S> {
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        self.inner.get_mut().restore(from)
+        let own = Own::read(from)?;
+        own.header.check_timers::<S>()?;
+        self.inner.get_mut().restore(own, from)
     }
 
     fn restore_backup(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut from = Checksummed { from, hasher: crc32fast::Hasher::new() };
         let inner = self.inner.get_mut();
-        inner.restore(&mut from)?;
+        inner.restore(Own::read(&mut from)?, &mut from)?;
         inner.own.header = inner.own.header.restored(from.hasher.finalize());
         Ok(())
     }
@@ -298,8 +298,7 @@ impl<S: Service> Inner<S> {
         Ok(inner)
     }
 
-    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        let own = Own::read(from)?;
+    fn restore(&mut self, own: Own, from: &mut dyn Read) -> StoreResult<()> {
         own.header.check_usable::<S>()?;
         let mut load = |dir: &Path| S::Kind::load(dir, from, S::UNCHECKED_FIELDS);
         match &mut self.state_dir {
@@ -358,7 +357,6 @@ impl<S: Service> Inner<S> {
     fn apply(&mut self, action: Action<'_>, term: Term) -> StoreResult<Outcome> {
         let header = &mut self.own.header;
         header.term = term;
-        header.commands = header.commands.saturating_add(1);
         if let Action::Stamp(stamp) = action {
             let stamp = stamp.filter(|stamp| stamp.era == header.era);
             header.stamped_in = stamp.map(|_| term);
@@ -387,7 +385,7 @@ impl<S: Service> Inner<S> {
     ) -> StoreResult<Outcome> {
         let Some(program) = self.own.header.running() else { return Ok(Outcome::TooEarly) };
         if let Some(key) = &key
-            && let Some(outcome) = self.deduplicate(method, key)?
+            && let Some(outcome) = self.deduplicate(key)?
         {
             return Ok(outcome);
         }
@@ -401,17 +399,15 @@ impl<S: Service> Inner<S> {
                 Some(Err(error)) => Ending::Unreadable(error.to_string()),
                 None => Ending::Panicked,
             };
-            self.own.keys.remember(method, &key, ending, self.own.header.monotonic_time());
+            self.own.keys.remember(&key, ending, self.own.header.monotonic_time());
         }
         Ok(reply.map_or(Outcome::Failed(CallError::Panicked), Outcome::Returned))
     }
 
     /// Returns `None` if a call with this key should run.
-    fn deduplicate(&self, method: &str, key: &Key<'_>) -> StoreResult<Option<Outcome>> {
+    fn deduplicate(&self, key: &Key<'_>) -> StoreResult<Option<Outcome>> {
         let table = S::Kind::key_table(&self.state);
-        let Some(first) =
-            self.own.keys.get(method, key, table, self.own.header.monotonic_time())?
-        else {
+        let Some(first) = self.own.keys.get(key, table, self.own.header.monotonic_time())? else {
             return Ok(key.must_be_known.then_some(Outcome::NoRoomForKey));
         };
         Ok(Some(match first.ending {
@@ -503,6 +499,7 @@ impl<S: Service> Inner<S> {
 
     fn enable(&mut self, program: Program) -> StoreResult<()> {
         check_version::<S>(program.version, program.checksum)?;
+        program.check_timers::<S>()?;
         if program.version > self.own.header.version {
             log::info!("migrating to version {}, while all writes wait", program.version);
             self.migrate_to(program.version).map_err(|error| {

@@ -285,15 +285,6 @@ fn backups_differ_even_if_they_have_the_same_data() {
 }
 
 #[test]
-fn a_firing_shows_in_the_digest_even_if_the_data_is_the_same() {
-    let [mut fired, mut other] = [(); 2].map(|()| Log::<Diary>::new());
-    fired.call("set_alarm", 0).unwrap();
-    other.call("write", String::from("ring")).unwrap();
-    assert_eq!(fired.state().lines, other.state().lines);
-    assert_ne!(fired.digest(), other.digest());
-}
-
-#[test]
 fn the_time_until_the_next_checkpoint_only_begins_with_the_first_write_after_one() {
     let mut log = Log::<Fragile>::new();
     log.store.inner.get_mut().unsaved_since = Some(Instant::now() - 2 * CHECKPOINT_DELAY);
@@ -349,6 +340,7 @@ fn a_read_sees_the_context_of_the_cluster_and_a_plain_value_the_latest_version()
 struct Clocks {
     mode: String,
     backlog: u64,
+    calls: u64,
     rings: u64,
 }
 
@@ -369,6 +361,7 @@ impl Clocks {
 
     #[call_at(first_due)]
     fn first(&mut self) -> Result<(), String> {
+        self.calls += 1;
         match &*self.mode {
             "fails" => return Err("fails".into()),
             "panics" => panic!("panics"),
@@ -393,15 +386,19 @@ fn a_failing_timer_backs_off_and_holds_up_no_other() {
     for mode in ["no time", "time panics", "fails", "panics"] {
         let mut log = Log::<Clocks>::new();
         log.call("set_mode", String::from(mode)).unwrap();
+        let retry_at =
+            |log: &mut Log<Clocks>| log.header().timer_failures["first"].retry_at / SECOND;
+        let mut attempts = vec![retry_at(&mut log)];
         for second in 1001..=1030 {
             // A node that has just loaded a snapshot must keep to the same times.
             let snapshot = log.snapshot();
             log.store.restore(&mut &snapshot[..]).unwrap();
             log.stamp(second, 0);
             assert_eq!(log.store.inner.get_mut().next_timer, Some((second + 1) * SECOND));
+            attempts.push(retry_at(&mut log));
         }
-        // The attempts come after 0, 1, 2, 4, 8, 16 and 26 s.
-        assert_eq!(log.header().firings_of("first"), 7, "{mode}");
+        attempts.dedup();
+        assert_eq!(attempts, [1001, 1002, 1004, 1008, 1016, 1026, 1036], "{mode}");
         assert_eq!(log.state().rings, 30);
         assert!(log.header().timer_failures["first"].error.contains(mode));
     }
@@ -413,7 +410,7 @@ fn a_timer_that_stays_due_without_an_error_only_backs_off_after_a_minute() {
     log.call("set_mode", String::from("still due")).unwrap();
     for (second, calls) in [(1000, 200), (1059, 300), (1060, 400), (1069, 400), (1070, 500)] {
         log.stamp(second, 0);
-        assert_eq!(log.header().firings_of("first"), calls);
+        assert_eq!(log.state().calls, calls);
     }
     assert_eq!(log.state().rings, 70);
 }

@@ -260,8 +260,7 @@ fn a_method_that_stops_its_node_at_each_start_is_named() {
     let cluster = Cluster::new(1);
     cluster.start::<Log>(0).client().fail_in_write().wait().unwrap_err();
     let host = Host::open(cluster.path(0), "test", &cluster.config.seeds[0]).unwrap();
-    let mut config = cluster.config.clone();
-    config.release = Some(std::any::type_name::<Log>().into());
+    let config = cluster.config.clone();
     let store = ServiceStore::<Log>::open(host.dir().join("state/main")).unwrap();
     host.start("main", config, store).and_then(|it| it.wait_until_stopped()).unwrap_err();
     let found = backup::inspect(cluster.path(0), "main").unwrap().unwrap();

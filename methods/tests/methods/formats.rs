@@ -35,6 +35,8 @@ fn write(dir: &Path) {
     let node = start_for_fixtures(&dir.join("data"), None);
     add_once(&node, "old");
     node.handle().write_backup(dir.join("backup")).unwrap();
+    // A clean stop would take a snapshot, and then nobody would have to read the log.
+    std::mem::forget(node);
 }
 
 #[test]

@@ -58,13 +58,22 @@ fn a_key_brings_the_first_result_until_its_time_is_over() {
 }
 
 #[test]
-fn a_panic_uses_up_the_key_but_only_for_its_method() {
+fn a_panic_uses_up_the_key() {
     let cluster = Cluster::new(1);
     let log = cluster.start::<Log>(0).client().with_key("key", HOUR);
     for _ in 0..2 {
         assert_eq!(log.add_and_panic("line").wait(), Err(CallError::Panicked));
     }
-    assert_eq!(log.add("line").wait(), Ok(2));
+}
+
+#[test]
+fn a_retry_with_another_method_does_not_run() {
+    let cluster = Cluster::new(1);
+    let node = cluster.start::<Log>(0);
+    let log = node.client().with_key("key", HOUR);
+    assert_eq!(log.add("line").wait(), Ok(1));
+    assert_eq!(log.add_and_panic("line").wait(), Err(CallError::KeyInUse));
+    assert_eq!(node.client().add("line").wait(), Ok(2));
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -90,12 +99,14 @@ struct Limit {
 #[test]
 fn a_key_with_other_arguments_is_refused_but_the_order_of_a_map_does_not_matter() {
     let cluster = Cluster::new(1);
-    let orders = cluster.start::<Orders>(0).client().with_key("key", HOUR);
+    let node = cluster.start::<Orders>(0);
+    let orders = node.client().with_key("key", HOUR);
     let prices = || (0..50).zip(0..).collect::<HashMap<u8, u8>>();
     for _ in 0..2 {
         assert_eq!(orders.place(prices(), vec![1, 2]).wait(), Ok(1));
     }
     assert_eq!(orders.place(prices(), vec![2, 1]).wait(), Err(CallError::KeyInUse));
+    let orders = node.client().with_key("another key", HOUR);
     assert_eq!(orders.limit(Limit { amount: None }).wait(), Ok(()));
     assert_eq!(orders.limit(Limit { amount: Some(0) }).wait(), Err(CallError::KeyInUse));
 }

@@ -2,6 +2,7 @@
 
 use crate::support::{Cluster, wait_for, wait_for_warning};
 use crate::with_redb::Notes;
+use little_raft_cluster::health::Phase;
 use little_raft_methods::check::check;
 use little_raft_methods::{Consistency, ServiceStore, yield_to_writes};
 use little_raft_methods::{Durable, OrStop, Records, StoreResult, WriteSnapshot, cli, replicated};
@@ -78,12 +79,13 @@ fn only_the_owner_can_enter_the_directory_of_a_state() {
 }
 
 #[test]
-fn a_node_whose_data_differs_from_that_of_a_quorum_stops() {
+fn a_node_whose_data_differs_from_that_of_a_quorum_diverges() {
     let cluster = Cluster::new(3);
     let nodes = cluster.start_all::<Differs, 3>();
     nodes[0].client().add().wait().unwrap();
-    let stopped = wait_for("a stop", || nodes.iter().find(|it| it.handle().status().is_none()));
-    assert!(stopped.wait_until_stopped().unwrap_err().to_string().contains("differs"));
+    wait_for("a divergence", || {
+        nodes.iter().find(|it| it.handle().health().phase == Phase::Diverged)
+    });
 }
 
 #[test]

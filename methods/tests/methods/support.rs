@@ -47,10 +47,7 @@ impl Cluster {
         let host = Host::open(self.path(id), "test", &self.config.seeds[id]).unwrap();
         let store = adjust(ServiceStore::open(host.dir().join("state/main")).unwrap());
         let start = |config, store| host.start("main", config, store);
-        let mut config = self.config.clone();
-        // All releases of a test are in the same executable.
-        config.release.get_or_insert(std::any::type_name::<S>().into());
-        Replicated::start_with(config, store, start).unwrap()
+        Replicated::start_with(self.config.clone(), store, start).unwrap()
     }
 
     /// Starts one more node, which asks to become a voter.

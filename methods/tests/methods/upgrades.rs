@@ -38,15 +38,14 @@ fn a_rule_changes_for_all_nodes_at_once_and_then_the_old_release_is_outdated() {
 }
 
 #[test]
-fn a_node_whose_rule_was_changed_by_mistake_stops() {
-    let mut cluster = Cluster::new(3);
-    cluster.config.release = Some("fixed".into());
+fn a_node_whose_rule_was_changed_by_mistake_diverges() {
+    let cluster = Cluster::new(3);
     let wrong = cluster.start::<three_by_mistake::Seats>(0);
     let others = [1, 2].map(|id| cluster.start::<two::Seats>(id));
     for _ in 0..3 {
         others[0].client().hold("ann").wait().unwrap();
     }
-    assert!(wrong.wait_until_stopped().is_err());
+    wait_for_phase(&wrong, Phase::Diverged);
     assert_eq!(others[1].client().held("ann").wait(), Ok(2));
 }
 
@@ -58,30 +57,13 @@ fn hold_three_times(cluster: &Cluster, node: &Replicated<two::Seats>) {
 }
 
 #[test]
-fn a_release_that_replays_old_calls_under_a_new_rule_is_rejected_at_its_first_node() {
-    let cluster = Cluster::new(3);
-    let [first, second, _third] = cluster.start_all::<two::Seats, 3>();
-    hold_three_times(&cluster, &first);
-    drop(first);
-    let bad = cluster.start::<three_by_mistake::Seats>(0);
-    let seen = bad.client().held("ann").wait();
-    assert!(matches!(seen, Err(CallError::Replica(Error::ReleaseRejected { .. }))), "{seen:?}");
-    for node in [cluster.upgrade(bad), second] {
-        assert_eq!(node.client().held("ann").wait(), Ok(2));
-    }
-}
-
-#[test]
-fn a_rejected_release_is_only_enabled_once_the_operator_accepts_it() {
+fn a_new_rule_does_not_change_the_calls_from_before_a_clean_stop() {
     let cluster = Cluster::new(1);
     let old = cluster.start::<two::Seats>(0);
     hold_three_times(&cluster, &old);
-    drop(old);
-    let new = cluster.start::<only_three::Seats>(0);
-    wait_for_phase(&new, Phase::Rejected);
-    assert_eq!(new.version(), 1);
-    new.handle().accept_release().wait().unwrap();
+    let new: Replicated<only_three::Seats> = cluster.upgrade(old);
     wait_until_enabled(&new);
+    assert_eq!(new.client().held("ann").wait(), Ok(2));
 }
 
 #[test]
@@ -108,8 +90,8 @@ fn the_release_after_next_can_delete_an_old_rule() {
 }
 
 #[test]
-fn the_command_line_can_check_and_accept_a_release() {
-    for command in ["check", "accept-release"] {
+fn the_command_line_has_the_commands_for_a_divergence() {
+    for command in ["check", "replace-data", "keep-state"] {
         let code = cli::main::<two::Seats>(["seats", command, "--help"], |_| Ok(()));
         assert_eq!(code, std::process::ExitCode::SUCCESS);
     }

@@ -145,9 +145,9 @@ fn recover<S: Release>(
     dirs: &[String], group: GroupID, recovery: Recovery,
 ) -> io::Result<(Summary, LogId)> {
     let recovered = S::recover(dirs, group, recovery, true)?;
-    let is_from_trial =
+    let is_diverged =
         recovered.state.is_rotten() && scenario().situation == Some(Situation::BadRelease);
-    check!(!is_from_trial, FOLLOWS_LOG, "we recover what a rejected release has computed");
+    check!(!is_diverged, FOLLOWS_LOG, "we recover a state that is known to have diverged");
     Ok((recovered.state.summary(), recovered.last))
 }
 
@@ -206,7 +206,7 @@ impl Audit {
         let recovery = Recovery::accepting_loss();
         let recovered = match S::recover(&[DATA.into()], self.group, recovery, self.is_new) {
             Err(it) if it.kind() == ErrorKind::NotFound && self.floors.shown == 0 => return Ok(()),
-            // It refuses a replica that was outvoted.
+            // It refuses a replica that has diverged.
             Err(it) if it.kind() == ErrorKind::InvalidInput && self.dir.is_rotten => return Ok(()),
             // Only a peer has the data of a store that we have deleted.
             Err(_) if logs::with(self.group, |logs| logs.has_lost_a_store) => return Ok(()),

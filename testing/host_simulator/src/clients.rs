@@ -1,13 +1,14 @@
 //! The threads that call a replica, and check what they are told.
 
 use crate::history::{self, CommandID, HEALTHY, History, Summary};
-use crate::ledger::{ALWAYS_PANICS_ON, Item, PLANNED_PANICS, Release, dawdle};
+use crate::ledger::{Item, Release, dawdle};
 use crate::members::{self, Change};
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
+use crate::rules::{DIVERGENCE, demand};
 use crate::scenario::{GroupID, Kind, Situation, is_quiet, is_stormy, scenario};
-use crate::{logs, rules};
+use crate::{logs, replicas, rules};
 use little_raft::{Index, ReplicaID};
 use little_raft_cluster::health::{Health, Phase};
 use little_raft_cluster::{Error, Handle, Pending};
@@ -58,7 +59,11 @@ pub(crate) trait AnyClient {
 
     fn read_locally(&self);
     fn is_rotten(&self) -> bool;
-    fn accept_release(&self) -> bool;
+    fn replace_data(&self) -> bool;
+    fn keep_state(&self) -> bool;
+
+    /// Whether a backup succeeds.
+    fn write_backup(&self) -> bool;
 
     fn take_snapshot(&self);
 
@@ -100,9 +105,13 @@ impl Stopwatch {
     }
 
     fn check(&self) {
+        self.check_against(scenario().config.call_timeout);
+    }
+
+    fn check_against(&self, timeout: Duration) {
         let delays = scheduler::with_process(scheduler::process(), |it| it.delays) - self.delays;
         let taken = (now() - self.began_at).saturating_sub(delays);
-        let is_in_time = taken <= scenario().config.call_timeout + TIMEOUT_SLACK;
+        let is_in_time = taken <= timeout + TIMEOUT_SLACK;
         check!(is_in_time, "calls end in time", "a call has taken {taken:?}");
     }
 }
@@ -141,7 +150,7 @@ impl<S: Release> Client<S> {
                 73..78 => self.read_at_bookmark(),
                 78..93 => _ = self.read_stale(self.handle.health().applied),
                 93..96 => self.snapshot(),
-                96..99 => self.back_up(),
+                96..99 => _ = self.back_up(),
                 _ => self.flood(),
             }
             // Once the faults are over, we only need enough load to show that it does no harm.
@@ -256,14 +265,13 @@ impl<S: Release> Client<S> {
             Err(Error::Outdated(_)) => "errors: outdated",
             Err(_) => "errors: other",
         });
-        if let Err(Error::Outdated(reason)) = &result
-            && ALWAYS_PANICS_ON.get().is_none()
+        if let Err(Error::Diverged { index }) = &result
+            && scenario().machines().contains(&scheduler::machine())
         {
-            // A release that panics on its trial keeps running for its vote, so we have to restart it.
-            if reason.to_string().contains("panics") && scheduler::counted(PLANNED_PANICS) > 0 {
-                crate::os::kill(scheduler::process());
-                return None;
-            }
+            let is_rotten = replicas::dir(self.group, scheduler::machine()).is_rotten;
+            demand!(is_rotten, DIVERGENCE, "it says that it differs at {index}");
+        }
+        if let Err(Error::Outdated(reason)) = &result {
             let has_cause = !self.is_new && history::with(self.group, |it| it.has_bonuses());
             check!(has_cause, HEALTHY, "the replica is outdated: {reason}");
         }
@@ -317,24 +325,33 @@ impl<S: Release> Client<S> {
             && history::floors(self.group).erasures == self.erasures
         {
             rules::with(self.group, |evidence| evidence.check_snapshot_call(shown));
-            history::with(self.group, |history| {
-                let floors = history.own_floors();
-                floors.in_snapshot = floors.in_snapshot.max(shown);
-            });
+            self.expect_in_snapshot(shown);
         }
     }
 
-    fn back_up(&self) {
+    /// No start may have to apply the first `commands` again.
+    fn expect_in_snapshot(&self, commands: usize) {
+        history::with(self.group, |history| {
+            let floors = history.own_floors();
+            if floors.erasures == self.erasures {
+                floors.in_snapshot = floors.in_snapshot.max(commands);
+            }
+        });
+    }
+
+    fn back_up(&self) -> bool {
         // Two backups to one path must not overlap.
         if self.is_backing_up.replace(true) {
-            return;
+            return false;
         }
         let floor = history::with(self.group, |history| history.applied);
-        if self.handle.write_backup(backup_path(self.group)).is_ok() && is_alive() {
+        let is_written = self.handle.write_backup(backup_path(self.group)).is_ok() && is_alive();
+        if is_written {
             count("backups");
             history::with(self.group, |it| it.own_floors().in_backup = Some(floor));
         }
         self.is_backing_up.set(false);
+        is_written
     }
 
     /// Makes more calls than a small `max_pending_bytes` allows, and waits for none of them.
@@ -422,8 +439,16 @@ impl<S: Release> AnyClient for Client<S> {
         self.handle.read_stale(S::is_rotten) == Ok(true)
     }
 
-    fn accept_release(&self) -> bool {
-        self.handle.accept_release().wait().is_ok()
+    fn replace_data(&self) -> bool {
+        self.handle.replace_data().wait().is_ok()
+    }
+
+    fn keep_state(&self) -> bool {
+        self.handle.keep_state().wait().is_ok()
+    }
+
+    fn write_backup(&self) -> bool {
+        self.back_up()
     }
 
     fn take_snapshot(&self) {
@@ -451,7 +476,17 @@ impl<S: Release> AnyClient for Client<S> {
     }
 
     fn stop(&self) {
+        let shown = history::floors(self.group).shown;
+        let stopwatch = Stopwatch::start();
         // The thread that has started the replica looks at its error.
-        let _ = self.handle.stop();
+        let result = self.handle.stop();
+        if !is_alive() || self.is_retired.get() {
+            return;
+        }
+        stopwatch.check_against(scenario().config.stop_timeout);
+        if result.is_ok_and(|stopped| stopped.has_saved) {
+            count("clean stops");
+            self.expect_in_snapshot(shown);
+        }
     }
 }

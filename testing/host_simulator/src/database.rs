@@ -130,7 +130,6 @@ impl Database {
         let (NewCommand::Add { item, .. } | NewCommand::Reward { item }) = &command;
         let is_retired = !self.is_new && Some(item.id) < RETIRED_BEFORE.get();
         if is_retired && scenario().machines().contains(&machine()) {
-            count("retired commands");
             return Err(outdated("it is retired"));
         }
         self.fail_if_doomed()?;

@@ -10,13 +10,12 @@ use crate::os::disk::{self, Call};
 use crate::os::network;
 use crate::os::scheduler::{self, MachineID, Time, check, count, now};
 use crate::scenario::{DATA, scenario};
-use crate::service::{expect, expect_repair, expect_service};
+use crate::service::{expect, expect_service};
 use crate::situations::time_of_write;
 use crate::situations::{SPARE, add_spare, any_follower, keep_writing, leader_of};
 use crate::situations::{make_leader_of_all, millis, seconds, throttle_links_to_spare, time_of};
-use crate::stories::{expect_fenced, rot, switch_off, switch_on};
+use crate::stories::{expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on};
 use crate::{audit, logs, os, program, replicas, rules};
-use little_raft_cluster::error::FenceReason;
 use little_raft_testkit::engine::faults::{trap, trap_anywhere};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -95,30 +94,35 @@ pub(crate) fn dispute() {
     switch_on(3);
     keep_writing(2, seconds(20));
     expect(MISTAKES, || {
-        let is_unnoticed =
-            scheduler::counted(rules::DISPUTE) + scheduler::counted(rules::FENCE) == 0;
+        let is_unnoticed = scheduler::counted(rules::DISPUTE) == 0 && !has_diverged(1);
         Vec::from_iter(is_unnoticed.then(|| "nobody sees that m1 differs".into()))
     });
     // Whatever the dispute is about, the laggard must be able to catch up.
     wait_until_caught_up(3);
     if !is_witness_right || replicas::dir(0, 3).is_rotten {
-        let is_fenced = scheduler::counted(rules::FENCE) > 0;
-        return check!(!is_fenced, rules::FENCE, "only a copy agrees with m1, but one is outvoted");
+        let is_outvoted = (1..=3).any(has_diverged);
+        return check!(
+            !is_outvoted,
+            rules::DIVERGENCE,
+            "only a copy agrees with m1, but one is outvoted"
+        );
     }
     // It has caught up from old entries, and so decides the dispute.
-    expect_fenced(&[1].into(), FenceReason::Diverged);
-    expect_repair();
+    expect_diverged(1);
+    replace_data(1);
 }
 
 /// The leader diverges, and a new member needs its snapshot before any routine check.
 pub(crate) fn diverged_leader() {
     make_leader_of_all(1);
-    // It may have passed an earlier round.
-    scheduler::sleep(seconds(dice::one_of([0, 6])));
+    // The round that follows the start comes first, and perhaps a routine one.
+    scheduler::sleep(seconds(dice::one_of([3, 6])));
+
     rot(1);
     compact(&[1]);
     add_spare(0);
-    expect_fenced(&[1].into(), FenceReason::Diverged);
+    expect_diverged(1);
+    wait_until_caught_up(SPARE);
 }
 
 /// Machine 2 goes down before it can contradict the leader, and returns after the laggard.
@@ -301,7 +305,8 @@ pub(crate) fn diverged_follower() {
     if chance(0.3) {
         make_leader_of_all(dice::any((1..=3).filter(|it| *it != victim)).expect("two are left"));
     }
-    expect_fenced(&[victim].into(), FenceReason::Diverged);
+    expect_diverged(victim);
+    replace_data(victim);
 }
 
 /// The leader stays in office, so no election can hide that a catch-up is stuck.

@@ -34,7 +34,7 @@ thread_local! {
 /// What it panics with.
 pub(crate) struct PlannedPanic;
 
-pub(crate) const PLANNED_PANICS: &str = "planned panics";
+const PLANNED_PANICS: &str = "planned panics";
 
 /// What a program replicates. `is_new` says which release it is, unless its type does.
 pub(crate) trait Release: little_raft_cluster::Store<Outcome = Summary> + Sized {

@@ -21,9 +21,9 @@
 //! | reads are linearizable | a read sees every command that was applied anywhere before it began |
 //! | local reads never go back | not after a restart either, nor behind an index that a client brings along |
 //! | the status is true | neither it nor a subscription is ahead of the state |
-//! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
+//! | done means done | a change that succeeds has been committed, a snapshot or a backup is durable, and so is the state after a clean stop |
 //! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
-//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; initial members that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded or outvoted is fenced; a deleted group frees its name; old machines yield to a restored group, whose terms are greater; a replaced volume returns |
+//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; initial members that differ wait; a wiped or moved replica has a new ID, and one that is rolled back or superseded is fenced; one that is outvoted refuses calls; a deleted group frees its name; old machines yield to a restored group, whose terms are greater; a replaced volume returns |
 //! | healthy replicas run | a replica only stops, is fenced, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
 //! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |

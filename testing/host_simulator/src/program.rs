@@ -10,7 +10,7 @@ use crate::os::network::name_of;
 use crate::os::scheduler::trace;
 use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, machine, now};
 use crate::rules::{FENCE, demand};
-use crate::scenario::{DATA, GroupID, Kind, STRANGER, Situation, group_name, is_stormy, scenario};
+use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use crate::{logs, replicas};
 use little_raft::ReplicaID;
 use little_raft_cluster::config::{Bootstrap, Consent, Joining};
@@ -123,6 +123,11 @@ fn keep_running<S: Release>(host: Rc<Host>, group: GroupID, is_new: bool, is_mis
     while is_alive() && !with(machine(), |machine| machine.is_shutting_down) {
         let earlier_errors = scheduler::errors();
         if let Err(error) = run_replica::<S>(&host, group, is_new, is_mistyped) {
+            // A stop has given up on a disk or a store that hangs, so the process has to end.
+            if error.kind() == ErrorKind::TimedOut {
+                count("stops that have timed out");
+                return os::kill(scheduler::process());
+            }
             let has_lost_its_disk =
                 scheduler::with_process(scheduler::process(), |process| process.has_lost_its_disk);
             check_excused(&error, if has_lost_its_disk { 0 } else { earlier_errors });
@@ -189,9 +194,7 @@ fn run_replica<S: Release>(
         with(id, |machine| machine.has_erased |= is_alive());
         return Ok(());
     }
-    let (mut config, ledger) = configure(group, is_mistyped);
-    // Both releases of our store have the same type, so the library cannot tell them apart.
-    config.release = (!is_new && scenario.kind != Kind::State).then(|| "old".into());
+    let (config, ledger) = configure(group, is_mistyped);
     let former_ids = replicas::dir(group, id).former_ids;
     let handle = host.start(&group_name(group), config, S::open(ledger, is_new)?)?;
     replicas::with(group, |replicas| replicas.register(handle.id(), former_ids));
@@ -250,7 +253,6 @@ fn on_fenced(host: &Host, group: GroupID, id: ReplicaID, reason: FenceReason) ->
     let has_reason = logs::with(group, |logs| match reason {
         FenceReason::Removed => ids.any(|id| logs.was_removed(*id)),
         FenceReason::RolledBack => dir.is_rolled_back,
-        FenceReason::Diverged => dir.is_rotten,
         _ => false,
     });
     demand!(has_reason, FENCE, "replica {id} is fenced as {reason:?}");

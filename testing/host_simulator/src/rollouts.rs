@@ -1,4 +1,4 @@
-//! The situations in which some machines run a release on trial. Each run begins with the new
+//! The situations in which some machines get another release. Each run begins with the new
 //! release, so here it is the old one that is rolled out.
 
 use crate::database::RETIRED_BEFORE;
@@ -7,13 +7,13 @@ use crate::laggards::{compact, lose_packets_now_and_then, wait_until_caught_up};
 use crate::ledger::{ALWAYS_PANICS_ON, ROTS_ON};
 use crate::os::dice::{self, chance};
 use crate::os::disk::Call;
-use crate::os::scheduler::{self, MachineID, check};
-use crate::service::{expect, expect_service};
+use crate::os::scheduler::{self, MachineID, check, count};
+use crate::scenario::{Kind, scenario};
+use crate::service::expect_service;
 use crate::situations::time_of_write;
 use crate::situations::{keep_writing, make_leader_of_all, millis, seconds, time_of};
-use crate::stories::{rot, switch_off, switch_on};
+use crate::stories::{expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on};
 use crate::{audit, logs, os, program, replicas, rules};
-use little_raft_cluster::health::Phase;
 use little_raft_testkit::engine::faults::trap;
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ fn crash_now_and_then(machine: MachineID) {
     }
 }
 
-pub(crate) fn laggard_on_trial() {
+pub(crate) fn laggard_in_rollout() {
     make_leader_of_all(1);
     switch_off(3);
     compact(&[1, 2]);
@@ -44,7 +44,8 @@ pub(crate) fn laggard_on_trial() {
     change_release(3);
     time_of_write(1);
     crash_now_and_then(3);
-    time_of_write(1);
+    time_of(3, 0, |client| client.write_backup());
+    compact(&[1, 3]);
     change_release(2);
     crash_now_and_then(3);
     expect_service(&BTreeSet::new());
@@ -58,8 +59,8 @@ pub(crate) fn retired_commands() {
     for machine in 1..=3 {
         change_release(machine);
         if machine == 3 {
-            // The next files that machine 1 creates are those of the acceptance and of its snapshot.
-            trap(1, Some(Call::Create), dice::within(6..14), || os::cut_power(1));
+            // By now, machine 1 has to come back without the old commands, wherever it is interrupted.
+            trap(1, Some(Call::Create), dice::within(0..8), || os::cut_power(1));
         }
         crash_now_and_then(machine);
         time_of_write(machine);
@@ -67,7 +68,15 @@ pub(crate) fn retired_commands() {
     expect_service(&BTreeSet::new());
 }
 
-/// Machine 3 keeps the accepted release.
+fn snapshot_of(machine: MachineID) -> usize {
+    logs::with(0, |logs| logs.persisted[&machine].snapshot)
+}
+
+fn is_rotten(machine: MachineID) -> bool {
+    program::ask(machine, 0, |client| client.is_rotten()) != Some(false)
+}
+
+/// Machine 1 gets a release that changes its state, and machine 2 may get that release too.
 pub(crate) fn bad_release() {
     let victims = Vec::from_iter(1..=dice::within(1..=2));
     compact(&dice::sample(1..=3, 0.3));
@@ -75,14 +84,18 @@ pub(crate) fn bad_release() {
     for &victim in &victims {
         change_release(victim);
         wait_until_caught_up(victim);
-        let snapshot = || logs::with(0, |logs| logs.persisted[&victim].snapshot);
-        let before = snapshot();
-        compact(&[victim]);
-        check!(snapshot() == before, FOLLOWS_LOG, "m{victim} takes a snapshot on its trial");
     }
     make_leader_of_all(dice::within(1..=3));
-    differ_on_trial();
-    keep_writing(3, seconds(2));
+    // What the release changes is as good as lost.
+    logs::with(0, |logs| logs.has_lost_a_store = true);
+    let clean_snapshot = snapshot_of(1);
+    rot(1);
+    expect_diverged(1);
+    scheduler::sleep(seconds(1));
+    let last_snapshot = snapshot_of(1);
+    keep_writing(3, seconds(3));
+    program::ask(1, 0, |client| client.take_snapshot());
+    check!(snapshot_of(1) == last_snapshot, FOLLOWS_LOG, "m1 has diverged, but takes a snapshot");
     for machines in [vec![1, 3], vec![3, 2, 1]] {
         audit::begin_recovery_from(machines, 0);
     }
@@ -91,86 +104,61 @@ pub(crate) fn bad_release() {
         crash_now_and_then(victim);
         keep_writing(3, seconds(2));
     }
-    expect_repair_of_first();
-}
-
-fn expect_repair_of_first() {
-    expect_service(&BTreeSet::new());
-    let is_repaired = program::ask(1, 0, |client| client.is_rotten()) == Some(false);
-    check!(
-        is_repaired && scheduler::counted(rules::FENCE) == 0,
-        MISTAKES,
-        "going back has not repaired m1"
-    );
-}
-
-/// Returns once machine 1 is rejected.
-fn differ_on_trial() {
-    // What the trial changes is as good as lost.
-    logs::with(0, |logs| logs.has_lost_a_store = true);
-    rot(1);
-    expect(MISTAKES, || {
-        let phase = program::ask(1, 0, |client| client.health().phase);
-        Vec::from_iter((phase != Some(Phase::Rejected)).then(|| format!("m1 is {phase:?}")))
-    });
-    let is_shown = program::ask(1, 0, |client| client.is_rotten() || client.write_one());
-    check!(is_shown == Some(false), MISTAKES, "m1 is rejected, but answers calls");
-}
-
-pub(crate) fn accepted_difference() {
-    change_release(1);
-    wait_until_caught_up(1);
-    differ_on_trial();
-    rules::with(0, |evidence| evidence.may_spread = true);
-    time_of(1, 0, |client| client.accept_release());
-    for machine in 2..=3 {
-        (1..=3).for_each(|it| _ = time_of_write(it));
-        replicas::with(0, |replicas| replicas.dir(machine).is_rotten = true);
-        change_release(machine);
-        expect(MISTAKES, || {
-            let has_it = program::ask(machine, 0, |client| client.is_rotten()) == Some(true);
-            Vec::from_iter((!has_it).then(|| format!("m{machine} lacks the accepted state")))
-        });
+    if scenario().kind == Kind::DurableStore || last_snapshot != clean_snapshot {
+        scheduler::sleep(seconds(7));
+        if has_diverged(1) {
+            replace_data(1);
+        }
     }
     expect_service(&BTreeSet::new());
-    check!(scheduler::counted(rules::FENCE) == 0, MISTAKES, "a replica was fenced");
+    check!(!is_rotten(1), MISTAKES, "going back has not repaired m1");
 }
 
-/// Only machine 1 has a command left to apply, so only its state changes.
+/// The operator then either goes back, or keeps the state of machine 1.
 pub(crate) fn bad_release_everywhere() {
-    make_leader_of_all(3);
-    switch_off(1);
-    time_of_write(3);
-    wait_until_caught_up(2);
-    logs::with(0, |logs| logs.has_lost_a_store = true);
-    replicas::with(0, |replicas| replicas.dir(1).is_rotten = true);
-    [2, 3].into_iter().for_each(change_release);
-    ROTS_ON.set(Some(1));
-    change_release(1);
-    scheduler::sleep(seconds(5));
-    for machine in 1..=3 {
-        let health = program::ask(machine, 0, |client| client.health());
-        check!(
-            health.is_some_and(|it| !it.is_release_accepted),
-            MISTAKES,
-            "m{machine} accepts a bad release"
-        );
-    }
-    for machine in dice::one_of([[1, 2, 3], [2, 1, 3], [3, 2, 1]]) {
+    time_of_write(1);
+    scheduler::sleep(seconds(12));
+    (1..=3).for_each(switch_off);
+    rules::with(0, |evidence| evidence.may_spread = true);
+    for machine in [3, 2, 1] {
+        replicas::with(0, |replicas| replicas.dir(machine).is_rotten = true);
+        ROTS_ON.set(Some(machine));
         change_release(machine);
-        scheduler::sleep(dice::up_to(seconds(4)));
+        expect_diverged(machine);
+        switch_off(machine);
     }
-    expect_repair_of_first();
+    if chance(0.5) {
+        (1..=3).for_each(change_release);
+        expect_service(&BTreeSet::new());
+        return check!(!(1..=3).any(is_rotten), MISTAKES, "going back has not repaired all");
+    }
+    for machine in 1..=3 {
+        ROTS_ON.set(Some(machine));
+        switch_on(machine);
+        expect_diverged(machine);
+        if machine == 1 {
+            count("states that were kept");
+            time_of(1, 0, |client| client.keep_state());
+            scheduler::sleep(seconds(2));
+            crash_now_and_then(1);
+        }
+    }
+    for machine in 2..=3 {
+        replace_data(machine);
+        crash_now_and_then(machine);
+    }
+    expect_service(&BTreeSet::new());
+    check!((1..=3).all(is_rotten), MISTAKES, "not all have the state that was kept");
 }
 
-pub(crate) fn panicking_release() {
+pub(crate) fn panic_after_divergence() {
     make_leader_of_all(3);
-    change_release(1);
+    rot(1);
+    expect_diverged(1);
     ALWAYS_PANICS_ON.set(Some(1));
     switch_off(2);
     keep_writing(3, seconds(3));
-    switch_off(1);
     ALWAYS_PANICS_ON.set(None);
-    change_release(1);
+    replace_data(1);
     expect_service(&[2].into());
 }

@@ -16,8 +16,7 @@ use crate::os::scheduler::{MachineID, ProcessID, Time, check, count, is_alive, m
 use crate::replicas::{self, machine_of};
 use crate::scenario::{GroupID, scenario};
 use little_raft::{Body, Index, LogId, Membership, ReplicaID, Snapshot, Term};
-use little_raft_cluster::check::{CheckResult, Reference, Trust};
-use little_raft_cluster::health::ReleaseID;
+use little_raft_cluster::check::{CheckResult, Finding};
 use little_raft_cluster::{SnapshotData, Transition};
 use little_raft_codec::structure::mix_bytes;
 use little_raft_system::simulator::{Action, Observation, RequestID};
@@ -54,6 +53,7 @@ rules! {
     AGREEMENT: "an agreed digest was reported by a quorum",
     DISPUTE: "a dispute takes two digests that differ",
     FENCE: "a replica is only fenced for what has happened to it",
+    DIVERGENCE: "a replica only counts as diverged if we have made it differ",
     RECOVERY: "recover ends at an entry that was stored",
     QUORUM_RECOVERY: "recover picks a log with all committed entries",
 }
@@ -82,7 +82,6 @@ pub(crate) struct Evidence {
     /// The last entry that each store has applied, rather than skipped.
     applied: BTreeMap<MachineID, Index>,
     reads: BTreeSet<RequestID>,
-    rejected: BTreeSet<ReleaseID>,
     /// For each replica, when the newest of its read requests that were granted reached the leader.
     granted: BTreeMap<ReplicaID, Time>,
     /// The digests that were computed after each index.
@@ -207,9 +206,6 @@ impl Evidence {
             let previous = self.own().snapshot;
             self.own().snapshot = previous.max(snapshot.last());
             if snapshot.last() == update.base && previous.index > 0 {
-                if snapshot.data.is_checkpoint() {
-                    logs::with(self.group, |logs| logs.has_lost_a_store = true);
-                }
                 moments::report(Moment::SnapshotReplacesLog, self.group);
             }
         }
@@ -306,9 +302,7 @@ impl Evidence {
     ) -> bool {
         let state = logs.state_after(snapshot.last()).unwrap_or_default();
         let found = self.snapshots.get(&(snapshot.data.checksum, state.hash));
-        // Only a leader on trial may send one.
-        let may_lack_data = rule == STORED || scenario().has_rollouts();
-        let is_checkpoint = may_lack_data && snapshot.data.is_checkpoint();
+        let is_checkpoint = rule == STORED && snapshot.data.is_checkpoint();
         let is_right = logs.is_committed(snapshot.last()) && (found.is_some() || is_checkpoint);
         demand!(is_right, rule, "{snapshot:?} is not a committed {state:?}");
         found == Some(&true)
@@ -354,17 +348,12 @@ impl Evidence {
     fn check_result(&mut self, logs: &Logs, id: LogId, result: &CheckResult) {
         let reports = &*self.reports.entry(result.round).or_default();
         let differ = reports.iter().any(|(_, one)| reports.iter().any(|(_, other)| one != other));
-        // A release stays rejected after the replica that has differed is gone.
-        let is_newly_rejected = result.rejected.iter().any(|it| !self.rejected.contains(it));
-        self.rejected.extend(&result.rejected);
-        if result.is_disputed || is_newly_rejected {
+        if result.finding == Finding::Disputed {
             demand!(differ, DISPUTE, "nobody has differed in {result:?}");
         }
-        if let Some(Reference { digest, trust: Trust::Confirmed, .. }) = result.reference {
-            let agrees = |id| {
-                machine_of(self.group, id)
-                    .is_some_and(|it| reports.contains(&(it, digest.in_any_order)))
-            };
+        if let Finding::Agreed(digest) = result.finding {
+            let agrees =
+                |id| machine_of(self.group, id).is_some_and(|it| reports.contains(&(it, digest)));
             demand!(
                 logs.is_quorum(result.round, id, agrees),
                 AGREEMENT,

@@ -93,20 +93,18 @@ pub enum Situation {
     UnwitnessedDivergence,
     /// A leader that has diverged is outvoted before a new member gets its snapshot.
     DivergedLeader,
-    /// A follower diverges, and is fenced even if it is new, slow or has just restarted.
+    /// A follower diverges, and notices even if it is new, slow or has just restarted.
     DivergedFollower,
     /// A learner catches up again and again, and something goes wrong each time.
     TroubledCatchUps,
-    /// The quorum needs a voter that only a leader on trial could send a snapshot to.
-    LaggardOnTrial,
-    /// A release on trial changes some states. Neither `recover` nor a rollback keeps that.
+    /// The builds are mixed, and the quorum needs a voter that has to get a snapshot first.
+    LaggardInRollout,
+    /// A release changes a state. Neither `recover` nor a rollback keeps that.
     BadRelease,
-    /// All machines get such a release at once, and do not accept it.
+    /// All machines crash, and come back with such a release. Each notices by itself.
     BadReleaseEverywhere,
-    /// A release on trial panics, and keeps its vote.
-    PanickingRelease,
-    /// The operator accepts such a release, and all replicas end up with its state.
-    AcceptedDifference,
+    /// A replica that has diverged panics, and keeps its vote.
+    PanicAfterDivergence,
     /// A release cannot read the commands in the log, and is rolled out all the same.
     RetiredCommands,
     /// The voters change, and `recover` knows which directories are a quorum now.
@@ -264,12 +262,11 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
         ChangedQuorum,
         LostFiles,
         DeletedStores,
-        LaggardOnTrial,
+        LaggardInRollout,
         BadRelease,
         RetiredCommands,
-        AcceptedDifference,
         BadReleaseEverywhere,
-        PanickingRelease,
+        PanicAfterDivergence,
         FailedCommits,
         RolledBackDisk,
         UnwitnessedDivergence,
@@ -307,6 +304,7 @@ impl Scenario {
         config.catch_up_bytes = one_of([8 << 10, 16 << 10, 64 << 10]);
         config.consistency_check_interval = chance(0.7).then(|| election * one_of([1, 4, 20]));
         config.call_timeout = election * one_of([1, 3, 8, 20]);
+        config.stop_timeout = election * one_of([2, 16]);
         config.max_pending_bytes = one_of([256, 4 << 10, 64 << 20, 64 << 20]);
         let share = one_of([0.1, 0.2, 0.4, 1.0]);
         let faults = sample(Fault::value_variants().iter().copied(), share);
@@ -447,12 +445,14 @@ impl Scenario {
                 self.command_bytes = one_of([0, 300]);
                 self.config.catch_up_bytes = one_of([0, 1 << 20]);
             }
-            Situation::LaggardOnTrial => {
+            Situation::LaggardInRollout => {
                 self.kind = Kind::DurableStore;
                 self.config.catch_up_bytes = 0;
             }
-            Situation::BadRelease | Situation::BadReleaseEverywhere => {
-                self.kind = one_of([self.kind, Kind::DurableStore])
+            Situation::BadReleaseEverywhere => {
+                // A smaller state, or a store on disk, is saved after each check, and replays nothing.
+                self.kind = one_of([Kind::State, Kind::PlainStore]);
+                self.state_bytes = 1_100_000;
             }
             Situation::RetiredCommands => self.kind = Kind::PlainStore,
             Situation::SlowCommits | Situation::FailedCommits | Situation::DeletedStores => {
@@ -477,11 +477,6 @@ impl Scenario {
             Situation::LargeRollingRestart => self.groups = 100,
             _ => {}
         }
-    }
-
-    pub(crate) fn has_rollouts(&self) -> bool {
-        self.faults.contains(&Fault::OtherRelease)
-            || self.situation == Some(Situation::LaggardOnTrial)
     }
 
     pub(crate) fn machines(&self) -> RangeInclusive<MachineID> {

@@ -140,11 +140,6 @@ fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
     if !is_still_trying {
         let is_served = is_served.clone();
         program::call(id, group, "health check", move |client| {
-            // After the faults, all members have the same release, so the rollout has to end. Writing all the
-            // while could keep a slow member too far behind to be compared.
-            if !client.health().is_release_accepted {
-                return client.read_locally();
-            }
             is_served.set(client.is_served() && is_compact(id, group));
         });
     }

@@ -453,6 +453,9 @@ pub(crate) fn slow_commits() {
 }
 
 pub(crate) fn steady_load() {
+    // Snapshots wait for the round that follows a start.
+    scheduler::sleep(seconds(3));
+
     let mut taken = BTreeSet::new();
     for _ in 0..200 {
         time_of_write(1);

@@ -12,9 +12,11 @@ use crate::program::{self, CLUSTER};
 use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{FIRST_CLONE, scenario, set_quiet};
 use crate::service::{expect, expect_repair, expect_service, machines};
+use crate::situations::time_of;
 use crate::{audit, logs, rules};
 use little_raft_cluster::config::Joining;
 use little_raft_cluster::error::{FenceReason, NotMemberReason};
+use little_raft_cluster::health::Phase;
 use little_raft_cluster::{Error, Handle};
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -138,9 +140,34 @@ fn diverge(voters: &BTreeSet<MachineID>) {
         switch_off(victim);
         return expect_service(&[victim].into());
     }
-    expect_fenced(&[victim].into(), FenceReason::Diverged);
-    expect_repair();
+    expect_diverged(victim);
+    replace_data(victim);
     expect_service(&BTreeSet::new());
+}
+
+pub(crate) fn has_diverged(machine: MachineID) -> bool {
+    program::ask(machine, 0, |client| client.health().phase) == Some(Phase::Diverged)
+}
+
+/// Waits until a replica knows that it has diverged. From then on, it must show its state to nobody.
+pub(crate) fn expect_diverged(machine: MachineID) {
+    expect(MISTAKES, || {
+        Vec::from_iter((!has_diverged(machine)).then(|| format!("m{machine} has not diverged")))
+    });
+    let is_shown = program::ask(machine, 0, |client| {
+        client.is_rotten() || client.write_one() || client.read_one() || client.write_backup()
+    });
+    check!(is_shown == Some(false), MISTAKES, "m{machine} has diverged, but answers calls");
+}
+
+/// Gives the operator's command, and waits until the replica serves again.
+pub(crate) fn replace_data(machine: MachineID) {
+    count("replicas whose data was replaced");
+    time_of(machine, 0, |client| client.replace_data());
+    expect(MISTAKES, || {
+        let is_served = program::ask(machine, 0, |client| client.read_one()) == Some(true);
+        Vec::from_iter((!is_served).then(|| format!("m{machine} does not get its data")))
+    });
 }
 
 /// Returns once the state of this machine differs from all others.

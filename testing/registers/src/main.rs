@@ -102,6 +102,7 @@ fn open(dir: &path::Path) -> io::Result<ServiceStore<Registers>> {
 
 fn run(dir: &str, http: &str, address: &str, seeds: &[&str]) -> io::Result<ExitCode> {
     let admin = Admin::open(Host::open(dir, "registers", address)?)?;
+    admin.stop_on_signal()?;
     let mut config = Config::new(seeds).bootstrapping();
     config.call_timeout = TIMEOUT;
     config.snapshot_bytes = LOG_BYTES;

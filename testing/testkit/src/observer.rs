@@ -60,6 +60,11 @@ pub(crate) fn leader() -> Option<MachineID> {
     SEEN.with_borrow(|seen| seen.leader)
 }
 
+/// The last entry that any replica has applied.
+pub(crate) fn last_committed() -> Index {
+    SEEN.with_borrow(|seen| seen.committed)
+}
+
 impl Observer for Checks {
     fn iterate(&self, replica: &mut dyn LoadedReplica, alarm: &AtomicBool) -> io::Result<Time> {
         let earlier_commit = raft_of(replica).commit;

@@ -11,19 +11,13 @@ use crate::plan::{BadRelease, NEW, OLD, ReleaseID, plan};
 use crate::program::{self, ask, name_of_release};
 use crate::{nemesis, observer, story};
 use little_raft_cluster::Config;
-use little_raft_cluster::health::{Health, Phase};
-use std::cell::Cell;
+use little_raft_cluster::health::{Health, LastCheck, Phase};
 use std::time::Duration;
 
 const RECOVERS: &str = "the group recovers";
 /// Far longer than a healthy group takes for anything.
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-thread_local! {
-    /// The release that all machines get if a rollout has to end.
-    static TARGET: Cell<ReleaseID> = const { Cell::new(OLD) };
-}
 
 /// Draws the settings of all replicas.
 pub(crate) fn draw_config() -> Config {
@@ -77,37 +71,8 @@ fn insist(invariant: &'static str, machine: MachineID, attempt: impl Fn() -> Res
     let deadline = calm_since + PATIENCE.max(plan().duration());
     while let Err(reason) = attempt() {
         check!(now() < deadline, invariant, "we have waited in vain for m{machine}: {reason}");
-        if plan().has_upgrade() && now() > calm_since + PATIENCE / 3 {
-            provide_snapshot_for(machine);
-        }
         scheduler::sleep(POLL_INTERVAL);
     }
-}
-
-/// Only a voter with the accepted release's data can make a snapshot. If a member is waiting for one
-/// and there is no such voter, this does what the replicas' warnings advise.
-fn provide_snapshot_for(machine: MachineID) {
-    let health_of = |id| ask(id, |replica| Ok(replica.health()));
-    let source = all_machines().find(|id| {
-        health_of(*id).is_ok_and(|it| it.phase == Phase::Serving && it.is_release_accepted)
-    });
-    let is_waiting =
-        health_of(machine).is_ok_and(|it| matches!(it.phase, Phase::Loading | Phase::Joining));
-    if !is_waiting || source.is_some_and(|id| id <= plan().last_voter()) {
-        return;
-    }
-    let lacks_target = |id: &MachineID| program::with(*id, |it| it.installed != TARGET.get());
-    let remaining = Vec::from_iter(all_machines().filter(lacks_target));
-    if !remaining.is_empty() {
-        count("rollouts that were ended for a snapshot");
-        install(TARGET.get(), &remaining);
-    } else if let Some(learner) = source {
-        count("learners that were promoted for a snapshot");
-        story::add_event(learner, "is made a voter".into());
-        // If this fails, we get here again.
-        _ = ask(learner, move |replica| Ok(replica.add(&name_of(learner), true)));
-    }
-    scheduler::sleep(PATIENCE / 6);
 }
 
 fn wait_until_serving(machine: MachineID) {
@@ -132,10 +97,14 @@ fn add(machine: MachineID) {
     wait_until_serving(machine);
 }
 
-fn maybe_replace(probability: f64) {
+/// The machines without which the others still have a quorum.
+fn any_expendable() -> Option<MachineID> {
     let voters = plan().last_voter();
-    let expendable = all_machines().filter(|machine| voters >= 3 || *machine > voters);
-    let Some(victim) = dice::maybe(dice::any(expendable), probability) else { return };
+    dice::any(all_machines().filter(|machine| voters >= 3 || *machine > voters))
+}
+
+fn maybe_replace(probability: f64) {
+    let Some(victim) = dice::maybe(any_expendable(), probability) else { return };
     count("replaced members");
     story::add_event(victim, "is replaced by an empty machine".into());
     os::cut_power(victim);
@@ -149,16 +118,13 @@ fn shuffled_machines() -> Vec<MachineID> {
     order
 }
 
-fn wait_for_health(
-    invariant: &'static str, machine: MachineID, is_wanted: impl Fn(&Health) -> bool,
-) {
-    insist(invariant, machine, || {
-        let health = ask(machine, |replica| Ok(replica.health()))?;
-        if is_wanted(&health) {
-            Ok(())
-        } else {
-            Err(format!("it is {} {}", health.phase, health.reason))
-        }
+fn health_of(machine: MachineID) -> Result<Health, String> {
+    ask(machine, |replica| Ok(replica.health()))
+}
+
+fn back_up(machine: MachineID) {
+    insist("backups work during a rollout", machine, || {
+        ask(machine, |replica| replica.write_backup().map_err(|error| error.to_string()))
     });
 }
 
@@ -170,21 +136,18 @@ fn upgrade() {
         count("rollbacks");
         roll_out(OLD, canaries);
     }
-    TARGET.set(NEW);
-    if chance(0.2) {
-        count("upgrades of all replicas at once");
-        install(NEW, &order);
-        all_machines().for_each(wait_until_serving);
-    } else {
-        roll_out(NEW, &order);
-    }
-    for machine in all_machines() {
-        wait_for_health("the new release is accepted", machine, |health| {
-            health.is_release_accepted
-        });
+    match dice::within(0..10) {
+        0..2 => {
+            count("upgrades of all replicas at once");
+            install(NEW, &order);
+            all_machines().for_each(wait_until_serving);
+        }
+        2..4 => upgrade_beside_absent_member(&order),
+        4..6 => upgrade_with_a_long_pause(&order),
+        _ => roll_out(NEW, &order),
     }
     count("upgrades");
-    story::add_event(story::ALL, "have accepted the new release".into());
+    story::add_event(story::ALL, "run the new release".into());
     program::IS_UPGRADED.set(true);
     let_clients_work(3);
     if chance(0.5) {
@@ -196,32 +159,108 @@ fn upgrade() {
     }
 }
 
-fn try_bad_release(BadRelease { machines, on_begin }: BadRelease) {
-    const REJECTED: &str = "a bad release is rejected";
+/// One member is down throughout the rollout, and comes back with either release.
+fn upgrade_beside_absent_member(order: &[MachineID]) {
+    let Some(absent) = any_expendable() else { return roll_out(NEW, order) };
+    count("upgrades while a member is down");
+    story::add_event(absent, "is switched off".into());
+    switch_off(absent);
+    for &machine in order.iter().filter(|machine| **machine != absent) {
+        install(NEW, &[machine]);
+        wait_until_serving(machine);
+        back_up(machine);
+        let_clients_work(1);
+    }
+    if chance(0.5) {
+        install(OLD, &[absent]);
+        wait_until_serving(absent);
+    }
+    roll_out(NEW, &[absent]);
+}
+
+/// The releases stay mixed until the faults have ended, and all must work as usual meanwhile.
+fn upgrade_with_a_long_pause(order: &[MachineID]) {
+    count("unfinished rollouts");
+    let (early, late) = order.split_at(dice::within(0..order.len()).max(order.len() / 2));
+    roll_out(NEW, early);
+    maybe_replace(0.5);
+    all_machines().for_each(back_up);
+    scheduler::sleep_until(settings().faults_end);
+    roll_out(NEW, late);
+}
+
+fn try_bad_release(BadRelease { machines, before_check, on_begin }: BadRelease) {
     let order = shuffled_machines();
     let (upgraded, others) = order.split_at(machines);
-    if others.is_empty() {
-        scheduler::sleep_until(settings().faults_end);
-        end_clients(PATIENCE);
-    }
-    // A replica that needs a snapshot cannot be compared, and so could reject nothing.
-    others.iter().copied().for_each(wait_until_serving);
+    before_check();
+    wait_until_all_agree(|_| {});
     on_begin();
     install(NEW, upgraded);
-    for &machine in upgraded {
-        // If it has no command to apply again, even a bad release changes nothing.
-        let is_harmless = |health: &Health| others.is_empty() && health.is_release_accepted;
-        wait_for_health(REJECTED, machine, |it| it.phase == Phase::Rejected || is_harmless(it));
-        if ask(machine, |replica| Ok(replica.health().is_release_accepted)) == Ok(true) {
-            return;
+    let old_voters = others.iter().filter(|machine| **machine <= plan().last_voter());
+    if old_voters.count() > plan().last_voter() / 2 {
+        for &machine in upgraded {
+            insist("a bad release diverges", machine, || match health_of(machine)? {
+                health if health.phase == Phase::Diverged => Ok(()),
+                health => Err(format!("it is {} {}", health.phase, health.reason)),
+            });
         }
+        count("diverged releases");
+    } else {
+        let_clients_work(5);
     }
-    count("rejected releases");
-    others.iter().copied().for_each(wait_until_serving);
     for &machine in upgraded {
         install(OLD, &[machine]);
         let_clients_work(1);
     }
+    wait_until_all_agree(repair);
+}
+
+/// Waits until all members have agreed in a round that begins after this call. `look_after` gets each
+/// machine that has not.
+fn wait_until_all_agree(look_after: fn(MachineID)) {
+    let last_committed = observer::last_committed();
+    let is_recent = |check: &LastCheck| check.index > last_committed && check.agrees;
+    insist("the members agree", story::ALL, || {
+        let mut result = Ok(());
+        for machine in all_machines() {
+            if !last_check_of(machine).is_some_and(|check| is_recent(&check)) {
+                look_after(machine);
+                let _ = ask(machine, |replica| Ok(replica.check_consistency()));
+                result = Err(format!("m{machine} has {:?}", health_of(machine)));
+            }
+        }
+        result.inspect_err(|_| scheduler::sleep(Duration::from_secs(2)))
+    });
+}
+
+/// `None` unless the machine is serving.
+fn last_check_of(machine: MachineID) -> Option<LastCheck> {
+    let health = health_of(machine).ok().filter(|health| health.phase == Phase::Serving)?;
+    health.members.iter().find(|member| member.address == health.address)?.last_check
+}
+
+/// Does what the runbook says about a replica that has diverged, or that is in a dispute.
+fn repair(machine: MachineID) {
+    let phase_of = |id| health_of(id).map(|health| health.phase);
+    let voters = || 1..=plan().last_voter();
+    let is_disputed = last_check_of(machine).is_some_and(|check| check.differs);
+    let has_diverged = phase_of(machine) == Ok(Phase::Diverged);
+    if voters().all(|id| phase_of(id) == Ok(Phase::Diverged)) && voters().contains(&machine) {
+        count("states that were kept");
+        story::add_event(machine, "keeps its state".into());
+        let _ = ask(machine, |replica| Ok(replica.keep_state()));
+    } else if has_diverged
+        || (is_disputed && observer::leader() != Some(machine) && is_leader_disputed())
+    {
+        count("replicas whose data was replaced");
+        story::add_event(machine, "replaces its data".into());
+        let _ = ask(machine, |replica| Ok(replica.replace_data()));
+    }
+}
+
+/// Otherwise a dispute may be over, and its report just old.
+fn is_leader_disputed() -> bool {
+    observer::leader().and_then(last_check_of).is_some_and(|check| check.differs)
 }
 
 fn let_clients_work(seconds: u64) {
@@ -237,12 +276,21 @@ fn roll_out(release: ReleaseID, machines: &[MachineID]) {
     }
 }
 
-/// Stops all of these machines, and then starts them with a release.
-fn install(release: ReleaseID, ids: &[MachineID]) {
-    for &id in ids {
-        machines::with(id, |machine| machine.off_until = NEVER);
+/// Stops a machine cleanly, or kills it, and keeps it off.
+fn switch_off(id: MachineID) {
+    machines::with(id, |machine| machine.off_until = NEVER);
+    if chance(0.3) {
+        count("kills in a rollout");
+        story::add_event(id, "is killed".into());
+        scheduler::processes_on(id).into_iter().for_each(os::kill);
+    } else {
         program::shut_down(id);
     }
+}
+
+/// Stops all of these machines, and then starts them with a release.
+fn install(release: ReleaseID, ids: &[MachineID]) {
+    ids.iter().copied().for_each(switch_off);
     for &id in ids {
         story::add_event(id, format!("is restarted with the {} release", name_of_release(release)));
         program::with(id, |machine| machine.installed = release);

@@ -43,6 +43,8 @@ pub(crate) struct Plan {
 #[derive(Clone, Copy)]
 pub(crate) struct BadRelease {
     pub(crate) machines: usize,
+    /// This runs before the members are compared, and `on_begin` after they have all agreed.
+    pub(crate) before_check: fn(),
     pub(crate) on_begin: fn(),
 }
 
@@ -82,6 +84,10 @@ pub(crate) trait Replica {
     fn read(&self, read: &mut dyn FnMut(&dyn Any)) -> Result<(), Error>;
     fn add(&self, address: &str, as_voter: bool) -> Result<(), Error>;
     fn probe_voters(&self) -> Result<(), Error>;
+    fn check_consistency(&self) -> Result<(), Error>;
+    fn replace_data(&self) -> Result<(), Error>;
+    fn keep_state(&self) -> Result<(), Error>;
+    fn write_backup(&self) -> io::Result<()>;
     fn stop(&self);
     fn wait_until_stopped(&self) -> io::Result<()>;
 }
@@ -188,6 +194,22 @@ impl<R: 'static, S: Store> Replica for Running<R, S> {
 
     fn probe_voters(&self) -> Result<(), Error> {
         self.handle().probe_voters().wait()
+    }
+
+    fn check_consistency(&self) -> Result<(), Error> {
+        self.handle().check_consistency().wait()
+    }
+
+    fn replace_data(&self) -> Result<(), Error> {
+        self.handle().replace_data().wait()
+    }
+
+    fn keep_state(&self) -> Result<(), Error> {
+        self.handle().keep_state().wait()
+    }
+
+    fn write_backup(&self) -> io::Result<()> {
+        self.handle().write_backup("/srv/backup")
     }
 
     fn stop(&self) {

@@ -6,9 +6,8 @@ use crate::engine::os::{self, dice};
 use crate::engine::settings::is_stormy;
 use crate::plan::{Closure, NEW, OLD, ReleaseID, Replica, plan};
 use crate::story;
-use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::Phase;
-use little_raft_cluster::{Config, Error, Host};
+use little_raft_cluster::{Config, Host};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -88,8 +87,7 @@ pub(crate) fn supervise(id: MachineID, config: &Config, think_time: Duration) {
             machine.busy_clients = 0;
             machine.running
         });
-        let mut config = config.clone();
-        config.release = Some(name_of_release(release).into());
+        let config = config.clone();
         move || {
             if let Err(error) = serve(release, config, think_time) {
                 check_excused(error);
@@ -156,7 +154,7 @@ fn take_step(step: &Closure, replica: &dyn Replica) {
 fn check_health(replica: &dyn Replica, release: ReleaseID) {
     let health = replica.health();
     check!(
-        health.phase != Phase::Rejected || plan().bad_release.is_some(),
+        health.phase != Phase::Diverged || plan().bad_release.is_some(),
         REPLICAS_AGREE,
         "{}",
         health.reason
@@ -174,10 +172,12 @@ fn check_health(replica: &dyn Replica, release: ReleaseID) {
 
 fn check_excused(error: io::Error) {
     story::add_event(machine(), format!("exits: {error}"));
-    let has_diverged = error.get_ref().and_then(|inner| inner.downcast_ref())
-        == Some(&Error::Fenced(FenceReason::Diverged));
-    check!(!has_diverged, REPLICAS_AGREE, "{error}");
     // None of our faults damages a file.
     let is_excused = scheduler::errors() > 0 && error.kind() != ErrorKind::InvalidData;
-    check!(is_excused, "replicas only stop for a fault", "{error}");
+    // A stop gives up on a disk that hangs.
+    check!(
+        is_excused || error.kind() == ErrorKind::TimedOut,
+        "replicas only stop for a fault",
+        "{error}"
+    );
 }

@@ -121,13 +121,14 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
         self.merge(new, None)
     }
 
-    /// Not part of the public API. Gives this many machines a release that the library has to reject,
-    /// and then goes back. If that is all of them, they are stopped cleanly and together.
+    /// Not part of the public API. Gives this many machines a release with another rule, goes back,
+    /// and repairs the members that differ. Before that, all members agree on a state that has all
+    /// that had happened when `before_check` ran.
     #[doc(hidden)]
     pub fn try_bad_release<NewR, NewS>(
-        self, new: Simulation<NewR, NewS>, machines: usize, on_begin: fn(),
+        self, new: Simulation<NewR, NewS>, machines: usize, before_check: fn(), on_begin: fn(),
     ) -> Simulation<NewR, NewS> {
-        self.merge(new, Some(BadRelease { machines, on_begin }))
+        self.merge(new, Some(BadRelease { machines, before_check, on_begin }))
     }
 
     fn merge<NewR, NewS>(

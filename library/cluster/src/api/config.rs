@@ -55,21 +55,14 @@ pub struct Config {
     pub catch_up_bytes: usize,
     /// How long after a change the replicas check that their states agree, or `None` if they should
     /// not. A state that takes long to hash is checked less often, and so is one on a slow disk. A
-    /// replica that differs from a quorum is [fenced](crate::error::FenceReason::Diverged). If no
-    /// quorum agrees, they all warn.
-    /// A [`Store`](crate::Store) is only compared if it has a [digest](crate::Store::digest).
-    /// `None` also switches off all that [`release`](Self::release) describes. Default: 5 s.
+    /// replica that differs from a quorum has [diverged](crate::Error::Diverged), whatever its build.
+    /// If no quorum agrees, they all warn. A [`Store`](crate::Store) is only compared if it has a
+    /// [digest](crate::Store::digest) or a [scan](crate::Store::scan). Default: 5 s.
     pub consistency_check_interval: Option<Duration>,
-    /// The name of your program's release. By default, each executable file is one. Name it yourself
-    /// if the members run different builds, or if your code is in a shared library, and then change
-    /// the name whenever the code changes.
-    ///
-    /// One release is *accepted*, at first the one that bootstraps the group. A replica that runs
-    /// another only serves if it gets the same state from the log, and is
-    /// [rejected](crate::Error::ReleaseRejected) otherwise. It does not compact its log, so that you
-    /// can go back. Once all members run the new release and agree, that is accepted, and they all
-    /// take a snapshot.
-    pub release: Option<String>,
+    /// How long [`Handle::stop`](crate::Handle::stop) may take, which includes saving the state. Keep
+    /// it below the time after which your supervisor kills the process. Default: 8 s, because
+    /// `docker stop` waits for 10.
+    pub stop_timeout: Duration,
     /// How long a call may take, including any wait for an election. Default: 10 s.
     pub call_timeout: Duration,
     /// While this many bytes of calls are waiting for their outcome, further ones fail with
@@ -136,7 +129,7 @@ impl Config {
             snapshot_bytes: 1 << 20,
             catch_up_bytes: 512 << 20,
             consistency_check_interval: Some(Duration::from_secs(5)),
-            release: None,
+            stop_timeout: Duration::from_secs(8),
             call_timeout: Duration::from_secs(10),
             max_pending_bytes: 64 << 20,
             has_rare_heartbeats: false,
@@ -257,6 +250,10 @@ impl Config {
     pub(crate) fn listening_time(&self) -> Duration {
         let extra = self.heartbeat_interval - self.retry_interval();
         self.shortest_election_timeout() / self.slowdown() + extra.min(CENTURY)
+    }
+
+    pub(crate) fn stop_timeout(&self) -> Duration {
+        self.stop_timeout.min(CENTURY)
     }
 
     /// The deadline for a call that starts now.

@@ -10,7 +10,7 @@ use super::store::{AnyOutcome, Batch, CommandSource, Commit, Owner, Position, St
 use bytes::Bytes;
 use little_raft::{LogId, Term};
 use little_raft_codec::StateDigest;
-use std::any::{Any, type_name};
+use std::any::Any;
 use std::io::{self, ErrorKind, Read};
 use std::path::PathBuf;
 use std::slice;
@@ -27,7 +27,6 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn scan(&self) -> io::Result<Option<Scan>>;
     /// Whether it is a [`State`](crate::State).
     fn is_value(&self) -> bool;
-    fn type_name(&self) -> &'static str;
 }
 
 impl<S: Store> DynStore for S {
@@ -65,10 +64,6 @@ impl<S: Store> DynStore for S {
 
     fn is_value(&self) -> bool {
         S::IS_VALUE
-    }
-
-    fn type_name(&self) -> &'static str {
-        type_name::<S>()
     }
 }
 
@@ -117,15 +112,9 @@ impl dyn DynStore {
 
     /// Its digest or the result of its scan, which runs on this thread.
     pub(crate) fn digest_or_scan(&self) -> io::Result<Option<StateDigest>> {
-        self.digest_unless(&|| false)
-    }
-
-    pub(crate) fn digest_unless(
-        &self, is_cancelled: &dyn Fn() -> bool,
-    ) -> io::Result<Option<StateDigest>> {
         match self.digest()? {
             Some(digest) => Ok(Some(digest.into())),
-            None => self.scan()?.map(|scan| scan.run(is_cancelled)).transpose(),
+            None => self.scan()?.map(|scan| scan.run(&|| false)).transpose(),
         }
     }
 

@@ -46,12 +46,14 @@ pub enum Error {
     /// The log has a command or a snapshot that this version of the program cannot read, for this
     /// reason. See [`State`](crate::State#changing-your-types).
     Outdated(little_raft_codec::CodecError),
-    /// This release has another state after the entry `index` than the
-    /// [accepted](crate::Config::release) one, here or at another replica.
-    #[allow(missing_docs)]
-    ReleaseRejected { index: little_raft::Index },
-    /// This replica writes no snapshot or backup until its release is [accepted](crate::Config::release).
-    ReleaseNotAccepted,
+    /// This replica's state differs from the one that a quorum has agreed on. It refuses calls and
+    /// saves nothing, but it still stores the log and votes. That ends if its data matches after a
+    /// restart, or with [`Handle::replace_data`](crate::Handle::replace_data) or
+    /// [`Handle::keep_state`](crate::Handle::keep_state).
+    Diverged {
+        /// The log entry after which the difference was found.
+        index: little_raft::Index,
+    },
     /// The replica has stopped. [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped)
     /// says why.
     Stopped,
@@ -151,9 +153,6 @@ pub enum FenceReason {
     /// name, which had a member at its address. Most likely its disk was wiped. To keep the new
     /// group anyway, start it once with [`Config::restoring`](crate::Config::restoring).
     Superseded,
-    /// Its state differs from that of a quorum; see
-    /// [`Config::consistency_check_interval`](crate::Config::consistency_check_interval).
-    Diverged,
 }
 
 impl NotMemberReason {
@@ -221,17 +220,16 @@ impl fmt::Display for Error {
                      in the guide"
                 );
             }
-            Error::ReleaseRejected { index } => {
+            Error::Diverged { index } => {
                 return write!(
                     f,
-                    "this release makes something else of the log than the accepted one, as the \
-                     states after entry {index} show: go back to the previous release or, if you \
-                     know that the difference is harmless, run `accept-release` here"
+                    "this replica has diverged: at log index {index}, its state differs from the one \
+                     that a quorum agreed on. If you have just upgraded it, start the previous \
+                     build. If it is still diverged then, run `replace-data` here to fetch the data \
+                     of a healthy member. If no member is healthy, start the previous build \
+                     everywhere, or restore a backup. As a last resort, `keep-state` keeps this \
+                     state as it is"
                 );
-            }
-            Error::ReleaseNotAccepted => {
-                "a new release writes no snapshot or backup until all members run it: finish the \
-                 rollout, or use a member that still has the previous release"
             }
             Error::Stopped => "the replica has stopped: ask another one",
             Error::Unserializable(reason) => {
@@ -255,8 +253,8 @@ impl fmt::Display for Error {
             Error::NotPromoted(phase) => {
                 return write!(
                     f,
-                    "the new member is {phase}, so it only gets its vote once it runs the group's \
-                     release: restart it with that, or remove it"
+                    "the new member is {phase}, so it cannot get a vote: see `status` there, or \
+                     remove it"
                 );
             }
             Error::Removed => {
@@ -333,7 +331,7 @@ impl fmt::Display for NotMemberReason {
             NotMemberReason::OtherState { address } => write!(
                 f,
                 "{address} has another initial state: give all initial members the same backup \
-                 and the same release, and keep times and random numbers out of that state"
+                 and the same build, and keep times and random numbers out of that state"
             ),
             NotMemberReason::NotAdded { member } => write!(
                 f,
@@ -384,12 +382,6 @@ impl fmt::Display for FenceReason {
                  its address: stop any replicas that have joined it. Then put its old directory \
                  back, or erase it and run `add-voter` in the earlier group. To keep the new \
                  group instead, `recover` its data, erase it, and restore that"
-            }
-            FenceReason::Diverged => {
-                "this replica's state differs from that of a quorum, although they have applied \
-                 the same commands. Look for a write that is not deterministic, for a type \
-                 that behaves differently after it was loaded, or for damaged data. Then erase \
-                 this replica, and run `add-voter` at another member"
             }
         })
     }

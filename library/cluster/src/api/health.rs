@@ -42,36 +42,24 @@ pub struct Health {
     pub write_time: Duration,
     /// The free space on the disk with its directory, in bytes. `None` if we cannot tell.
     pub free_bytes: Option<u64>,
-    /// The release that this replica runs.
-    pub release: ReleaseID,
-    /// Whether that is the group's [accepted](crate::Config::release) one, or the check is off.
-    pub is_release_accepted: bool,
     /// What the program [has to say](crate::Handle::amend_health) about itself, as sentences.
     pub details: Vec<String>,
     /// The program's own metrics, by their names in Prometheus.
     pub gauges: BTreeMap<String, u64>,
 }
 
-/// A hash of a [release](crate::Config::release). It is written as eight hexadecimal digits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ReleaseID(pub(crate) u32);
-
-impl fmt::Display for ReleaseID {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReleaseID(hash) = self;
-        write!(f, "{hash:08x}")
-    }
-}
-
-/// The latest consistency check in which a member has compared its state, since its start.
+/// The latest consistency check in which a member has taken part, since it has caught up after
+/// its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LastCheck {
     /// The entry after which the states were compared.
     pub index: Index,
-    /// It is false if the member differed, if the replicas were in dispute, or if it had no digest of
-    /// the accepted release to compare its own with.
+    /// Whether its digest was the same as that of the others. It is false if it has none.
     pub agrees: bool,
+    /// Whether the members' digests differed and none had a quorum, or its data does not match its
+    /// own [digest](crate::Store::digest).
+    pub differs: bool,
     /// The latest check up to `index` that was [requested](crate::Handle::check_consistency), or 0.
     pub requested: Index,
 }
@@ -94,8 +82,6 @@ pub struct MemberHealth {
     pub applied: Index,
     /// A snapshot or a backup that it is working on.
     pub progress: Option<SnapshotProgress>,
-    /// The release that it runs, if the leader hears from it.
-    pub release: Option<ReleaseID>,
     /// How it has fared in the consistency check.
     pub last_check: Option<LastCheck>,
     /// Some time after the entry at this index, it has verified the files that a start needs.
@@ -126,8 +112,8 @@ pub enum Phase {
     Joining,
     /// It is receiving or restoring a snapshot, or its store is behind.
     Loading,
-    /// It has changed its [release](crate::Config::release), and holds its calls back until its state
-    /// has been compared with the others.
+    /// It has just started, and holds its calls back until it has compared its state with the digest
+    /// that a quorum agreed on.
     Verifying,
     /// It is up to date, and hears from a leader.
     Serving,
@@ -137,8 +123,8 @@ pub enum Phase {
     Stuck,
     /// Its program [cannot read](crate::Error::Outdated) what the group has written.
     Outdated,
-    /// Its release [differs](crate::Error::ReleaseRejected) from the accepted one.
-    Rejected,
+    /// Its state [differs](crate::Error::Diverged) from that of a quorum.
+    Diverged,
     /// A restored group has [replaced](crate::Error::Obsolete) its own.
     Obsolete,
     /// It was removed from the group.
@@ -164,6 +150,12 @@ impl MemberHealth {
         self.phase == Phase::Serving
     }
 
+    /// Whether it is [ready](Self::is_ready), and has been compared with the others since its start
+    /// without any difference. Wait for this before you upgrade the next replica.
+    pub fn has_passed_check(&self) -> bool {
+        self.is_ready() && self.last_check.is_some_and(|check| !check.differs)
+    }
+
     pub(crate) fn unknown(id: ReplicaID, address: String, is_voter: bool) -> MemberHealth {
         let phase = Phase::Unknown;
         MemberHealth {
@@ -174,7 +166,6 @@ impl MemberHealth {
             stored: 0,
             applied: 0,
             progress: None,
-            release: None,
             last_check: None,
             files_checked: 0,
             promotion: None,
@@ -183,9 +174,10 @@ impl MemberHealth {
 }
 
 impl Phase {
-    /// Whether the replica cannot use the group's data until it runs another release.
-    pub fn needs_other_release(self) -> bool {
-        matches!(self, Phase::Outdated | Phase::Rejected)
+    /// Whether the replica cannot use the group's data until an operator steps in, for example with
+    /// another build.
+    pub fn needs_operator(self) -> bool {
+        matches!(self, Phase::Outdated | Phase::Diverged)
     }
 }
 

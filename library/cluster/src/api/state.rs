@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// All your data must be inside the value, and its clones must not share any that changes. For an
 /// object with files, channels or skipped fields, implement [`Store`](crate::Store) instead.
 /// Replicas [compare](crate::Config::consistency_check_interval) their states, and one that differs
-/// from a quorum is fenced.
+/// from a quorum refuses calls.
 ///
 /// A snapshot begins with a clone of the value, and the replica cannot apply anything until that
 /// is done. If it takes too long, keep the large parts in a persistent collection, such as
@@ -36,10 +36,9 @@ use serde::{Serialize, de::DeserializeOwned};
 /// field. In or beside anything flattened, don't use `#[serde(other)]`, and don't add
 /// `skip_serializing_if` to an existing field.
 ///
-/// A replica is [rejected](crate::Error::ReleaseRejected) if its release gets another state than the
-/// accepted one. That includes removing a field that still has data, so such a release needs
-/// [`accept_release`](crate::Handle::accept_release). To find out before a rollout whether a new
-/// version of a dependency reads other values, use
+/// A replica has [diverged](crate::Error::Diverged) if a new build loads another state than a quorum
+/// agreed on, so empty a field with a command before you remove it. To find out before a rollout
+/// whether a new version of a dependency reads other values, use
 /// [`backup::read_exactly`](crate::backup::read_exactly) in a test.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
@@ -50,9 +49,9 @@ use serde::{Serialize, de::DeserializeOwned};
 /// catch up after their upgrade. They still store the log and vote, so the upgraded ones carry on.
 /// But their logs grow meanwhile, and only an upgraded program can ever apply that command.
 ///
-/// To delete a command, first roll out a release that no longer submits it. Once that is accepted,
-/// nobody applies the earlier entries again, so the next release can do without it. One release is
-/// enough if each replica is stopped cleanly, and nobody submits the command during the rollout.
+/// To delete a command, retire it in one release, and delete it in the next. The first release no
+/// longer submits it. Each replica saves its state when it [stops](crate::Handle::stop), so the
+/// second release never sees the old entries.
 pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The commands that change the value.
     type Command: Serialize + DeserializeOwned;

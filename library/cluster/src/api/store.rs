@@ -130,7 +130,7 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// The position that was [committed](Commit) with the current data. `None` if the store
-    /// is new, or keeps no position.
+    /// is new, or keeps no position. Fail with [`outdated`] if this build cannot use that data.
     fn committed(&self) -> StoreResult<Option<Position>> {
         Ok(None)
     }
@@ -144,7 +144,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// A hash of the data, which must be the same for stores that have applied the same commands,
     /// whether or not they have restored a snapshot on the way, and **in every release.** Without
-    /// this or a [`scan`](Self::scan), neither a replica nor a release that differs is
+    /// this or a [`scan`](Self::scan), a replica that differs is not
     /// [noticed](crate::Config::consistency_check_interval).
     ///
     /// Commands wait while this runs, so a large store should keep a running hash, such as the sum

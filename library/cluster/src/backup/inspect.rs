@@ -20,6 +20,8 @@ pub struct Inspection {
     pub address: String,
     /// Why it is fenced, if it is.
     pub fenced: Option<FenceReason>,
+    /// Whether its state was found to [differ](crate::Error::Diverged) from that of a quorum.
+    pub has_diverged: bool,
     /// The addresses of the voters and learners in the latest membership of its log.
     pub members: Vec<String>,
     /// The last entry of its log. When you compare replicas, the one whose last entry is greatest
@@ -81,6 +83,7 @@ pub fn inspect(dir: impl AsRef<Path>, group: &str) -> io::Result<Option<Inspecti
     Ok(Some(Inspection {
         address: survivor.member_meta.address.to_string(),
         fenced: survivor.member_meta.fenced,
+        has_diverged: survivor.has_diverged(),
         members,
         last: survivor.last,
         commit: survivor.applied_record.applied.index,

@@ -9,9 +9,8 @@ use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult, to_io};
 use crate::api::progress::Meters;
 use crate::api::store::{Owner, Position, Store};
-use crate::protocol::check::Trust;
 use crate::protocol::commands::queued_size;
-use crate::protocol::entry::{Transition, last_entry};
+use crate::protocol::entry::{Transition, contains, last_entry};
 use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::{AppliedFile, AppliedRecord};
@@ -22,7 +21,6 @@ use crate::storage::wal::identity::check_owner;
 use crate::storage::wal::log::Wal;
 use crate::util::stack::with_large_stack;
 use little_raft::{LogId, LogUpdate, Membership, Snapshot};
-use std::cmp::Reverse;
 use std::io::{self, ErrorKind, Read};
 use std::mem::take;
 use std::path::{Path, PathBuf};
@@ -94,7 +92,8 @@ pub(super) struct Survivor {
 ///
 /// `open` gets one of the directories, and returns the store that goes with it. If that store is of no
 /// use, we try another.
-/// Use the [accepted](crate::Config::release) release, because nothing checks the result.
+/// We use the log of a replica that has [diverged](Error::Diverged), but never its state. Run the
+/// build that the group ran last, because nothing checks the result.
 /// For a [`State`](crate::State), any value will do. **We apply the rest of the log to that
 /// store,** so if it keeps a position, its old replica can no longer use it. Give us a copy if you
 /// may want to go back.
@@ -107,7 +106,7 @@ pub(super) struct Survivor {
 ///
 /// # Errors
 /// * [`ErrorKind::InvalidInput`] if the directories don't meet the demands of `recovery`, belong to
-///   different groups, or include a replica that has [diverged](FenceReason::Diverged).
+///   different groups, or if only replicas that have diverged have a state.
 /// * [`ErrorKind::NotFound`] if one of them lacks the group, or none has a state.
 /// * [`ErrorKind::ResourceBusy`] if a replica is running.
 /// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
@@ -120,14 +119,25 @@ pub fn recover<S: Store>(
     let survivors = read_survivors(&dirs, group)?;
     let winner = elect(&survivors, group, recovery)?;
     let fatal = find_fatal_command(&survivors, recovery)?;
-    let snapshot = winner.snapshot()?;
-    for source in rank_stores(winner, &snapshot, &survivors) {
+    // The winner's own store may have been deleted, or may have diverged.
+    let others = survivors.iter().filter(|survivor| !ptr::eq(*survivor, winner));
+    for source in [winner].into_iter().chain(others).filter(|it| !it.has_diverged()) {
+        let snapshot = match source.snapshot() {
+            Err(_) if !ptr::eq(source, winner) => continue,
+            result => result?,
+        };
         let mut state = open(&source.host_dir).map_err(to_io)?;
-        let store: &mut dyn DynStore = &mut state;
-        if winner.can_build_on(source, &snapshot, store)? {
-            winner.rebuild(source, &snapshot, fatal, store)?;
+        if winner.rebuild(source, &snapshot, fatal, &mut state)? {
             return Ok(Recovered { state, last: winner.last });
         }
+    }
+    if winner.has_diverged() {
+        let text = format!(
+            "the state in {} has diverged: add the directory of a healthy replica, or start this \
+             one with the previous build first",
+            winner.host_dir.display()
+        );
+        return Err(io::Error::new(ErrorKind::InvalidInput, text));
     }
     Err(winner.no_snapshot())
 }
@@ -137,11 +147,6 @@ fn read_survivors(dirs: &[PathBuf], group: &str) -> io::Result<Vec<Survivor>> {
     let mut survivors: Vec<Survivor> = Vec::new();
     for dir in dirs {
         let Some(survivor) = Survivor::read(dir, group)? else { continue };
-        if survivor.member_meta.fenced == Some(FenceReason::Diverged) {
-            let group_dir = survivor.dir.path.display();
-            let text = format!("the state in {group_dir} has diverged: leave it out");
-            return Err(io::Error::new(ErrorKind::InvalidInput, text));
-        }
         if let Some(first) = survivors.first()
             && first.member_meta.group != survivor.member_meta.group
         {
@@ -167,24 +172,6 @@ fn elect<'a>(
         check_quorum(newest, survivors)?;
     }
     Ok(newest)
-}
-
-/// Returns the replicas to whose stores we could apply the winner's log, best first. Its own may have been
-/// deleted, or changed by a release on trial.
-fn rank_stores<'a>(
-    winner: &'a Survivor, snapshot: &Snapshot<SnapshotData>, survivors: &'a [Survivor],
-) -> Vec<&'a Survivor> {
-    let mut ranked = vec![winner];
-    if !snapshot.data.has_bytes() {
-        let base = winner.log.as_ref().map_or(0, |log| log.base.index);
-        ranked.extend(
-            survivors
-                .iter()
-                .filter(|it| !ptr::eq(*it, winner) && it.applied_record.survived >= base),
-        );
-        ranked.sort_by_key(|it| Reverse(it.trust().min(Trust::Unconfirmed)));
-    }
-    ranked
 }
 
 /// Returns the command to stop at, if `recovery` wants one.
@@ -285,15 +272,6 @@ impl Survivor {
         snapshot.ok_or_else(|| no_state(self.dir.path.display()))
     }
 
-    fn restore<R>(
-        &self, data: &SnapshotData, restore: impl FnOnce(&mut dyn Read) -> io::Result<R>,
-    ) -> io::Result<R> {
-        if !data.has_bytes() {
-            return Err(self.no_snapshot());
-        }
-        data.restore(&Meters::default(), "use another replica", restore)
-    }
-
     fn no_snapshot(&self) -> io::Error {
         let text = format!(
             "{} has lost its snapshot, or the store is not the one that goes with its log: use \
@@ -303,28 +281,16 @@ impl Survivor {
         io::Error::new(ErrorKind::InvalidData, text)
     }
 
-    fn trust(&self) -> Trust {
-        self.member_meta.check.trust
+    pub(super) fn has_diverged(&self) -> bool {
+        self.member_meta.check.diverged_at.is_some()
     }
 
-    fn can_build_on(
-        &self, source: &Survivor, snapshot: &Snapshot<SnapshotData>, store: &dyn DynStore,
-    ) -> io::Result<bool> {
-        let position = store.position()?.filter(|it| it.last.index > 0);
-        if ptr::eq(self, source) {
-            let has_store = position.is_some_and(|it| it.last >= snapshot.last());
-            return Ok(snapshot.data.has_bytes() || has_store);
-        }
-        let log = self.log()?;
-        let owners = [source.member_meta.owner(), self.recovery_owner()];
-        Ok(position.is_some_and(|it| owners.contains(&it.owner) && it.continues(log, log.base)))
-    }
-
-    /// Brings the store of `source` to the end of our log.
+    /// Brings the store of `source` to the end of our log. Returns false if neither that store nor the
+    /// `snapshot` of `source` reaches our log.
     fn rebuild(
         &self, source: &Survivor, snapshot: &Snapshot<SnapshotData>, fatal: Option<&CommandPlace>,
         store: &mut dyn DynStore,
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         // Right after a bootstrap from a backup, the store has no position in the group yet.
         let position = store.position()?.filter(|position| position.is_in_group());
         if position.is_some_and(|it| it.owner.group != self.member_meta.owner().group) {
@@ -339,27 +305,20 @@ impl Survivor {
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        let least_trust = if snapshot.data.has_bytes() {
-            Trust::Unconfirmed
-        } else {
-            Trust::Doubtful { after: 0 }
-        };
-        let position = if source.trust() >= least_trust { position } else { None };
-        let start = if ptr::eq(self, source) { snapshot.last() } else { self.log()?.base };
-        let result = with_large_stack(|| match position {
-            Some(position) if position.continues(self.log()?, start) => {
-                self.apply_after(position, fatal, store)
+        let log = self.log()?;
+        let position = position.filter(|it| it.continues(log, snapshot.last()));
+        let has_snapshot = snapshot.data.has_bytes() && contains(log, snapshot.last());
+        if position.is_none() && !has_snapshot {
+            return Ok(false);
+        }
+        let result = with_large_stack(|| {
+            let owner = self.recovery_owner();
+            if position.is_none() {
+                let restore = |from: &mut dyn Read| store.restore_for(owner, from);
+                snapshot.data.restore(&Meters::default(), "use another replica", restore)?;
             }
-            _ => {
-                self.restore(&snapshot.data, |from| {
-                    store.restore_for(self.recovery_owner(), from)
-                })?;
-                self.apply_after(
-                    Position::after(self.recovery_owner(), snapshot.last()),
-                    fatal,
-                    store,
-                )
-            }
+            let start = position.unwrap_or(Position::after(owner, snapshot.last()));
+            self.apply_after(start, fatal, store).map(|()| true)
         })?;
         result.map_err(|error| match Error::inside(&error) {
             Some(Error::Outdated(reason)) => unreadable(reason, &self.dir.path),

@@ -189,7 +189,7 @@ impl Changes {
             }
             // The nomination stands, so this refusal is not the last word.
             (Err(ChangeError::NoQuorum), Goal::Change(Change::Promote(_))) => true,
-            (Err(ChangeError::NotReady(phase)), _) if !phase.needs_other_release() => {
+            (Err(ChangeError::NotReady(phase)), _) if !phase.needs_operator() => {
                 call.refused_at = None;
                 call.deadline.saturating_duration_since(now) > self.reserve
             }

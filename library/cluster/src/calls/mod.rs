@@ -14,6 +14,7 @@
 //! | a change of members or of leader | `changes`         | `reconfigure`     |
 //! | a bootstrap                      | `bootstrap`       | none              |
 //! | a snapshot                       | `snapshots`       | none              |
+//! | a decision about diverged data   | `decisions`       | none              |
 //!
 //! Two more files make writes fast at the leader. `batcher` decides when to propose the next entry,
 //! and `commit_notifier` tells a follower at once that its commands are committed. `tests` runs the
@@ -23,6 +24,7 @@ pub(crate) mod batcher;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod commit_notifier;
+pub(crate) mod decisions;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 pub(crate) mod reconfigure;
@@ -36,6 +38,7 @@ use crate::api::error::Error;
 use crate::api::pending::Wakers;
 use bootstrap::BootstrapCall;
 use changes::Changes;
+use decisions::Decisions;
 use reads::Reads;
 use snapshots::SnapshotCalls;
 use std::time::Instant;
@@ -47,6 +50,7 @@ pub(crate) struct Calls {
     pub(crate) reads: Reads,
     pub(crate) changes: Changes,
     pub(crate) snapshots: SnapshotCalls,
+    pub(crate) decisions: Decisions,
     pub(crate) bootstrap: BootstrapCall,
 }
 
@@ -57,6 +61,7 @@ impl Calls {
             reads: Reads::new(config),
             changes: Changes::new(config),
             snapshots: SnapshotCalls::default(),
+            decisions: Decisions::default(),
             bootstrap: BootstrapCall::default(),
         }
     }
@@ -74,5 +79,6 @@ impl Calls {
         self.reads.expire(now, timeout, wakers);
         self.changes.expire(now, timeout, wakers);
         self.snapshots.expire(now, wakers);
+        self.decisions.expire(now, timeout, wakers);
     }
 }

@@ -2,8 +2,7 @@
 //! status with what the caller wants, and take one step towards that. All this lasts for one term.
 
 use crate::api::address::Address;
-use crate::api::health::{Phase, ReleaseID};
-use crate::protocol::check::Waiver;
+use crate::api::health::Phase;
 use crate::protocol::discovery::Newcomer;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Change, ChangeError, ChangeID, Output, PeerMessage};
@@ -30,8 +29,6 @@ pub(crate) struct Reconfigurer {
     is_chosen: bool,
     /// Whether somebody has asked for a consistency check.
     wants_check: bool,
-    /// The accepted release, as the leader last told us.
-    pub(crate) accepted: Option<ReleaseID>,
     nominations: Nominations,
     /// Whether we have proposed other nominees, which are not committed yet.
     is_nominating: bool,
@@ -74,7 +71,7 @@ enum ChangeStage {
     Begun,
     /// We have tried to transfer the leadership, which we only do once for each change.
     TriedTransfer,
-    /// We have proposed to accept the release, or to nominate the learner.
+    /// We have proposed to nominate the learner.
     Proposed,
     /// The new membership is in the log. We must not append it again if somebody else undoes it.
     Appended,
@@ -85,7 +82,6 @@ enum ChangeStage {
 enum Step {
     Wait,
     Probe,
-    Accept(ReleaseID),
     SetNominees(Nominees),
     Transfer(ReplicaID),
     ChangeMembers(Membership),
@@ -157,16 +153,6 @@ impl Reconfigurer {
             Step::Probe => {
                 record.probe = Some(status.commit + 1);
                 self.proposals.push(Transition::Noop);
-            }
-            Step::Accept(release) if self.accepted == Some(release) => {
-                self.finish(id, Ok(()), output)
-            }
-            Step::Accept(release) => {
-                if let (ChangeStage::Begun, Some(previous)) = (record.stage, self.accepted) {
-                    record.stage = ChangeStage::Proposed;
-                    self.proposals
-                        .push(Transition::Accept(release, Waiver { previous, given_at: caller }));
-                }
             }
             Step::Transfer(to) => {
                 record.stage = ChangeStage::TriedTransfer;
@@ -257,7 +243,6 @@ fn next_step(
     let mut wanted = Membership::clone(current);
     match change {
         Change::Check | Change::KeepGroup => return Step::Finish(Ok(())),
-        Change::Accept(release) => return Step::Accept(*release),
         Change::Probe => {
             let Some(probe) = record.probe else { return Step::Probe };
             let could_restart =
@@ -325,7 +310,7 @@ fn next_step(
     for &id in wanted.voters.difference(&current.voters) {
         let Some(member) = group_health.member(id) else { return Step::Wait };
         let is_nominee = matches!(change, Change::Promote(_));
-        if is_nominee && member.phase.needs_other_release() {
+        if is_nominee && member.phase.needs_operator() {
             return Step::Finish(Err(ChangeError::NotPromoted(member.phase)));
         }
         if !is_nominee && !member.is_ready() {

@@ -10,11 +10,11 @@
 //! A digest and a snapshot may each need a copy of the state, so they take turns. A routine round
 //! waits while a member is writing a snapshot, but only until the next round would be due.
 
-use super::result::Reports;
-use super::{REST_FACTOR, ROLLOUT_SPEEDUP};
+use super::REST_FACTOR;
+use super::finding::finding_of;
 use crate::api::config::Config;
-use crate::api::health::{MemberHealth, Phase, ReleaseID, SnapshotTask};
-use crate::protocol::check::{Accepted, CheckResult, DigestReport, Urgency};
+use crate::api::health::{MemberHealth, Phase, SnapshotTask};
+use crate::protocol::check::{CheckResult, DigestReport, Finding, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
 use crate::protocol::meta::ORIGIN;
@@ -63,7 +63,6 @@ pub(crate) struct Group<'a> {
     pub(crate) status: &'a Status,
     pub(crate) health: &'a GroupHealth,
     pub(crate) is_displaced: &'a dyn Fn(ReplicaID) -> bool,
-    pub(crate) accepted: Accepted,
     /// Whether a member's store needs a snapshot, although its log does not.
     pub(crate) needs_repair: &'a dyn Fn(ReplicaID) -> bool,
 }
@@ -108,7 +107,7 @@ impl ConsistencyCheck {
         }
     }
 
-    /// A result has been committed, and has not fenced us.
+    /// A result has been committed.
     pub(crate) fn on_result(&mut self, round: Index, now: Instant) {
         if matches!(self.stage, Stage::Concluded(own) if own == round) {
             self.stage = Stage::Idle;
@@ -132,7 +131,7 @@ impl ConsistencyCheck {
     /// Whether a member in this phase is going to answer soon.
     fn is_awaited(&self, phase: Phase, now: Instant) -> bool {
         match phase {
-            Phase::Serving | Phase::Verifying | Phase::Rejected => true,
+            Phase::Serving | Phase::Verifying => true,
             Phase::Unknown | Phase::Unreachable | Phase::Leaderless => now < self.knows_members_at,
             _ => false,
         }
@@ -160,28 +159,23 @@ impl ConsistencyCheck {
                     return None;
                 };
                 self.stage = Stage::Concluded(result.round);
-                Some(Transition::VerifyHash(result.into()))
+                Some(Transition::VerifyHash(result))
             }
             _ => None,
         }
     }
 
     fn should_begin(&mut self, group: &Group<'_>, holds_snapshot: bool, now: Instant) -> bool {
-        if holds_snapshot || self.request >= Some(Urgency::Now) || group.has_verifying_member() {
+        if holds_snapshot || self.request >= Some(Urgency::Now) {
             // The members need a moment to tell us that the previous round was enough for them.
             return self.ended_at.is_none_or(|at| now - at >= 3 * self.retry_interval);
         }
-        let mut rest = self.interval.unwrap_or_default().max(self.cost * REST_FACTOR);
-        if group.is_rolling_out() {
-            rest /= ROLLOUT_SPEEDUP;
-        }
-        let is_wanted =
-            self.request.is_some() || (self.interval.is_some() && group.successor().is_some());
-        if !is_wanted || self.was_due_at.is_some_and(|at| now - at < rest) {
+        let rest = self.interval.unwrap_or_default().max(self.cost * REST_FACTOR);
+        if self.request.is_none() || self.was_due_at.is_some_and(|at| now - at < rest) {
             return false;
         }
         let due_since = *self.due_since.get_or_insert(now);
-        group.is_rolling_out() || !group.is_writing_a_snapshot() || now - due_since >= rest
+        !group.is_writing_a_snapshot() || now - due_since >= rest
     }
 
     fn conclude(&self, round: &Round, group: &Group<'_>, now: Instant) -> Option<CheckResult> {
@@ -191,38 +185,19 @@ impl ConsistencyCheck {
         if !has_answered(self.own_id) || !group.status.membership.reached_by_quorum(has_answered) {
             return None;
         }
-        let reports = Reports::new(round.index, &group.status.membership, round.reports.clone());
-        let has_quorum = reports.confirmed(group.accepted.release).is_some();
-        let successor = group.successor();
-        // A replica on trial must not get through just because the accepted ones are slow.
-        let is_needed = |member: &MemberHealth| {
-            member.release == Some(group.accepted.release)
-                && !matches!(member.phase, Phase::Outdated | Phase::Stuck | Phase::Stopped)
-                && !group.awaits_snapshot(member.id)
-                && group.is_rolling_out()
-                && !reports.has_trusted(group.accepted)
-        };
-        for member in group.members().filter(|member| !round.reports.contains_key(&member.id)) {
-            // Once a quorum agrees, the others can compare their digests by themselves.
-            let can_be_late = has_quorum && member.phase != Phase::Verifying && successor.is_none();
-            let is_awaited = self.is_awaited(member.phase, now) && !cannot_answer(member.id);
-            if is_needed(member) || (is_awaited && !can_be_late) {
-                return None;
-            }
-        }
-        if group.members().any(|member| is_needed(member) && !reports.has(member.id)) {
-            return Some(CheckResult { round: round.index, ..CheckResult::default() });
-        }
-        // If all are on trial, a member that needs a snapshot may only get one after the acceptance.
-        let is_complete =
-            group.members().all(|it| reports.has(it.id) || group.awaits_snapshot(it.id));
-        let result = reports.result(group.accepted, successor, is_complete);
+        let finding = finding_of(&round.reports, &group.status.membership);
+        let is_missing = |it: &MemberHealth| !has_answered(it.id) && self.is_awaited(it.phase, now);
         // A dispute lets our snapshot out, so first we hear every voter that could settle it.
         let could_settle_it =
             |id: &ReplicaID| !has_answered(*id) && is_replaying(*id, group.status, group.health);
-        let is_premature =
-            result.is_disputed && group.status.membership.voters.iter().any(could_settle_it);
-        (!is_premature).then_some(result)
+        let is_premature = match finding {
+            // Once a quorum agrees, the others can compare their digests by themselves.
+            Finding::Agreed(_) => false,
+            _ if group.members().any(is_missing) => true,
+            Finding::Disputed => group.status.membership.voters.iter().any(could_settle_it),
+            Finding::Unconfirmed(_) | Finding::Inconclusive => false,
+        };
+        (!is_premature).then_some(CheckResult { round: round.index, finding })
     }
 
     fn ask_again(&mut self, group: &Group<'_>, now: Instant, output: &mut Output) {
@@ -240,33 +215,17 @@ impl ConsistencyCheck {
 impl Group<'_> {
     /// Leaves out a member that is gone, because another replica answers at its address.
     fn members(&self) -> impl Iterator<Item = &MemberHealth> {
-        self.health.members.iter().filter(|it| it.release.is_some() || !(self.is_displaced)(it.id))
+        let is_gone =
+            |it: &MemberHealth| it.phase == Phase::Unreachable && (self.is_displaced)(it.id);
+        self.health.members.iter().filter(move |it| !is_gone(it))
     }
 
     fn awaits_snapshot(&self, id: ReplicaID) -> bool {
         is_behind_the_log(id, self.status) || (self.needs_repair)(id)
     }
 
-    fn has_verifying_member(&self) -> bool {
-        self.members().any(|member| member.phase == Phase::Verifying)
-    }
-
     fn is_writing_a_snapshot(&self) -> bool {
         self.members().filter_map(|it| it.progress).any(|it| it.task == SnapshotTask::Writing)
-    }
-
-    fn is_rolling_out(&self) -> bool {
-        self.members().filter_map(|member| member.release).any(|it| it != self.accepted.release)
-    }
-
-    /// The release that all members run, if a round has yet to accept it.
-    fn successor(&self) -> Option<ReleaseID> {
-        let release = self.members().next()?.release?;
-        let runs_it = |it: &MemberHealth| {
-            it.release == Some(release) && !matches!(it.phase, Phase::Rejected | Phase::Outdated)
-        };
-        let is_new = release != self.accepted.release || self.accepted.waiver.is_some();
-        (is_new && self.members().all(runs_it)).then_some(release)
     }
 }
 
@@ -296,7 +255,6 @@ mod tests {
             status: &Status::default(),
             health: &GroupHealth { members: vec![member], can_spare_a_voter: false },
             is_displaced: &|_| false,
-            accepted: Accepted { index: 1, release: ReleaseID::default(), waiver: None },
             needs_repair: &|_| false,
         };
         let began = Instant::now();

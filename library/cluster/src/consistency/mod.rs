@@ -1,42 +1,35 @@
 //! The consistency check. Raft gives all replicas the same log, but cannot know what their code
-//! makes of it. An `apply` may not be deterministic, and a new release may have another rule.
+//! makes of it. An `apply` may not be deterministic, and a new build may have another rule.
 //!
 //! ```text
 //!  log:   command  ComputeHash  command  command  VerifyHash  command
 //!                     │                            ▲
 //!                     └── each replica reports its digest to the leader,
-//!                         which logs the result
+//!                         which logs what it has found
 //! ```
 //!
-//! That is one *round*. The log names one release as *accepted*, and the result has that release's
-//! digest as the *reference*. What becomes of a replica that differs depends on the likely cause:
+//! That is one *round*. If a quorum has reported the same digest, that digest is *agreed*, and binds
+//! every replica, whatever its build. It stays in the log, so a replica that restarts or catches up
+//! can compare its state with it, and needs nobody's help for that.
 //!
-//! | the replica                                    | is then                                     |
-//! | ---------------------------------------------- | ------------------------------------------- |
-//! | runs another release, and so is *on trial*     | *rejected*: it refuses calls, but it votes  |
-//! | has come back from a trial, with changed data  | *repaired* with the leader's snapshot       |
-//! | has no such excuse, and a quorum is against it | fenced                                      |
+//! A replica that differs from an agreed digest has *diverged*. It refuses calls, saves nothing and
+//! gives its state to nobody, but it still stores the log and votes. That ends in one of three ways:
 //!
-//! A replica on trial takes no snapshots, so it keeps the accepted release's last one, and the log
-//! after it. A release is accepted by the first round in which all members run it and agree.
+//! * After a restart, its data matches. A `State` does once it is back on the previous build,
+//!   because it has saved nothing wrong.
+//! * It gets the leader's data, usually because the operator has asked for that.
+//! * The operator decides to keep its state.
 //!
-//! A store on disk has no such snapshot, so a member that needs one has to get it from the accepted
-//! release, or wait for the rollout to end. If the quorum depends on that member, the leader lets it
-//! skip the compacted entries. It then stores the log and votes, and gets its data later.
+//! We know nothing about builds or rollouts. A replica saves its state when it stops, so a new build
+//! has no old commands to apply by its own rules, and members can run different builds for good.
 //!
 //! * `replica`: every replica's part.
 //! * `leader`: when a round begins and ends.
-//! * `result`: what follows from the reports of a round.
-//! * `release`: identifies the program.
+//! * `finding`: what follows from the reports of a round.
 
+mod finding;
 pub(crate) mod leader;
-pub(crate) mod release;
 pub(crate) mod replica;
-mod result;
-
-/// During a rollout, rounds come this many times as often, because a bad release gives wrong
-/// answers until the next one. The value is arbitrary.
-pub(crate) const ROLLOUT_SPEEDUP: u32 = 5;
 
 /// After a digest, we wait this many times as long as it took, unless somebody is waiting for the next
 /// one. So reading a large state costs at most 2 % of a core.

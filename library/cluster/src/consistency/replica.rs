@@ -1,31 +1,34 @@
 //! Every replica's part in the consistency check. It decides when we need a digest, compares that
-//! with the reference, and so arrives at a [`Verdict`].
+//! with the one in the log, and so arrives at a [`Standing`].
 //!
-//! We can only ever fence a minority. A leader logs the result of a round before it begins the
-//! next, so a replica that is outvoted is fenced before it could report again and outvote another.
+//! A start has three steps:
+//!
+//! 1. **We load, replay and catch up.** If the log has an agreed digest for a state that we pass
+//!    through, calls wait until we have compared it. We only look at the latest one.
+//! 2. **We serve,** and soon ask for a round. That is the first to show what this build makes of new
+//!    commands, so the operator's `wait` waits for it, and so do routine snapshots.
+//! 3. From then on, we ask for a round whenever the state has changed.
+//!
+//! A round can only ever outvote a minority. A leader logs the result of one round before it begins
+//! the next, and a replica that has diverged reports no digests.
 
-use super::ROLLOUT_SPEEDUP;
-use crate::api::health::{LastCheck, ReleaseID};
-use crate::protocol::check::{Accepted, CheckMeta, CheckResult, DigestOutcome, DigestReport};
-use crate::protocol::check::{Reference, Trust};
-use little_raft::{Index, LogId, ReplicaID};
-use little_raft_codec::StateDigest;
+use crate::api::config::Config;
+use crate::api::health::LastCheck;
+use crate::protocol::check::{CheckMeta, CheckResult, DigestOutcome, DigestReport, Finding};
+use crate::protocol::check::{LoggedRounds, Urgency};
+use little_raft::Index;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Whether the check lets users see our state.
+/// Whether the check lets anybody see our state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Standing {
     #[default]
-    Passed,
-    /// Our release or our state is in doubt, so calls wait until we have taken part in a round.
-    Pending,
-    /// Our release has another state after this entry than the accepted one.
-    Rejected { index: Index },
-    /// A trial has changed our data, or it was deleted. We need a snapshot from this entry or a later one.
-    NeedsRepair { index: Index },
-    /// A quorum has another state, and we have to be fenced.
-    Outvoted,
+    Good,
+    /// Calls wait, because we have yet to compare our state with an agreed digest.
+    Verifying,
+    /// Our state was found to differ after this entry.
+    Diverged { index: Index },
 }
 
 /// Why we want a digest.
@@ -35,24 +38,33 @@ pub(crate) enum Purpose {
     Round,
     /// A round for which the store has to read its data.
     Requested,
-    /// We are on trial, and know what the accepted release had here. We may get no second chance.
-    Replay,
+    /// We are starting, and may get no second chance before we serve.
+    Start,
 }
 
 pub(crate) struct DigestVerifier {
-    pub(crate) id: ReplicaID,
-    release: ReleaseID,
-    /// `None` if the check is off. We then act as if our release were accepted.
+    /// `None` if the check is off.
     interval: Option<Duration>,
+    /// For how long we serve after a start before we ask for a round.
+    first_interval: Duration,
     /// It has to be durable before we act on it.
     meta: CheckMeta,
-    verdict: Verdict,
-    /// The end of our log at our start. The rounds up to there were about our previous state.
-    last_at_start: LogId,
+    /// Whether we have diverged in this run. If it was in an earlier one, we get another chance.
+    has_diverged_in_this_run: bool,
+    /// Set until we have caught up with a leader for the first time.
+    is_starting: bool,
+    /// Whether a round that began after that has ended, whatever it has found.
+    has_seen_a_round: bool,
+    /// The latest agreed round that we have found in our log while we were starting.
+    agreed_at: Index,
     /// The last entry that the store has been given, and the last that has changed it.
     queued: Index,
     changed_at: Index,
-    /// The entry after which our state began in this run.
+    /// Whether the next round would tell us anything new.
+    is_round_useful: bool,
+    /// The latest round whose agreed digest we have matched.
+    matched_at: Index,
+    /// The entry after which we began this run, or the operator has kept our state.
     started_at: Index,
     /// The digests that we have asked the store for, by index, until we have compared them.
     comparisons: BTreeMap<Index, Comparison>,
@@ -60,9 +72,9 @@ pub(crate) struct DigestVerifier {
     /// The requested rounds that no comparison has covered yet.
     requested: BTreeSet<Index>,
     /// Whether the latest scan has contradicted the stored digest.
-    pub(crate) is_damaged: bool,
-    /// Set while our store has no data: the least index at which a snapshot will do.
-    missing: Option<Index>,
+    is_damaged: bool,
+    /// Set while we want the leader's data: the least index at which a snapshot will do.
+    wanted_snapshot: Option<Index>,
     /// In how many rounds in a row the store had no digest. Each of them doubles the interval.
     abstentions: u32,
     /// When we ask the leader for a round. `None` if we need none, so that an idle group stays
@@ -70,255 +82,251 @@ pub(crate) struct DigestVerifier {
     ask_at: Option<Instant>,
 }
 
-/// A slow replica gets these in either order.
-#[derive(Default)]
+/// A slow replica gets the two sides in either order.
 struct Comparison {
     own: Option<DigestOutcome>,
-    result: Option<CheckResult>,
-}
-
-/// Where a replica's state comes from at its start.
-pub(crate) enum Start {
-    /// The store goes on after this index.
-    Resumed(Index),
-    /// It loads our snapshot, which no trial has touched. The index is 0 if there is none yet.
-    Restored(Index),
-    /// The store was deleted, and our log only begins after this index.
-    Missing(Index),
-}
-
-impl Start {
-    pub(crate) fn index(&self) -> Index {
-        let (Start::Resumed(index) | Start::Restored(index) | Start::Missing(index)) = self;
-        *index
-    }
+    finding: Option<Finding>,
+    /// Whether we reached its entry while we were starting.
+    is_part_of_start: bool,
+    holds_calls: bool,
 }
 
 impl DigestVerifier {
-    pub(crate) fn new(
-        id: ReplicaID, release: ReleaseID, interval: Option<Duration>, meta: CheckMeta,
-        start: Start, last_at_start: LogId,
-    ) -> DigestVerifier {
-        let index = start.index();
-        let mut verifier = DigestVerifier {
-            id,
-            release,
+    pub(crate) fn new(config: &Config, meta: CheckMeta) -> DigestVerifier {
+        let interval = config.consistency_check_interval;
+        let nothing_to_compare =
+            LastCheck { index: 0, agrees: false, differs: false, requested: 0 };
+        DigestVerifier {
             interval,
+            first_interval: interval.unwrap_or_default().min(config.longest_election_timeout()),
             meta,
-            verdict: Verdict::Pending,
-            last_at_start,
-            queued: index,
-            changed_at: index,
-            started_at: index,
+            has_diverged_in_this_run: false,
+            is_starting: true,
+            has_seen_a_round: interval.is_none(),
+            agreed_at: 0,
+            queued: 0,
+            changed_at: 0,
+            is_round_useful: true,
+            matched_at: 0,
+            started_at: 0,
             comparisons: BTreeMap::new(),
-            last_check: None,
+            last_check: interval.is_none().then_some(nothing_to_compare),
             requested: BTreeSet::new(),
             is_damaged: false,
-            missing: matches!(start, Start::Missing(_)).then_some(index),
+            wanted_snapshot: None,
             abstentions: 0,
             ask_at: None,
-        };
-        if let Start::Restored(after) = start {
-            let has_no_earlier_entries = meta.accepted.is_some_and(|it| after >= it.index);
-            verifier.raise_trust(if has_no_earlier_entries {
-                Trust::Unconfirmed
-            } else {
-                Trust::Doubtful { after }
-            });
         }
-        verifier.reconsider();
-        verifier
     }
 
     pub(crate) fn meta(&self) -> CheckMeta {
         self.meta
     }
 
-    pub(crate) fn verdict(&self) -> Verdict {
-        self.missing.map_or(self.verdict, |index| Verdict::NeedsRepair { index })
-    }
-
     pub(crate) fn last_check(&self) -> Option<LastCheck> {
         self.last_check
     }
 
-    pub(crate) fn is_accepted(&self) -> bool {
-        self.interval.is_none() || self.meta.accepted.is_some_and(|it| it.release == self.release)
+    pub(crate) fn wanted_snapshot(&self) -> Option<Index> {
+        self.wanted_snapshot
     }
 
-    pub(crate) fn is_on_trial(&self) -> bool {
-        !self.is_accepted() && self.meta.accepted.is_some_and(|it| it.is_on_trial(self.release))
-    }
-
-    /// If we may take snapshots, the index that ours should reach, so that nobody applies the
-    /// entries of an earlier release again.
-    pub(crate) fn snapshot_floor(&self) -> Option<Index> {
-        let is_trusted = self.meta.trust >= Trust::Unconfirmed || self.interval.is_none();
-        let may_take_snapshots =
-            self.is_accepted() && is_trusted && self.verdict() == Verdict::Passed;
-        may_take_snapshots.then_some(self.meta.accepted?.index)
-    }
-
-    /// The last entry that has changed our state.
-    pub(crate) fn changed_at(&self) -> Index {
-        self.changed_at
-    }
-
-    /// Whether the very state that we have started with differs, or is still being compared.
-    pub(crate) fn may_misread(&self) -> bool {
-        let is_rejected = self.verdict == Verdict::Rejected { index: self.started_at };
-        self.is_on_trial() && (is_rejected || self.comparisons.contains_key(&self.started_at))
-    }
-
-    fn raise_trust(&mut self, trust: Trust) {
-        self.meta.trust = self.meta.trust.max(trust);
-    }
-
-    /// Finds the verdict that we begin with, at a start or under a new accepted release.
-    fn reconsider(&mut self) {
-        let is_known = self.meta.accepted.is_some();
-        if is_known && !self.is_accepted() {
-            self.meta.trust = self.meta.trust.min(Trust::Doubtful { after: self.queued });
-        }
-        let has_passed = match self.meta.trust {
-            _ if self.interval.is_none() => true,
-            _ if !is_known || self.is_on_trial() => false,
-            Trust::Refuted => false,
-            // The replicas of a waived release have nobody to be compared with.
-            Trust::Doubtful { .. } => !self.is_accepted(),
-            Trust::Unconfirmed | Trust::Confirmed => true,
-        };
-        self.verdict = if has_passed { Verdict::Passed } else { Verdict::Pending };
-    }
-
-    /// We hear of this from our log, or earlier from a peer.
-    pub(crate) fn on_accepted(&mut self, accepted: Accepted) {
-        if Some(accepted) <= self.meta.accepted || self.verdict == Verdict::Outvoted {
-            return;
-        }
-        self.meta.accepted = Some(accepted);
-        if self.is_accepted()
-            && let Some(waiver) = accepted.waiver
-        {
-            let is_ours = waiver.given_at == self.id;
-            self.raise_trust(if is_ours {
-                Trust::Unconfirmed
-            } else {
-                Trust::Doubtful { after: 0 }
-            });
-        }
-        let has_taken_part =
-            accepted.waiver.is_none() && self.comparisons.contains_key(&accepted.index);
-        if !(self.is_accepted() && has_taken_part) {
-            self.reconsider();
+    pub(crate) fn standing(&self) -> Standing {
+        let is_ahead = self.is_starting && self.agreed_at > self.queued;
+        let is_verifying = is_ahead || self.comparisons.values().any(|it| it.holds_calls);
+        match self.meta.diverged_at {
+            _ if is_verifying && !self.has_diverged_in_this_run => Standing::Verifying,
+            Some(index) => Standing::Diverged { index },
+            None => Standing::Good,
         }
     }
 
-    /// Call this before a snapshot from the leader can reach our disk.
-    pub(crate) fn on_receiving_snapshot(&mut self, is_checkpoint: bool) {
-        self.meta.has_skipped_entries |= is_checkpoint;
-        self.meta.trust = self.meta.trust.min(Trust::Unconfirmed);
+    /// Whether we may serve calls, save our state, and give it to others.
+    pub(crate) fn trusts_state(&self) -> bool {
+        self.standing() == Standing::Good
     }
 
-    /// Our log now begins after this index, and our store is of no use for it.
-    pub(crate) fn on_skipped(&mut self, index: Index) {
-        self.comparisons.clear();
-        self.missing = Some(index);
+    /// Whether a snapshot should wait if it can. If this build has a bad rule, the snapshot that we
+    /// have now is what lets the previous build repair the state.
+    pub(crate) fn awaits_first_round(&self) -> bool {
+        !self.has_seen_a_round
+    }
+
+    /// Whether a snapshot at this index has all that we have applied.
+    pub(crate) fn is_covered_by(&self, snapshot: Index) -> bool {
+        snapshot >= self.changed_at.max(self.started_at)
+    }
+
+    /// If a quorum agrees with our present state, the entry that has last changed it.
+    pub(crate) fn quiet_since(&self) -> Option<Index> {
+        (self.matched_at >= self.changed_at).then_some(self.changed_at)
+    }
+
+    /// No snapshot before this index will do for a follower. The commands up to there may have been
+    /// meant for another build.
+    pub(crate) fn started_at(&self) -> Index {
+        self.started_at
+    }
+
+    /// The store begins this run with the state after `index`. `agreed` is the latest agreed round,
+    /// if that is about this very state. Returns whether we need the store's digest.
+    pub(crate) fn on_start(&mut self, index: Index, agreed: Option<CheckResult>) -> bool {
+        self.started_at = index;
+        self.queued = index;
+        self.changed_at = index;
+        let Some(agreed) = agreed.filter(|it| self.is_bound_by(it)) else { return false };
+        self.begin_comparison(Some(agreed.finding));
+        true
+    }
+
+    /// The store was deleted, and our log only begins after this index.
+    pub(crate) fn on_missing(&mut self, index: Index) {
+        self.wanted_snapshot = Some(index);
+    }
+
+    pub(crate) fn is_starting(&self) -> bool {
+        self.is_starting
+    }
+
+    /// While we are starting, call this before the store gets any entries.
+    pub(crate) fn look_ahead(&mut self, logged: LoggedRounds) {
+        if let Some(agreed) = logged.agreed.filter(|it| self.is_bound_by(it)) {
+            self.agreed_at = agreed.round;
+        }
+    }
+
+    /// The store has been given all that the leader had committed when we got in touch with it.
+    pub(crate) fn on_caught_up(&mut self, now: Instant) {
+        self.is_starting = false;
+        self.ask_at = None;
+        self.want_round(now);
+    }
+
+    fn is_bound_by(&self, result: &CheckResult) -> bool {
+        self.interval.is_some() && result.round >= self.meta.bound_from
+    }
+
+    /// Call this before the leader's snapshot, which ends at `index`, can reach our disk.
+    pub(crate) fn on_receiving_snapshot(&mut self, index: Index) {
+        self.meta.is_copy = true;
+        self.meta.bound_from = self.meta.bound_from.max(index);
     }
 
     /// The store is going to restore a snapshot, so what we have asked it so far is of no interest.
     pub(crate) fn on_restoring(&mut self, index: Index) {
         self.comparisons.clear();
-        self.missing = None;
-        self.changed_at = index;
-        if matches!(self.verdict, Verdict::NeedsRepair { .. }) {
-            self.verdict = Verdict::Pending;
+        self.wanted_snapshot = None;
+        self.queued = self.queued.max(index);
+        self.changed_at = self.queued;
+        self.is_round_useful = true;
+    }
+
+    /// The store has replaced its data with the leader's.
+    pub(crate) fn on_installed(&mut self) {
+        self.meta.is_copy = true;
+        self.meta.diverged_at = None;
+        self.has_diverged_in_this_run = false;
+    }
+
+    /// The operator says that our data is wrong, and wants the leader's in its place.
+    pub(crate) fn replace_data(&mut self) {
+        self.diverge(self.meta.diverged_at.unwrap_or(self.queued));
+        self.wanted_snapshot = Some(self.queued);
+    }
+
+    /// The operator says that our state is right, whatever the digests in our log say. Returns
+    /// whether we had diverged.
+    pub(crate) fn keep_state(&mut self) -> bool {
+        if !matches!(self.standing(), Standing::Diverged { .. }) {
+            return false;
         }
+        self.meta.diverged_at = None;
+        self.meta.bound_from = self.queued.max(self.agreed_at) + 1;
+        self.has_diverged_in_this_run = false;
+        self.agreed_at = 0;
+        self.started_at = self.queued;
+        self.comparisons.clear();
+        self.wanted_snapshot = None;
+        self.is_round_useful = true;
+        true
     }
 
-    /// The store has restored a snapshot from the leader, which ends at this index.
-    pub(crate) fn on_installed(&mut self, after: Index) {
-        self.meta.has_skipped_entries = self.missing.is_some();
-        self.meta.trust =
-            if self.is_accepted() { Trust::Unconfirmed } else { Trust::Doubtful { after } };
+    fn diverge(&mut self, index: Index) {
+        self.meta.diverged_at = Some(index);
+        self.has_diverged_in_this_run = true;
+        self.last_check = None;
+        self.comparisons.clear();
     }
 
+    /// The entry that the store is being given has a command.
     pub(crate) fn on_command(&mut self) {
         self.changed_at = self.queued + 1;
+        self.is_round_useful = true;
     }
 
-    /// The store has been given the log up to `id`. Returns whether we need its digest there.
-    /// `latest_reference` looks for the last one in our log, which may be far ahead.
-    pub(crate) fn on_entry(
-        &mut self, id: LogId, round: Option<Purpose>,
-        latest_reference: impl FnOnce() -> Option<Reference>,
-    ) -> Option<Purpose> {
-        self.queued = id.index;
-        let is_round = round.is_some();
+    /// A new leader knows nothing of the round that its predecessor may have begun.
+    pub(crate) fn on_noop(&mut self) {
+        self.is_round_useful = true;
+    }
+
+    /// The store has been given the log up to `index`.
+    pub(crate) fn on_entry(&mut self, index: Index) {
+        self.queued = index;
+    }
+
+    /// That entry begins a round. Returns why we need our digest there, if we do.
+    pub(crate) fn on_round(&mut self, purpose: Purpose, logged: LoggedRounds) -> Option<Purpose> {
+        let index = self.queued;
         if self.interval.is_none() {
-            if is_round {
-                self.last_check =
-                    Some(LastCheck { index: id.index, agrees: false, requested: id.index });
-            }
+            let check = LastCheck { index, agrees: false, differs: false, requested: index };
+            self.last_check = Some(check);
             return None;
         }
-        let logged = if is_round { latest_reference() } else { None };
-        if is_round {
+        if !self.is_starting {
             self.ask_at = None;
-            // Their leaders were deposed before they could log a result.
-            self.comparisons.retain(|_, comparison| comparison.result.is_some());
+            self.is_round_useful = false;
         }
-        let mut known = logged.iter().chain(&self.meta.at_stop);
-        if let Some(&reference) = known.find(|it| it.index == id.index && self.binds(it))
-            && self.is_on_trial()
-        {
-            let result = CheckResult {
-                round: id.index,
-                reference: Some(reference),
-                ..CheckResult::default()
-            };
-            self.comparisons.insert(id.index, Comparison { own: None, result: Some(result) });
-            return Some(Purpose::Replay);
+        // Their leaders were deposed before they could log a result.
+        self.comparisons.retain(|_, comparison| comparison.finding.is_some());
+        if purpose == Purpose::Requested {
+            self.requested.insert(index);
         }
-        let is_over = id <= self.last_at_start || logged.is_some_and(|it| it.index > id.index);
-        if !is_round || is_over {
+        let agreed = logged.agreed.filter(|it| it.round == index && self.is_bound_by(it));
+        let is_superseded = agreed.is_none() && logged.latest > index;
+        if is_superseded || self.has_diverged_in_this_run || self.wanted_snapshot.is_some() {
             return None;
         }
-        self.comparisons.insert(id.index, Comparison::default());
-        if round == Some(Purpose::Requested) {
-            self.requested.insert(id.index);
-        }
-        round
+        self.begin_comparison(agreed.map(|it| it.finding));
+        Some(if self.is_starting && purpose == Purpose::Round { Purpose::Start } else { purpose })
     }
 
-    /// Whether a reference is from the release that is accepted now.
-    fn binds(&self, reference: &Reference) -> bool {
-        let Some(accepted) = self.meta.accepted else { return false };
-        reference.release == accepted.release && reference.index >= accepted.index
+    fn begin_comparison(&mut self, finding: Option<Finding>) {
+        let comparison = Comparison {
+            own: None,
+            finding,
+            is_part_of_start: self.is_starting,
+            holds_calls: self.is_starting && finding.is_some(),
+        };
+        self.comparisons.insert(self.queued, comparison);
     }
 
     /// Our answer in a round, or `None` if we don't have it yet.
     pub(crate) fn report(&self, round: Index) -> Option<DigestReport> {
-        let is_rejected = matches!(self.verdict, Verdict::Rejected { .. });
         let outcome = match self.comparisons.get(&round) {
-            _ if self.verdict == Verdict::Outvoted || self.queued < round => return None,
-            _ if self.interval.is_none() => DigestOutcome::NoDigest,
-            _ if is_rejected && self.may_misread() => DigestOutcome::NoDigest,
+            _ if self.queued < round => return None,
+            _ if self.interval.is_none() || self.meta.diverged_at.is_some() => {
+                DigestOutcome::NoDigest
+            }
             Some(comparison) => comparison.own?,
             None => DigestOutcome::Skipped,
         };
-        Some(DigestReport {
-            round,
-            outcome,
-            release: self.release,
-            trust: self.meta.trust,
-            is_rejected,
-        })
+        Some(DigestReport { round, outcome, is_copy: self.meta.is_copy })
     }
 
     pub(crate) fn on_own_digest(&mut self, index: Index, outcome: DigestOutcome, now: Instant) {
         match outcome {
             DigestOutcome::Computed(_) => self.abstentions = 0,
+            DigestOutcome::NoDigest if self.last_check.is_none() => {}
             DigestOutcome::NoDigest => {
                 self.abstentions = self.abstentions.saturating_add(1);
                 self.ask_at = None;
@@ -327,144 +335,82 @@ impl DigestVerifier {
         }
         if let Some(comparison) = self.comparisons.get_mut(&index) {
             comparison.own = Some(outcome);
-            self.judge(index);
+            self.judge(index, now);
         }
     }
 
-    pub(crate) fn on_result(&mut self, result: &CheckResult, now: Instant) {
-        if let Some(release) = result.accepted {
-            self.on_accepted(Accepted { index: result.round, release, waiver: None });
+    /// A scan has shown whether the stored digest `matches` the data.
+    pub(crate) fn on_stored_digest_checked(&mut self, matches: bool, now: Instant) {
+        self.is_damaged = !matches;
+        if !matches {
+            self.want_round(now);
         }
+    }
+
+    pub(crate) fn on_result(&mut self, result: CheckResult, now: Instant) {
         if let Some(comparison) = self.comparisons.get_mut(&result.round) {
-            comparison.result.get_or_insert_with(|| result.clone());
-            self.judge(result.round);
+            comparison.finding = Some(result.finding);
+            comparison.holds_calls |=
+                self.is_starting && matches!(result.finding, Finding::Agreed(_));
+            self.judge(result.round, now);
         }
-        // Another round may have more participants. In a dispute, it also repeats the warning.
-        let is_in_doubt = self.is_accepted() && self.meta.trust < Trust::Unconfirmed;
-        if result.is_disputed || is_in_doubt {
+        // Another round may have more participants, and it also repeats the warning.
+        if result.finding == Finding::Disputed {
             self.want_round(now);
         }
     }
 
     /// Draws the consequences of a comparison, if we have both of its sides.
-    fn judge(&mut self, index: Index) {
-        let Some(Comparison { own: Some(own), result: Some(result) }) =
-            self.comparisons.get_mut(&index)
+    fn judge(&mut self, index: Index, now: Instant) {
+        let Some(&Comparison { own: Some(own), finding: Some(finding), is_part_of_start, .. }) =
+            self.comparisons.get(&index)
         else {
             return;
         };
-        let own = *own;
-        let result = std::mem::take(result);
         self.comparisons.remove(&index);
-        let is_obsolete = self.meta.accepted.is_none_or(|accepted| index < accepted.index);
-        if own == DigestOutcome::Skipped || is_obsolete || self.verdict == Verdict::Outvoted {
+        self.has_seen_a_round |= !is_part_of_start;
+        let agrees = match (own, finding) {
+            (DigestOutcome::Computed(own), Finding::Agreed(agreed)) if own != agreed => {
+                return self.diverge(index);
+            }
+            (DigestOutcome::Computed(_), Finding::Agreed(_)) => {
+                self.meta.is_copy = false;
+                self.matched_at = index;
+                true
+            }
+            (DigestOutcome::Computed(own), Finding::Unconfirmed(other)) => own == other,
+            (DigestOutcome::Computed(_), Finding::Disputed) | (DigestOutcome::NoDigest, _) => false,
+            (DigestOutcome::Skipped, _) | (_, Finding::Inconclusive) => {
+                return self.want_round(now);
+            }
+        };
+        if agrees {
+            self.meta.diverged_at.take_if(|diverged_at| *diverged_at <= index);
+        }
+        if is_part_of_start {
             return;
-        }
-        let has_taken_part = result.participants.contains(&self.id);
-        let both = own.digest().zip(result.reference.filter(|reference| self.binds(reference)));
-        if self.is_on_trial() {
-            self.judge_release(
-                index,
-                both,
-                has_taken_part && result.rejected.contains(&self.release),
-            );
-        } else if self.is_accepted() {
-            self.judge_state(own, both);
-        }
-        if has_taken_part && self.verdict == Verdict::Pending {
-            self.verdict = Verdict::Passed;
         }
         let covered = self.requested.extract_if(..=index, |_| true).last();
         let requested = covered.or(self.last_check.map(|it| it.requested)).unwrap_or(0);
-        let agrees = self.verdict == Verdict::Passed
-            && !self.is_damaged
-            && both.is_some_and(|(own, it)| own.matches(it.digest));
-        self.last_check = Some(LastCheck { index, agrees, requested });
-    }
-
-    fn judge_release(
-        &mut self, index: Index, both: Option<(StateDigest, Reference)>, mut is_rejected: bool,
-    ) {
-        match both {
-            Some((own, reference)) if own.matches_in_order(reference.digest) => {
-                self.raise_trust(Trust::Doubtful { after: 0 });
-            }
-            Some((_, reference)) => {
-                is_rejected = true;
-                // Otherwise our data may be the best there is, and this release only misreads it.
-                let is_changed = self.changed_at.min(index) > self.started_at;
-                if self.meta.trust < reference.trust && is_changed {
-                    self.meta.trust = Trust::Refuted;
-                }
-            }
-            None => {}
-        }
-        let is_first = !matches!(self.verdict, Verdict::Rejected { .. });
-        if is_first && (is_rejected || self.meta.trust == Trust::Refuted) {
-            self.verdict = Verdict::Rejected { index };
+        let agrees = agrees && !self.is_damaged;
+        let differs = !agrees && own != DigestOutcome::NoDigest;
+        self.last_check = Some(LastCheck { index, agrees, differs, requested });
+        if differs {
+            self.want_round(now);
         }
     }
 
-    fn judge_state(&mut self, own: DigestOutcome, both: Option<(StateDigest, Reference)>) {
-        let trust = self.meta.trust;
-        let was_on_trial = trust < Trust::Unconfirmed;
-        // A false alarm about the order may cost a repair, but must not cost a replica.
-        let matches =
-            if was_on_trial { StateDigest::matches_in_order } else { StateDigest::matches };
-        match both {
-            Some((own, reference)) if matches(own, reference.digest) => {
-                self.raise_trust(reference.trust)
-            }
-            Some((_, reference)) if was_on_trial && trust < reference.trust => {
-                self.meta.trust = Trust::Refuted
-            }
-            Some((_, reference)) if reference.trust == Trust::Confirmed => {
-                self.verdict = Verdict::Outvoted
-            }
-            // No later round could tell us any more.
-            None if own == DigestOutcome::NoDigest && trust > Trust::Refuted => {
-                self.raise_trust(Trust::Unconfirmed)
-            }
-            _ => {}
-        }
-        let is_refuted = self.meta.trust == Trust::Refuted;
-        self.verdict = match self.verdict {
-            Verdict::Passed | Verdict::Pending if is_refuted => {
-                Verdict::NeedsRepair { index: self.queued }
-            }
-            Verdict::NeedsRepair { .. } if !is_refuted => Verdict::Pending,
-            verdict => verdict,
-        };
-    }
-
-    /// Records the state that the next release has to arrive at. We only call `compute` if the state has
-    /// changed since the latest reference.
-    pub(crate) fn on_stop(
-        &mut self, logged: Option<Reference>,
-        compute: impl FnOnce() -> Option<(Index, StateDigest)>,
-    ) {
-        if self.interval.is_none() || self.snapshot_floor().is_none() {
-            return;
-        }
-        let mut known = logged.iter().chain(&self.meta.at_stop);
-        let current = known.find(|it| it.index >= self.changed_at && self.binds(it));
-        let current = current.map(|it| (it.index.max(self.queued), it.digest));
-        if let Some((index, digest)) = current.or_else(compute) {
-            let trust = self.meta.trust.min(Trust::Unconfirmed);
-            self.meta.at_stop = Some(Reference { index, release: self.release, digest, trust });
-        }
-    }
-
-    /// Schedules a request for a round, for example because the state has been changed or loaded.
-    pub(crate) fn want_round(&mut self, now: Instant) {
-        if self.ask_at.is_none()
-            && let Some(mut interval) = self.interval
-        {
-            if self.is_on_trial() {
-                interval /= ROLLOUT_SPEEDUP;
-            }
-            self.ask_at =
-                now.checked_add(interval.saturating_mul(2u32.saturating_pow(self.abstentions)));
+    /// Schedules a request for a round, unless one is scheduled already.
+    fn want_round(&mut self, now: Instant) {
+        let Some(interval) = self.interval else { return };
+        if self.ask_at.is_none() && !self.has_diverged_in_this_run {
+            let backoff = 2u32.saturating_pow(self.abstentions);
+            let delay = if self.has_seen_a_round {
+                interval.saturating_mul(backoff)
+            } else {
+                self.first_interval
+            };
+            self.ask_at = now.checked_add(delay);
         }
     }
 
@@ -472,13 +418,21 @@ impl DigestVerifier {
     ///
     /// A round costs several fsyncs, which would hold up the elections of other groups on a slow
     /// disk. So the interval is stretched by the same factor as the election timeout.
-    pub(crate) fn take_request(&mut self, now: Instant, stretch: u32) -> bool {
-        let delay = self.interval.unwrap_or_default().saturating_mul(stretch - 1);
-        let is_due = self.ask_at.take_if(|at| now >= *at && now - *at >= delay).is_some();
-        if is_due {
+    pub(crate) fn take_request(&mut self, now: Instant, stretch: u32) -> Option<Urgency> {
+        if self.is_starting {
+            return None;
+        }
+        let has_open_comparison = !self.comparisons.is_empty();
+        if std::mem::take(&mut self.is_round_useful)
+            || !(self.has_seen_a_round || has_open_comparison)
+        {
             self.want_round(now);
         }
-        is_due
+        let delay = self.interval.unwrap_or_default().saturating_mul(stretch - 1);
+        self.ask_at.take_if(|at| now >= *at && now - *at >= delay)?;
+        self.want_round(now);
+        let is_urgent = !self.has_seen_a_round && !has_open_comparison;
+        Some(if is_urgent { Urgency::Now } else { Urgency::Routine })
     }
 }
 
@@ -486,24 +440,55 @@ impl DigestVerifier {
 mod tests {
     use super::*;
 
+    const AGREED: CheckResult = CheckResult { round: 7, finding: Finding::Agreed(5) };
+
+    fn verifier(meta: CheckMeta) -> DigestVerifier {
+        DigestVerifier::new(&Config::new(["1"]), meta)
+    }
+
+    /// Starts with a state that the agreed round is about, and that has this digest.
+    fn restart(meta: CheckMeta, digest: u64) -> DigestVerifier {
+        let mut verifier = verifier(meta);
+        if verifier.on_start(8, Some(AGREED)) {
+            assert_eq!(verifier.standing(), Standing::Verifying);
+            verifier.on_own_digest(8, DigestOutcome::Computed(digest), Instant::now());
+        }
+        verifier
+    }
+
+    #[test]
+    fn a_restart_only_clears_a_divergence_if_the_data_matches() {
+        let diverged = restart(CheckMeta::default(), 6).meta();
+        assert_eq!(restart(diverged, 6).standing(), Standing::Diverged { index: 8 });
+        assert_eq!(restart(diverged, 5).standing(), Standing::Good);
+        let mut uncompared = verifier(diverged);
+        uncompared.on_start(20, None);
+        assert_eq!(uncompared.standing(), Standing::Diverged { index: 8 });
+        assert_eq!(uncompared.report(20).unwrap().outcome, DigestOutcome::NoDigest);
+    }
+
+    #[test]
+    fn a_state_that_was_kept_is_not_held_against_the_old_digest_again() {
+        let mut verifier = restart(CheckMeta::default(), 6);
+        assert!(verifier.keep_state());
+        assert_eq!(restart(verifier.meta(), 6).standing(), Standing::Good);
+    }
+
     #[test]
     fn a_store_without_a_digest_asks_for_rounds_less_and_less_often() {
-        let interval = Duration::from_secs(1);
-        let meta = CheckMeta::default();
-        let mut verifier = DigestVerifier::new(
-            1,
-            ReleaseID(0),
-            Some(interval),
-            meta,
-            Start::Restored(0),
-            LogId::default(),
-        );
+        let interval = Config::new(["1"]).consistency_check_interval.unwrap();
+        let mut verifier = verifier(CheckMeta::default());
         let now = Instant::now();
-        for factor in [1, 2, 4] {
-            verifier.want_round(now);
-            assert!(!verifier.take_request(now + interval * factor / 2, 1));
-            assert!(verifier.take_request(now + interval * factor, 1));
-            verifier.on_own_digest(0, DigestOutcome::NoDigest, now);
+        verifier.on_caught_up(now);
+        for (round, factor) in (1..).zip([1, 2, 4]) {
+            verifier.on_entry(round);
+            verifier.on_round(Purpose::Round, LoggedRounds::default());
+            verifier.on_own_digest(round, DigestOutcome::NoDigest, now);
+            verifier.on_result(CheckResult { round, finding: Finding::Inconclusive }, now);
+            verifier.on_command();
+            assert_eq!(verifier.take_request(now, 1), None);
+            assert_eq!(verifier.take_request(now + interval * factor / 2, 1), None);
+            assert!(verifier.take_request(now + interval * factor, 1).is_some());
         }
     }
 }

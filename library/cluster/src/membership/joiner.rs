@@ -17,7 +17,7 @@
 use crate::api::address::Address;
 use crate::api::config::{Config, Consent, Joining};
 use crate::api::error::NotMemberReason;
-use crate::protocol::check::{CheckMeta, Trust};
+use crate::protocol::check::CheckMeta;
 use crate::protocol::discovery::{BootstrapOffer, DiscoveryRequest, DiscoveryResponse, Header};
 use crate::protocol::discovery::{Newcomer, Presence};
 use crate::protocol::message::PeerMessage;
@@ -318,8 +318,7 @@ impl Joiner {
             member_meta.addresses.extend(previous.addresses.clone());
             member_meta.nominations = previous.nominations.clone();
             // Our data may be a copy of that of a member that is still there.
-            member_meta.check =
-                CheckMeta { trust: previous.check.trust.min(Trust::Unconfirmed), ..previous.check };
+            member_meta.check = CheckMeta { is_copy: true, ..previous.check };
         }
         member_meta
     }

@@ -80,9 +80,7 @@ impl HealthTracker {
         };
         let stored = peer.map_or(status.commit, |peer| peer.matched);
         let is_voter = status.membership.voters.contains(&id);
-        let Some(PeerStats {
-            phase, applied, progress, release, last_check, files_checked, ..
-        }) = stats
+        let Some(PeerStats { phase, applied, progress, last_check, files_checked, .. }) = stats
         else {
             self.stores.remove(&id);
             let unknown = MemberHealth::unknown(id, address, is_voter);
@@ -105,7 +103,6 @@ impl HealthTracker {
             stored,
             applied,
             progress,
-            release: Some(release),
             last_check,
             files_checked,
             promotion: None,

@@ -17,6 +17,7 @@
 
 use crate::api::address::Address;
 use crate::api::config::Config;
+use crate::api::health::Phase;
 use crate::protocol::stats::PeerStats;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
@@ -186,12 +187,16 @@ impl Placement {
         }
         let is_worse = situation.is_unhealthy && best.is_some();
         self.unhealthy_since = is_worse.then(|| self.unhealthy_since.unwrap_or(now));
-        if now < self.quiet_until {
+        // A divergence does not pass by itself, and only the leader gives snapshots to others.
+        let must_leave = own.phase == Phase::Diverged && self.attempts == 0;
+        if now < self.quiet_until && !must_leave {
             return None;
         }
         let choice = if self.slow_writes >= MAX_SLOW_WRITES {
             (fastest?.id, Reason::SlowDisk)
-        } else if self.unhealthy_since.is_some_and(|since| now - since >= self.cool_down) {
+        } else if must_leave
+            || self.unhealthy_since.is_some_and(|since| now - since >= self.cool_down)
+        {
             (best?.id, Reason::Unhealthy)
         } else if let Some(nearer) = situation.candidates.iter().find(|it| self.is_nearer(it, own))
         {

@@ -3,10 +3,9 @@
 //! Commands and states are only bytes here. A replica can therefore store them, vote on them and
 //! send them to others even if its own program cannot read them.
 
-use super::check::{CheckResult, Waiver};
+use super::check::CheckResult;
 use super::commands::Commands;
 use super::nomination::Nominees;
-use crate::api::health::ReleaseID;
 use crate::api::store::Position;
 use little_raft::{Entry, LogId, LogUpdate, Snapshot, StateMachineTransition};
 use serde::{Deserialize, Serialize};
@@ -32,9 +31,7 @@ pub enum Transition {
         is_requested: bool,
     },
     /// The result of a consistency check, against which each replica verifies its digest.
-    VerifyHash(Box<CheckResult>),
-    /// The operator accepts a release.
-    Accept(ReleaseID, Waiver),
+    VerifyHash(CheckResult),
     /// From now on, these are the learners that are to become voters.
     Nominate(Nominees),
 }

@@ -10,7 +10,7 @@ use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
 use crate::api::address::Address;
-use crate::api::health::{Phase, ReleaseID};
+use crate::api::health::Phase;
 use crate::api::pending::Wakers;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
@@ -128,8 +128,6 @@ pub(crate) enum Change {
     Probe,
     /// A consistency check is about to begin.
     Check,
-    /// This release is the accepted one.
-    Accept(ReleaseID),
     /// The group goes on beside its successor. The leader's headers tell all members.
     KeepGroup,
     /// The member is a [nominee](super::nomination), or a voter.

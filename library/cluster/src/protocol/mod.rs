@@ -6,7 +6,7 @@
 //! * `stats`: what they report about their health.
 //! * `packet`: an encoded message, as a transport sees it.
 //! * `commands`, `entry`: what the log holds.
-//! * `check`: the digests and releases of the consistency check.
+//! * `check`: the digests of the consistency check.
 //! * `nomination`: the learners that are to become voters.
 //! * `snapshot`: the bytes of a snapshot, and the messages that transfer them.
 //! * `meta`: a replica's metadata, including its incarnation history.

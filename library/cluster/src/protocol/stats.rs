@@ -1,7 +1,6 @@
 //! What replicas tell each other about how they are doing.
 
-use super::check::Accepted;
-use crate::api::health::{LastCheck, MemberHealth, Phase, ReleaseID, SnapshotProgress};
+use crate::api::health::{LastCheck, MemberHealth, Phase, SnapshotProgress};
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -21,9 +20,6 @@ pub(crate) struct PeerStats {
     pub(crate) leader_priority: i32,
     /// How many groups its host leads.
     pub(crate) groups_led: usize,
-    pub(crate) release: ReleaseID,
-    /// The log only has this until it is compacted, so a new member learns it from here.
-    pub(crate) accepted: Option<Accepted>,
     pub(crate) last_check: Option<LastCheck>,
     /// Set if its store needs a snapshot although its log does not: the least index that will do.
     pub(crate) wanted_snapshot: Option<Index>,
@@ -61,12 +57,17 @@ impl GroupHealth {
         self.member(id).is_some_and(MemberHealth::is_ready)
     }
 
-    /// Whether the two only differ in how far the members have got.
+    /// Whether `other`, which is later, only differs in how far the members have got. Passing a check
+    /// counts as progress, whereas a restart or a difference is news.
     pub(crate) fn resembles(&self, other: &GroupHealth) -> bool {
         let outline = |member: &MemberHealth| {
             (member.id, member.is_voter, member.phase, member.promotion.is_some())
         };
+        let has_lost_check = |(before, after): (&MemberHealth, &MemberHealth)| {
+            before.has_passed_check() && !after.has_passed_check()
+        };
         self.can_spare_a_voter == other.can_spare_a_voter
+            && !self.members.iter().zip(&other.members).any(has_lost_check)
             && self.members.iter().map(outline).eq(other.members.iter().map(outline))
     }
 }

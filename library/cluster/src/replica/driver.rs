@@ -16,9 +16,10 @@ use super::shared::Shared;
 use crate::api::error::Error;
 use crate::api::health::{SnapshotProgress, SnapshotTask};
 use crate::api::store::{Owner, Position};
-use crate::consistency::replica::{Purpose, Verdict};
-use crate::protocol::check::{Accepted, CheckResult, DigestOutcome, Urgency};
-use crate::protocol::entry::{Transition, contains, entry_size};
+use crate::calls::decisions::Decision;
+use crate::consistency::replica::{Purpose, Standing};
+use crate::protocol::check::{CheckResult, DigestOutcome, Finding, Urgency};
+use crate::protocol::entry::{ENTRY_BYTES, Transition, contains, entry_size};
 use crate::protocol::message::{Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::nomination::Nominations;
@@ -39,8 +40,8 @@ use little_raft_system::simulator::{Action, Observation, observe, simulator};
 use little_raft_system::thread;
 use std::collections::BTreeSet;
 use std::io;
-use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 /// We warn of a task that has been idle for this many of the longest election timeouts.
@@ -54,8 +55,6 @@ pub(super) struct Driver {
     queued: LogId,
     /// Whether the core has paused in the middle of the entry after it.
     is_in_entry: bool,
-    /// Whether the state has changed since we last told the verifier.
-    has_changed: bool,
     snapshot_policy: SnapshotPolicy,
     /// A snapshot that the core has yet to take from us.
     finished: Option<Snapshot<SnapshotData>>,
@@ -63,10 +62,6 @@ pub(super) struct Driver {
     round: Option<Purpose>,
     /// The index of the snapshot from the leader that the store is restoring.
     installing: Option<Index>,
-    /// Set while our release may be misreading a store on disk, and so must not write to it.
-    holds_entries: bool,
-    /// The last entry of the snapshot that the accepted release has left behind at its stop.
-    fallback_at: Option<LogId>,
     applied_file: Option<AppliedFile>,
     router: Router,
     scrubber: Scrubber,
@@ -93,13 +88,10 @@ impl Driver {
             events,
             queued: LogId::default(),
             is_in_entry: false,
-            has_changed: false,
             snapshot_policy: SnapshotPolicy::new(shared.clone()),
             finished: None,
             round: None,
             installing: None,
-            holds_entries: false,
-            fallback_at: None,
             applied_file,
             scrubber: Scrubber::new(shared.clone(), files, router.wal.clone()),
             has_known_a_leader: false,
@@ -118,36 +110,42 @@ impl Driver {
     /// own loop, and it goes on from `get_applied_index`.
     pub(super) fn replay(
         &mut self, stored: &LogUpdate<Transition, SnapshotData>, resumed: Option<Position>,
-        committed: LogId, at_stop: Option<Snapshot<SnapshotData>>,
+        committed: LogId,
     ) {
         let Some(snapshot) = &stored.snapshot else { return };
-        if let Some(position) = resumed {
-            self.snapshot_policy.on_restored(snapshot);
-            self.queued = position.last;
-            self.worker.push(Work::Resume(position));
-            if position.commands == 0 {
-                self.queue_digest(None);
-            }
-            self.holds_entries = self.router.verifier.may_misread();
-            self.worker.hold_entries(self.holds_entries);
-        } else if self.shared.status.stage() == Stage::Missing {
-            self.snapshot_policy.on_restored(snapshot);
-            self.queued = snapshot.last();
-        } else {
-            self.queued = snapshot.last();
-            self.queue_restore(snapshot.clone());
-            self.queue_digest(None);
-            if let Some(at_stop) = at_stop.filter(|it| it.last() > self.queued) {
-                self.fallback_at = Some(at_stop.last());
-                self.worker.push(Work::KeepFallback(at_stop));
-            }
+        self.snapshot_policy.on_restored(snapshot);
+        self.queued = resumed.map_or(snapshot.last(), |position| position.last);
+        let stage = self.shared.status.stage();
+        let is_in_entry = resumed.is_some_and(|position| position.commands > 0);
+        let agreed = self.shared.log.lock().agreed_for(self.queued.index);
+        let agreed = agreed.filter(|_| stage.is_applying() && !is_in_entry);
+        let needs_digest = self.router.verifier.on_start(self.queued.index, agreed);
+        if stage == Stage::Missing {
+            self.router.verifier.on_missing(self.queued.index);
+        }
+        self.look_ahead();
+        match resumed {
+            Some(position) => self.worker.push(Work::Resume(position)),
+            None if stage.is_applying() => self.worker.push(Work::Restore(snapshot.clone())),
+            None => {}
+        }
+        if needs_digest {
+            self.queue_digest(Purpose::Start);
         }
         // `committed` comes from the `applied` file, which may be lost, or older than the start of
         // the log.
         let committed = if contains(stored, committed) { committed.index } else { 0 };
         // An entry that the store has begun is committed too, and nothing else may happen until it is finished.
-        let is_in_entry = resumed.is_some_and(|position| position.commands > 0);
         let committed = committed.max(self.queued.index + usize::from(is_in_entry));
+        // So is one that a quorum has agreed on, and with that we can verify our state on our own.
+        let committed =
+            committed.max(self.shared.log.lock().rounds().agreed.map_or(0, |it| it.round));
+        let earlier = stored
+            .entries
+            .iter()
+            .take((snapshot.last_included_index + 1).saturating_sub(stored.first));
+        self.snapshot_policy
+            .count_earlier_bytes(earlier.map(|it| ENTRY_BYTES + entry_size(it)).sum());
         for (index, entry) in (stored.first..).zip(&stored.entries) {
             if index <= snapshot.last_included_index {
                 continue;
@@ -162,8 +160,6 @@ impl Driver {
                 self.register_applied_index(index, entry.term);
             }
         }
-        // The rounds that we have replayed were about the state that we had before our start.
-        self.has_changed = true;
     }
 
     /// Gives each feature its turn. The core's log is durable at this point.
@@ -176,13 +172,14 @@ impl Driver {
             leader.mark_paused(&mut status);
         }
 
-        // These are every replica's duties. The applier may report a digest that fences us, and we
-        // have to know that before we send anybody our snapshot.
+        // These are every replica's duties. The applier may report a digest that shows us to have
+        // diverged, and we have to know that before we send anybody our snapshot.
         self.router.hints.extend(self.router.monitor.adapt_timeouts(&status, now));
         self.fetch_snapshot(&status, now);
         self.send_note(&status, now);
         self.handle_events(now);
-        self.request_consistency_check(now);
+        self.carry_out_decisions();
+        self.request_consistency_check(&status, now);
 
         // These are mostly the leader's. Its decisions come last, because a membership change
         // depends on the members' health, and a snapshot that waits to be sent makes a consistency
@@ -251,7 +248,6 @@ impl Driver {
     /// Updates our statistics, and looks after our files. If we lead, also tells the
     /// members how the group is doing, and hands over if another voter would do better.
     fn check_health(&mut self, status: &Status, now: Instant) {
-        self.warn_of_stalled_rollout();
         let is_due = self.router.monitor.check(status, now);
         if is_due {
             self.warn_of_stalls();
@@ -267,7 +263,7 @@ impl Driver {
         let mut output = Output::default();
         leader.report_health(status, &bus.local_member, monitor, now, &mut output);
         let snapshots_fail =
-            self.snapshot_policy.cannot_serve_followers() || verifier.snapshot_floor().is_none();
+            self.snapshot_policy.cannot_serve_followers() || !verifier.trusts_state();
         let handover = leader.hand_over_if_due(status, monitor, snapshots_fail, now);
         if let Some((successor, reason)) = handover
             && let Some(address) = addresses.get(&successor)
@@ -287,20 +283,18 @@ impl Driver {
     /// If we lead, sends old entries or a snapshot to the followers that are far behind.
     fn catch_up_followers(&mut self, status: &Status, now: Instant) {
         let Some(leader) = &mut self.router.leader else { return };
-        let may_take_snapshots = self.router.verifier.snapshot_floor().is_some();
-        let mut floor = self.router.verifier.snapshot_floor().unwrap_or_default();
-        // A caller asks for a snapshot to be rid of the entries before it, so a new member should
-        // not get an older one. But that is no reason to restart a transfer.
-        if !leader.snapshot_sender.has_followers() {
-            floor = floor.max(self.snapshot_policy.requested_at());
-        }
         let monitor = &self.router.monitor;
-        if self.snapshot_policy.is_durable() && !may_take_snapshots {
-            let messages = leader.let_voters_skip(status, &self.shared.log.lock(), monitor, now);
-            messages.into_iter().for_each(|it| self.router.bus.send_message(it));
+        let sender = &mut leader.snapshot_sender;
+        sender.on_marks(self.router.bus.local_member.marks());
+        let supply = self.snapshot_policy.supply(&self.router.verifier, sender.has_followers());
+        if sender.needs_snapshot()
+            && matches!(self.router.verifier.standing(), Standing::Diverged { .. })
+        {
+            self.shared.mailbox.logger.warn(
+                "leads although it has diverged, so a member that needs a snapshot has to wait: \
+                 start a healthy voter, or see `status` here",
+            );
         }
-        leader.snapshot_sender.on_marks(self.router.bus.local_member.marks());
-        let supply = self.snapshot_policy.supply(floor, may_take_snapshots);
         let base = self.shared.log.lock().base().index;
         match leader.catch_up(status, base, monitor, supply, now) {
             Ok(messages) => messages.into_iter().for_each(|it| self.router.bus.send_message(it)),
@@ -414,12 +408,12 @@ impl Driver {
                     }
                 }
                 Event::Restored(index) if self.installing == Some(index) => {
-                    self.router.verifier.on_installed(index);
+                    self.router.verifier.on_installed();
                     // Until that has been compared, the group is less able to outvote anybody.
                     if self.shared.config.consistency_check_interval.is_some() {
                         self.router.send_to_leader(PeerMessage::CheckRequest(Urgency::Now));
                     }
-                    self.follow_verifier();
+                    self.router.follow_verifier();
                 }
                 Event::Restored(_) => {}
             }
@@ -440,84 +434,83 @@ impl Driver {
 
     fn on_digest(&mut self, index: Index, outcome: DigestOutcome, cost: Duration, now: Instant) {
         self.snapshot_policy.is_digesting = false;
+        // A stop cancels a scan, which must not pass for a comparison.
+        if self.shared.mailbox.should_halt() && outcome == DigestOutcome::Skipped {
+            return;
+        }
         if let Some(digest) = outcome.digest() {
-            Action::Digests { round: index, state: digest.in_any_order }.observe();
+            Action::Digests { round: index, state: digest }.observe();
             if let Some(check) = self.router.consistency_check() {
                 check.on_own_cost(cost);
             }
         }
         self.router.verifier.on_own_digest(index, outcome, now);
-        self.follow_verifier();
+        self.router.follow_verifier();
         if let Some(report) = self.router.verifier.report(index) {
             self.router.send_to_leader(PeerMessage::DigestReport(report));
         }
     }
 
     fn on_digest_checked(&mut self, matches: bool, now: Instant) {
-        self.router.verifier.is_damaged = !matches;
+        self.router.verifier.on_stored_digest_checked(matches, now);
         if !matches {
-            self.router.verifier.want_round(now);
             self.shared.mailbox.logger.warn(
-            "has data that does not match its digest: replace this replica. If all members say so, \
+            "has data that does not match its digest: run `replace-data` here. If all members say so, \
                  check that `scan` and `digest` compute the same hash",
         );
         }
     }
 
-    fn on_check_result(&mut self, result: &CheckResult, now: Instant) {
+    fn on_check_result(&mut self, result: CheckResult, now: Instant) {
         self.router.verifier.on_result(result, now);
-        self.follow_verifier();
+        self.router.follow_verifier();
         if let Some(check) = self.router.consistency_check() {
             check.on_result(result.round, now);
         }
         // What we find in the log that we replay may be long over.
-        if !self.has_known_a_leader {
-            return;
-        }
-        let logger = &self.shared.mailbox.logger;
-        if let Some(release) = result.accepted {
-            log::info!(
-                "{} sees that all members run the release {release}, which is now accepted",
-                logger.name()
-            );
-        }
-        if result.is_disputed {
-            logger.warn(
-                "sees that the replicas' states differ, and no quorum agrees. All carry on: check \
-                 that all writes are deterministic, and remove the replicas that are wrong. If it is \
-                 harmless, switch off the consistency check in `Config`",
+        if self.has_known_a_leader && result.finding == Finding::Disputed {
+            self.shared.mailbox.logger.warn(
+                "sees that the replicas' states differ, and no quorum agrees. All carry on: if you \
+                 are upgrading, go back. Check that all writes are deterministic, and run \
+                 `replace-data` at the replicas that are wrong",
             );
         }
     }
 
-    fn follow_verifier(&mut self) {
-        self.router.follow_verifier();
-        if self.router.verifier.verdict() == Verdict::Outvoted {
-            // From now on, we neither offer our snapshot nor report our digests.
-            self.forget_leader();
+    /// While we are starting, holds our calls back if the log has a digest that we have yet to match.
+    fn look_ahead(&mut self) {
+        if self.router.verifier.is_starting() {
+            self.router.verifier.look_ahead(self.shared.log.lock().rounds());
+            self.router.follow_verifier();
         }
     }
 
-    /// Queues a digest after the latest entry, if the consistency check needs one there.
-    fn queue_digest(&mut self, round: Option<Purpose>) {
-        let latest_reference = || self.shared.log.lock().latest_reference();
-        if let Some(purpose) = self.router.verifier.on_entry(self.queued, round, latest_reference) {
-            self.snapshot_policy.is_digesting = true;
-            self.worker.push(Work::Digest(purpose));
+    fn queue_digest(&mut self, purpose: Purpose) {
+        self.snapshot_policy.is_digesting = true;
+        self.worker.push(Work::Digest(purpose));
+    }
+
+    fn carry_out_decisions(&mut self) {
+        let calls = self.shared.calls.lock().decisions.take();
+        for call in calls {
+            match call.decision {
+                Decision::ReplaceData => self.router.verifier.replace_data(),
+                Decision::KeepState => {
+                    if self.router.verifier.keep_state() {
+                        self.snapshot_policy.hurry();
+                    }
+                }
+            }
+            let is_stored = self.router.follow_verifier();
+            let result = if is_stored { Ok(()) } else { Err(Error::OutcomeUnknown) };
+            self.shared.update_calls(|_, wakers| call.promise.resolve(result, wakers));
         }
     }
 
     fn queue_restore(&mut self, snapshot: Snapshot<SnapshotData>) {
-        self.has_changed = true;
-        if snapshot.data.is_checkpoint() {
-            self.router.verifier.on_skipped(snapshot.last_included_index);
-        } else {
-            self.router.verifier.on_restoring(snapshot.last_included_index);
-        }
+        self.router.verifier.on_restoring(snapshot.last_included_index);
         // A restore may move the store to other files.
-        if snapshot.data.has_bytes() {
-            self.scrubber.store_files = None;
-        }
+        self.scrubber.store_files = None;
         self.snapshot_policy.on_restored(&snapshot);
         self.worker.push(Work::Restore(snapshot));
     }
@@ -537,49 +530,29 @@ impl Driver {
         self.on_snapshot(snapshot);
     }
 
-    /// A release that is not accepted takes no snapshots. That only matters if the rollout stalls.
-    fn warn_of_stalled_rollout(&self) {
+    /// Saves the state at a clean stop, and says whether that has worked.
+    fn save_state(&mut self) {
         let verifier = &self.router.verifier;
-        if verifier.snapshot_floor().is_some() || verifier.verdict() != Verdict::Passed {
-            return;
+        let snapshot =
+            self.shared.log.lock().snapshot_file().filter(|_| !self.scrubber.needs_snapshot);
+        let has_snapshot = snapshot.is_some_and(|last| verifier.is_covered_by(last.index));
+        let result = match verifier.standing() {
+            _ if self.queued.index == 0 => return,
+            Standing::Good => self.worker.finish().save(has_snapshot),
+            Standing::Verifying => Err(io::Error::other("it is still verifying that state")),
+            Standing::Diverged { .. } => Err(io::Error::other("it has diverged")),
+        };
+        let name = self.shared.mailbox.logger.name();
+        match &result {
+            Ok(()) => log::info!("{name} has saved its state, and stops"),
+            Err(error) => log::warn!("{name} stops without saving its state: {error}"),
         }
-        if !verifier.is_accepted() {
-            let error = Error::ReleaseNotAccepted;
-            self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
-        }
-        let is_needed =
-            self.router.leader.as_ref().is_some_and(|it| it.snapshot_sender.needs_snapshot());
-        if is_needed || self.snapshot_policy.is_overdue() {
-            self.shared.mailbox.logger.warn(
-                "keeps its whole log and takes no snapshot, because a rollout is not finished: \
-                 give all members the same release, and remove any that are gone for good",
-            );
-        }
-    }
-
-    /// Leaves behind what the next release needs to check its replay of our latest commands.
-    fn close_store(&mut self) {
-        let logged = self.shared.log.lock().latest_reference();
-        let Router { verifier, bus, .. } = &mut self.router;
-        verifier.on_stop(logged, || self.worker.finish().close());
-        bus.local_member.set_check(verifier.meta());
-        bus.try_store_meta();
-        let snapshot = self.shared.log.lock().snapshot_file().unwrap_or_default();
-        let may_replay_commands =
-            !self.snapshot_policy.is_durable() && verifier.changed_at() > snapshot.index;
-        let has_trials = self.shared.config.consistency_check_interval.is_some();
-        if may_replay_commands && has_trials && verifier.snapshot_floor().is_some() {
-            self.worker.finish().write_fallback();
-        }
+        self.shared.has_saved.store(result.is_ok(), SeqCst);
     }
 
     /// Sends the calls that are due, and begins a snapshot if one is needed.
     fn begin_work(&mut self, now: Instant) {
         self.router.send_calls(now);
-        if self.holds_entries && !self.router.verifier.may_misread() {
-            self.holds_entries = false;
-            self.worker.hold_entries(false);
-        }
         self.router.schedule_work(now, self.worker.is_full());
         if self.is_in_entry || self.finished.is_some() {
             return;
@@ -587,7 +560,9 @@ impl Driver {
         if let Some(snapshot) = self.router.repair.take_if(|it| it.last() <= self.queued) {
             return self.repair(snapshot);
         }
-        let Some(floor) = self.router.verifier.snapshot_floor() else { return };
+        if !self.router.verifier.trusts_state() {
+            return;
+        }
         let snapshot_sender = self.router.leader.as_ref().map(|leader| &leader.snapshot_sender);
         if let Some(sender) = snapshot_sender
             && sender.needs_snapshot()
@@ -601,19 +576,24 @@ impl Driver {
         }
         let is_catching_up = snapshot_sender.is_some_and(SnapshotSender::has_followers);
         if let Some(encoder) =
-            self.snapshot_policy.begin_snapshot(self.queued, floor, is_catching_up)
+            self.snapshot_policy.begin_snapshot(self.queued, &self.router.verifier, is_catching_up)
         {
             self.worker.push(Work::Snapshot(encoder));
         }
     }
 
-    /// Asks for a round if our state has changed. Even a sole member needs those, for its next release.
-    fn request_consistency_check(&mut self, now: Instant) {
-        if take(&mut self.has_changed) {
-            self.router.verifier.want_round(now);
+    /// Asks for a round if one is due. Even a sole member needs those, for its next build.
+    fn request_consistency_check(&mut self, status: &Status, now: Instant) {
+        let Router { verifier, monitor, .. } = &mut self.router;
+        // A new leader only knows all that is committed once it has committed an entry of its own.
+        if verifier.is_starting()
+            && self.queued.term == status.term
+            && monitor.required_index(status, now).is_some_and(|index| self.queued.index >= index)
+        {
+            verifier.on_caught_up(now);
         }
-        if self.router.verifier.take_request(now, self.router.monitor.timeouts.factor()) {
-            self.router.send_to_leader(PeerMessage::CheckRequest(Urgency::Routine));
+        if let Some(urgency) = verifier.take_request(now, monitor.timeouts.factor()) {
+            self.router.send_to_leader(PeerMessage::CheckRequest(urgency));
         }
     }
 
@@ -721,27 +701,21 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.snapshot_policy.count_bytes(transition.size());
         match transition {
             Transition::Commands { .. } => {
-                self.has_changed = true;
+                self.look_ahead();
                 self.router.verifier.on_command();
             }
-            // A new leader knows nothing of the round that its predecessor may have begun.
             Transition::Noop => {
-                self.has_changed = true;
+                self.router.verifier.on_noop();
                 self.scrubber.on_probe();
             }
             Transition::ComputeHash { is_requested: false } => self.round = Some(Purpose::Round),
             Transition::ComputeHash { is_requested: true } => self.round = Some(Purpose::Requested),
-            Transition::VerifyHash(result) => self.on_check_result(result, system::now()),
+            Transition::VerifyHash(result) => self.on_check_result(*result, system::now()),
             Transition::Nominate(nominees) => {
                 let nominations =
                     Nominations { index: self.queued.index + 1, nominees: nominees.clone() };
                 self.router.bus.local_member.learn_nominations(&nominations);
                 self.router.bus.store_meta();
-            }
-            &Transition::Accept(release, waiver) => {
-                let index = self.queued.index + 1;
-                self.router.verifier.on_accepted(Accepted { index, release, waiver: Some(waiver) });
-                self.follow_verifier();
             }
         }
         self.worker.add_transition(transition);
@@ -751,20 +725,21 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.queued = LogId { term, index };
         self.is_in_entry = false;
         self.snapshot_policy.count_entry();
-        self.worker.finish_entry(self.queued);
-        if self.fallback_at == Some(self.queued) {
-            self.worker.push(Work::UseFallback);
-        }
+        self.router.verifier.on_entry(index);
         let now = system::now();
-        let round = self.round.take();
-        if round.is_some() {
-            self.has_changed = false;
+        let mut purpose = None;
+        if let Some(round) = self.round.take() {
             if let Some(leader) = self.router.leader.as_mut().filter(|leader| leader.term() == term)
             {
                 leader.consistency_check.on_compute_hash(index, now);
             }
+            purpose = self.router.verifier.on_round(round, self.shared.log.lock().rounds());
+            self.router.follow_verifier();
         }
-        self.queue_digest(round);
+        self.worker.finish_entry(self.queued);
+        if let Some(purpose) = purpose {
+            self.queue_digest(purpose);
+        }
         self.handle_events(now);
         self.begin_work(now);
     }
@@ -772,7 +747,6 @@ impl StateMachine<Transition, SnapshotData> for Driver {
     // Each core calls this once, at its start.
     fn get_applied_index(&mut self) -> usize {
         self.core_id = self.shared.mailbox.id();
-        self.router.verifier.id = self.core_id;
         self.queued.index
     }
 
@@ -798,8 +772,8 @@ impl StateMachine<Transition, SnapshotData> for Driver {
             let name = self.shared.mailbox.logger.name();
             log::info!("{name} installed a snapshot up to index {}", self.queued.index);
         }
+        self.look_ahead();
         self.queue_restore(snapshot);
-        self.queue_digest(None);
     }
 
     // The core answers reads in order, so they need no IDs.
@@ -822,7 +796,7 @@ impl Drop for Driver {
         self.shared.update_lifecycle(Lifecycle::stop);
         // A replica without a directory is part of a test, whose stops stand for crashes.
         if self.shared.dir.is_some() && !self.shared.has_failed() && !thread::panicking() {
-            self.close_store();
+            self.save_state();
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Works out a replica's [`Health`] on the caller's thread, so that it also works while the replica
 //! is stuck.
 
-use super::lifecycle::{IS_MISSING, Lifecycle, NEEDS_REPAIR, Stage};
+use super::lifecycle::{IS_MISSING, Lifecycle, Stage};
 use super::shared::Shared;
 use super::status::ReplicaStatus;
 use crate::api::error::{Error, FenceReason, NotMemberReason};
 use crate::api::health::{Health, MemberHealth, Phase, Promotion, SnapshotProgress, SnapshotTask};
-use crate::consistency::replica::Verdict;
+use crate::consistency::replica::Standing;
 use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
 use crate::storage::space::reserve_of;
@@ -39,18 +39,15 @@ impl Shared {
             Stage::Fenced(FenceReason::Removed) => Phase::Removed,
             Stage::Fenced(_) | Stage::Broken => Phase::Stopped,
             _ if lifecycle.is_obsolete => Phase::Obsolete,
+            _ if lifecycle.has_diverged() && !progress.iter().any(is_loading) => Phase::Diverged,
             Stage::Outdated(_) => Phase::Outdated,
-            _ if matches!(lifecycle.verdict, Verdict::Rejected { .. }) => Phase::Rejected,
             _ if self.is_store_stuck(now) => Phase::Stuck,
             _ if status.commit == 0 => Phase::Joining,
             _ if progress.iter().any(is_loading) => Phase::Loading,
             _ if status.leader.is_none() => Phase::Leaderless,
             Stage::CatchingUp | Stage::Missing => Phase::Loading,
-            Stage::Current => match lifecycle.verdict {
-                Verdict::Passed => Phase::Serving,
-                Verdict::Pending => Phase::Verifying,
-                _ => Phase::Loading,
-            },
+            Stage::Current if lifecycle.standing == Standing::Verifying => Phase::Verifying,
+            Stage::Current => Phase::Serving,
         }
     }
 
@@ -88,6 +85,7 @@ impl Shared {
         {
             None if *stage == Stage::Fenced(FenceReason::Removed) => Phase::Removed,
             None => Phase::Stopped,
+            Some(_) if self.has_given_up() => Phase::Stopped,
             Some(_) if published.is_stuck(now) && !is_excused => Phase::Stuck,
             Some(Phase::Serving) if is_behind => Phase::Loading,
             Some(phase) => phase,
@@ -108,13 +106,16 @@ impl Shared {
             progress,
             write_time: self.timers.latest_write().map_or(Duration::ZERO, |write| write.time),
             free_bytes: space.map(|space| space.free),
-            release: self.release,
-            is_release_accepted: published.lifecycle.is_release_accepted,
             ..Health::default()
         }
     }
 
     fn reason_for(&self, published: &ReplicaStatus, phase: Phase, now: Instant) -> String {
+        if let (Phase::Diverged, Standing::Diverged { index }) =
+            (phase, published.lifecycle.standing)
+        {
+            return Error::Diverged { index }.to_string();
+        }
         let text = match (phase, published.lifecycle.stage().clone()) {
             (Phase::Serving, _) => "",
             (_, Stage::Fenced(reason)) => return reason.to_string(),
@@ -133,14 +134,9 @@ impl Shared {
                 "it hears from no leader: check that a quorum is running and connected"
             }
             (Phase::Verifying, _) => {
-                "it has changed its release, and is comparing its state with the others. If those \
-                 are rejected, take them back to the previous release too"
+                "it has just started, and is comparing its state with the one that a quorum agreed on"
             }
-            _ => match published.lifecycle.verdict {
-                Verdict::Rejected { index } => return Error::ReleaseRejected { index }.to_string(),
-                Verdict::NeedsRepair { .. } => NEEDS_REPAIR,
-                _ => "it is catching up with the leader",
-            },
+            _ => "it is catching up with the leader",
         };
         text.into()
     }
@@ -189,8 +185,7 @@ impl Shared {
         warnings.extend(published.snapshot_error.clone());
         if published.has_lost_snapshot {
             warnings
-                .push("could not start again: keep it running until it has a new snapshot. On a release's trial, that \
-                 takes the end of the rollout, so upgrade the others, or replace this replica".into());
+                .push("could not start again: keep it running until it has a new snapshot".into());
         }
         let members = published.group_health.iter().flat_map(|report| &report.members);
         warnings.extend(members.filter_map(|member| self.stalled_promotion(member)));

@@ -14,16 +14,12 @@ use crate::monitor::placement::{Candidate, Placement, Reason, Situation};
 use crate::protocol::check::Urgency;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage, RaftMessage};
-use crate::snapshot::log_cache::LogCache;
 use crate::snapshot::sender::{SnapshotSender, Supply};
 use crate::storage::log::WalHandle;
 use little_raft::{Index, Message, ReplicaID, Role, Status, Term};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
-
-/// For how many of the longest election timeouts we wait for a quorum that needs no snapshot.
-const SKIP_DELAY_IN_ELECTIONS: u32 = 3;
 
 pub(super) struct Leader {
     id: ReplicaID,
@@ -33,8 +29,6 @@ pub(super) struct Leader {
     pub(super) commit_notifier: CommitNotifier,
     pub(super) snapshot_sender: SnapshotSender,
     pub(super) consistency_check: ConsistencyCheck,
-    /// Set while the quorum depends on a snapshot that we cannot make: when we do without it.
-    skip_at: Option<Instant>,
     health_tracker: HealthTracker,
     placement: Placement,
     /// The time for which we have last asked the ticker to wake the core.
@@ -55,7 +49,6 @@ impl Leader {
             consistency_check: ConsistencyCheck::new(id, config, now),
             health_tracker: HealthTracker::new(config.longest_election_timeout(), now),
             placement: Placement::new(shared.host.clone(), config, now),
-            skip_at: None,
             alarm: None,
         }
     }
@@ -66,9 +59,7 @@ impl Leader {
         output: &mut Output,
     ) {
         let addresses = member.addresses();
-        let accepted = monitor.own.accepted;
         self.batcher.on_persisted(now);
-        self.reconfigurer.accepted = accepted.map(|accepted| accepted.release);
         self.reconfigurer.on_nominations(member.nominations());
         self.reconfigurer.on_status(status, addresses, &self.health_tracker.group_health, output);
         for transition in self.reconfigurer.take_proposals() {
@@ -77,7 +68,6 @@ impl Leader {
         if self.reconfigurer.take_wants_check() {
             self.consistency_check.on_request(Urgency::Requested);
         }
-        let Some(accepted) = accepted else { return };
         let holds_snapshot =
             self.snapshot_sender.awaited().is_some_and(|it| !self.may_send(it, status, now));
         let needs_repair = &|id| {
@@ -88,33 +78,11 @@ impl Leader {
             status,
             health: &self.health_tracker.group_health,
             is_displaced: &|id| member.is_displaced(id),
-            accepted,
             needs_repair,
         };
         if let Some(transition) = self.consistency_check.poll(&group, holds_snapshot, now, output) {
             self.proposals.push(transition);
         }
-    }
-
-    /// Call this while we may not take snapshots. If there is no quorum without the voters that wait
-    /// for one, nothing could ever be committed to change that. So we send them a mere checkpoint.
-    pub(super) fn let_voters_skip(
-        &mut self, status: &Status, log: &LogCache, monitor: &Monitor, now: Instant,
-    ) -> Vec<RaftMessage> {
-        let mut waiting = status.membership.all_voters();
-        waiting.retain(|id| self.snapshot_sender.is_out_of_reach(*id));
-        let can_append = |id| !waiting.contains(&id) && monitor.stats_of(id).is_some();
-        if !self.snapshot_sender.needs_snapshot() || status.membership.reached_by_quorum(can_append)
-        {
-            self.skip_at = None;
-            return Vec::new();
-        }
-        self.skip_at.get_or_insert(now + monitor.timeouts.longest() * SKIP_DELAY_IN_ELECTIONS);
-        if self.skip_at.take_if(|at| now >= *at).is_none() {
-            return Vec::new();
-        }
-        let body = self.snapshot_sender.checkpoint(log);
-        waiting.into_iter().map(|to| Message::new(self.id, to, self.term(), body.clone())).collect()
     }
 
     fn may_send(&self, snapshot: Index, status: &Status, now: Instant) -> bool {
@@ -161,9 +129,7 @@ impl Leader {
             if !peer.acked_at.is_zero() {
                 round_trips.insert(id, round_trip);
             }
-            let is_on_trial = stats.accepted.is_some_and(|it| it.release != stats.release);
-            let will_do = member.is_ready() || (is_stuck && best == Some(id));
-            if will_do && !(fails_a_follower && is_on_trial && is_ready) {
+            if member.is_ready() || (is_stuck && best == Some(id)) {
                 candidates.push(Candidate { id, stats, round_trip });
             }
         }

@@ -12,15 +12,11 @@
 use crate::api::error::{Error, FenceReason, NotMemberReason};
 use crate::api::pending::Wakers;
 use crate::calls::Calls;
-use crate::consistency::replica::Verdict;
+use crate::consistency::replica::Standing;
 use std::io;
 
-pub(super) const NEEDS_REPAIR: &str = "a release that was not accepted has changed its data, so it \
-                                       fetches that again from a voter with the accepted release. If \
-                                       only a learner is left with that, make it a voter";
-
-pub(super) const IS_MISSING: &str = "its store is empty or too old, so it waits for a snapshot. If a rollout is \
-    under way, finish it. If no voter has the data, start this replica with its old store, or restore a backup";
+pub(super) const IS_MISSING: &str = "its store is empty, so it waits for a snapshot. If no voter has \
+    the data, start this replica with its old store, or restore a backup";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {
@@ -29,8 +25,7 @@ pub(crate) struct Lifecycle {
     /// `Current`.
     is_stopped: bool,
     /// The consistency check has its own say. We go on applying the log, whatever that is.
-    pub(super) verdict: Verdict,
-    pub(super) is_release_accepted: bool,
+    pub(super) standing: Standing,
     /// Whether a restored group has replaced ours. That does not keep us from applying the log.
     pub(super) is_obsolete: bool,
 }
@@ -46,7 +41,7 @@ pub(crate) enum Stage {
     /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
     /// that it can read. The core does not notice, and goes on storing, voting and leading.
     Outdated(little_raft_codec::CodecError),
-    /// The store was deleted, or lacks entries. As in `Outdated`, we skip the log until a snapshot arrives.
+    /// The store was deleted. As in `Outdated`, we skip the log until a snapshot arrives.
     Missing,
     /// A change of the store has failed, panicked or been cut short, and the replica is stopping.
     Broken,
@@ -111,24 +106,28 @@ impl Lifecycle {
     /// Fails unless we accept writes, reads and calls for a snapshot.
     pub(crate) fn admit_store_call(&self) -> Result<(), Error> {
         self.admit_change()?;
-        match &self.stage {
-            Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
-            _ if self.verdict == Verdict::Pending => Ok(()),
-            _ => self.check_verdict(),
+        match (&self.stage, self.standing) {
+            (_, Standing::Diverged { index }) => Err(Error::Diverged { index }),
+            (Stage::Outdated(reason), _) => Err(Error::Outdated(reason.clone())),
+            (Stage::Missing, _) => Err(Error::NotCurrent),
+            _ => Ok(()),
         }
     }
 
-    fn check_verdict(&self) -> Result<(), Error> {
-        match self.verdict {
-            Verdict::Passed => Ok(()),
-            Verdict::Pending | Verdict::NeedsRepair { .. } => Err(Error::NotCurrent),
-            Verdict::Rejected { index } => Err(Error::ReleaseRejected { index }),
-            Verdict::Outvoted => Err(Error::Fenced(FenceReason::Diverged)),
+    fn check_standing(&self) -> Result<(), Error> {
+        match self.standing {
+            Standing::Good => Ok(()),
+            Standing::Verifying => Err(Error::NotCurrent),
+            Standing::Diverged { index } => Err(Error::Diverged { index }),
         }
+    }
+
+    pub(super) fn has_diverged(&self) -> bool {
+        matches!(self.standing, Standing::Diverged { .. })
     }
 
     pub(super) fn is_readable(&self) -> bool {
-        self.stage == Stage::Current && self.verdict == Verdict::Passed && !self.is_obsolete
+        self.stage == Stage::Current && self.standing == Standing::Good && !self.is_obsolete
     }
 
     /// Fails the queued calls that we would no longer accept.
@@ -137,6 +136,7 @@ impl Lifecycle {
             calls.fail_store_calls(&error, wakers);
         }
         if let Err(error) = self.check_running() {
+            calls.decisions.fail_all(&error, wakers);
             calls.bootstrap.fail(error, wakers);
         }
         // A replica that has asked for its own removal may be fenced before it gets the answer.
@@ -155,8 +155,8 @@ impl Lifecycle {
         match &self.stage {
             Stage::NotMember(reason) => Err(Error::NotMember(reason.clone())),
             stage if self.is_obsolete && stage.is_applying() => Err(Error::Obsolete),
-            Stage::CatchingUp | Stage::Missing => self.check_verdict().and(Err(Error::NotCurrent)),
-            Stage::Current => self.check_verdict(),
+            Stage::CatchingUp | Stage::Missing => self.check_standing().and(Err(Error::NotCurrent)),
+            Stage::Current => self.check_standing(),
             Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
             Stage::Broken => Err(Error::Stopped),
             Stage::Fenced(reason) => Err(Error::Fenced(*reason)),

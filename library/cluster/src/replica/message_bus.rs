@@ -369,13 +369,6 @@ impl MessageBus {
         self.storage.repair(self.local_member.meta())
     }
 
-    /// Stores the metadata while we stop. If that fails, we are no worse off than after a crash.
-    pub(super) fn try_store_meta(&mut self) {
-        if let Some(member_meta) = self.local_member.take_change() {
-            let _ = self.storage.store(member_meta);
-        }
-    }
-
     fn begin_to_stop(&mut self, reason: FenceReason) {
         self.shared.fence(reason);
         // If we lead, our last heartbeats tell the others that the deciding entry is committed.

@@ -10,7 +10,7 @@
 //!         └── Router                gives each message to the part that it is for
 //!             ├── MessageBus        decides which packets we may act on, and whether we are fenced
 //!             ├── SnapshotReceiver  fetches a snapshot from the leader
-//!             ├── DigestVerifier    checks our digests against those of the accepted release
+//!             ├── DigestVerifier    compares our digests with those that a quorum agreed on
 //!             ├── Monitor           knows how we and our peers are doing, and adapts the timeouts
 //!             └── Leader            the leader's side of each feature, while we lead
 //! ```

@@ -46,7 +46,6 @@ impl Monitor {
         Monitor {
             own: PeerStats {
                 leader_priority: shared.config.leader_priority,
-                release: shared.release,
                 ..PeerStats::default()
             },
             peers: StatsByPeer::default(),

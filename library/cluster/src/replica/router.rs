@@ -4,11 +4,10 @@ use super::leader::Leader;
 use super::message_bus::{Delivery, MessageBus, Source};
 use super::monitor::Monitor;
 use super::shared::Shared;
-use crate::api::error::FenceReason;
 use crate::calls::commit_notifier::ResponseFilter;
 use crate::calls::reconfigure::ChangeRequest;
 use crate::consistency::leader::ConsistencyCheck;
-use crate::consistency::replica::{DigestVerifier, Verdict};
+use crate::consistency::replica::{DigestVerifier, Standing};
 use crate::protocol::message::ReadRequestID;
 use crate::protocol::message::{Change, Forward, Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
@@ -22,7 +21,7 @@ use little_raft_system::Limit;
 use little_raft_system::simulator::Action;
 use std::collections::VecDeque;
 use std::io;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -46,8 +45,8 @@ pub(super) struct Router {
     pub(super) wal: WalHandle,
     pub(super) monitor: Monitor,
     pub(super) verifier: DigestVerifier,
-    /// What the lifecycle has of the verifier: its verdict, and whether our release is accepted.
-    published: Option<(Verdict, bool)>,
+    /// What we have last told the lifecycle.
+    published: Standing,
     /// The snapshot that has arrived to repair our store, until the driver takes it.
     pub(super) repair: Option<Snapshot<SnapshotData>>,
     /// Our own hints, for the core to take along with those of the network.
@@ -75,7 +74,7 @@ impl Router {
             snapshot_receiver: SnapshotReceiver::new(files, meters, shared.config.retry_interval()),
             wal,
             verifier,
-            published: None,
+            published: Standing::default(),
             repair: None,
             for_core: Vec::new(),
             full_at: None,
@@ -145,9 +144,6 @@ impl Router {
         for Delivery { source, stats, message } in self.bus.receive() {
             if let Some(stats) = stats {
                 self.monitor.peers.insert(source.id, stats, now);
-                if let Some(accepted) = stats.accepted {
-                    self.verifier.on_accepted(accepted);
-                }
             }
             self.route(&source, message, &mut output);
         }
@@ -161,27 +157,20 @@ impl Router {
     /// Stores what the verifier has concluded, and tells our peers and our callers. Returns false if
     /// the disk has failed.
     pub(super) fn follow_verifier(&mut self) -> bool {
-        let verdict = self.verifier.verdict();
-        let meta = self.verifier.meta();
-        if verdict == Verdict::Outvoted {
-            self.bus.local_member.fence(FenceReason::Diverged);
-        }
-        self.bus.local_member.set_check(meta);
+        self.bus.local_member.set_check(self.verifier.meta());
         let is_stored = self.bus.store_meta();
-        self.monitor.own.accepted = meta.accepted;
         self.monitor.own.last_check = self.verifier.last_check();
         self.monitor.own.wanted_snapshot = self.wanted_snapshot();
         self.bus.stats = self.monitor.own;
-        let is_accepted = self.verifier.is_accepted();
-        if self.published.replace((verdict, is_accepted)) != Some((verdict, is_accepted)) {
-            self.shared.set_verdict(verdict, is_accepted);
+        let standing = self.verifier.standing();
+        if replace(&mut self.published, standing) != standing {
+            self.shared.set_standing(standing);
         }
         is_stored
     }
 
     pub(super) fn wanted_snapshot(&self) -> Option<Index> {
-        let Verdict::NeedsRepair { index } = self.verifier.verdict() else { return None };
-        self.repair.is_none().then_some(index)
+        self.verifier.wanted_snapshot().filter(|_| self.repair.is_none())
     }
 
     /// Returns what the core gets in the place of a message.
@@ -220,7 +209,7 @@ impl Router {
             }
             (Body::InstallSnapshot { snapshot, .. }, None) => {
                 if snapshot.last() > ORIGIN && self.snapshot_receiver.has_use_for(snapshot) {
-                    self.verifier.on_receiving_snapshot(snapshot.data.is_checkpoint());
+                    self.verifier.on_receiving_snapshot(snapshot.last_included_index);
                 }
                 let arrival =
                     self.snapshot_receiver.on_announcement(message, system::now(), output);
@@ -261,7 +250,7 @@ impl Router {
         if let Some(leadership) = self.leadership {
             // Only a write that finds the queue empty wakes this thread. So while we could not
             // propose them anyway, it is cheaper to leave them there.
-            if !is_holding && self.verifier.verdict() == Verdict::Passed {
+            if !is_holding && self.verifier.trusts_state() {
                 calls.writes.send(leadership, now, &mut output);
             }
             calls.reads.send(leadership, now, &mut output);

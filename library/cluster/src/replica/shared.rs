@@ -2,18 +2,17 @@
 
 use super::apply::mode::ApplyMode;
 use super::io_timers::IoTimers;
-use super::lifecycle::{IS_MISSING, Lifecycle, NEEDS_REPAIR, Stage};
+use super::lifecycle::{Lifecycle, Stage};
 use super::state_lock::StateLock;
 use super::status::StatusWatch;
 use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason};
-use crate::api::health::{Health, ReleaseID};
+use crate::api::health::Health;
 use crate::api::pending::Wakers;
 use crate::calls::Calls;
-use crate::consistency::release::release_of;
-use crate::consistency::replica::Verdict;
+use crate::consistency::replica::Standing;
 use crate::monitor::notes::Notes;
 use crate::monitor::placement::HostLoad;
 use crate::snapshot::log_cache::LogCache;
@@ -22,6 +21,7 @@ use crate::util::ticker::{TICK, Timed, set_alarm};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::Index;
+use little_raft_system as system;
 use little_raft_system::sync::{Latch, Mutex};
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -30,6 +30,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 type Stamp = Box<dyn FnMut() -> Option<Bytes> + Send>;
@@ -49,7 +50,6 @@ pub(crate) struct Shared {
     pub(crate) calls: Mutex<Calls>,
     pub(crate) status: StatusWatch,
     pub(super) apply_mode: ApplyMode,
-    pub(crate) release: ReleaseID,
     /// Set from loading a backup until the group's first snapshot reaches the store.
     pub(super) has_restored_backup: AtomicBool,
     pub(crate) notes: Mutex<Notes>,
@@ -64,6 +64,11 @@ pub(crate) struct Shared {
     /// Why the replica stopped. It is set once it has let go of its network and its storage.
     /// It has an `Arc` of its own, so that the replica's thread can let go of `Shared` first.
     pub(crate) exit: Arc<Latch<io::Result<()>>>,
+    /// When the replica was first told to stop, or began to stop by itself.
+    stopping_since: Mutex<Option<Instant>>,
+    /// Whether it has saved its state at its stop, and whether we have stopped waiting for that.
+    pub(super) has_saved: AtomicBool,
+    has_given_up: AtomicBool,
     /// The two ends of the channel that the core calls `recv_transition`.
     notify_transition: Sender<()>,
     pub(crate) recv_transition: Receiver<()>,
@@ -78,7 +83,6 @@ impl Shared {
         let status = StatusWatch::default();
         Ok(Shared {
             apply_mode: ApplyMode::of(&*store),
-            release: release_of(&config, store.type_name()),
             has_restored_backup: AtomicBool::new(false),
             seeds: config.check()?,
             notes: Mutex::new(Notes::new(mailbox.id())),
@@ -95,6 +99,9 @@ impl Shared {
             log: Mutex::default(),
             failure: Mutex::default(),
             exit: Arc::default(),
+            stopping_since: Mutex::default(),
+            has_saved: AtomicBool::new(false),
+            has_given_up: AtomicBool::new(false),
             notify_transition,
             recv_transition,
             config,
@@ -105,35 +112,21 @@ impl Shared {
     pub(crate) fn fence(&self, reason: FenceReason) {
         let level = match reason {
             FenceReason::Removed => log::Level::Warn,
-            FenceReason::RolledBack | FenceReason::Superseded | FenceReason::Diverged => {
-                log::Level::Error
-            }
+            FenceReason::RolledBack | FenceReason::Superseded => log::Level::Error,
         };
         log::log!(level, "{} is fenced: {reason}", self.mailbox.logger.name());
         self.enter(Stage::Fenced(reason));
     }
 
     /// Publishes what the consistency check has concluded.
-    pub(super) fn set_verdict(&self, verdict: Verdict, is_release_accepted: bool) {
+    pub(super) fn set_standing(&self, standing: Standing) {
         let name = self.mailbox.logger.name();
-        match verdict {
-            Verdict::Rejected { index } => {
-                log::error!("{name} refuses calls: {}", Error::ReleaseRejected { index })
-            }
-            Verdict::NeedsRepair { .. } if self.status.stage() == Stage::Missing => {
-                log::warn!("{name} refuses calls: {IS_MISSING}")
-            }
-            Verdict::NeedsRepair { .. } => log::warn!("{name} refuses calls: {NEEDS_REPAIR}"),
-            Verdict::Passed if !is_release_accepted => log::info!(
-                "{name} serves with the release {}, which is not accepted yet",
-                self.release
-            ),
-            _ => {}
+        if let Standing::Diverged { index } = standing {
+            log::error!("{name} refuses calls: {}", Error::Diverged { index });
+        } else if self.lifecycle().has_diverged() && standing == Standing::Good {
+            log::info!("{name} no longer counts as diverged");
         }
-        self.update_lifecycle(|lifecycle| {
-            lifecycle.verdict = verdict;
-            lifecycle.is_release_accepted = is_release_accepted;
-        });
+        self.update_lifecycle(|lifecycle| lifecycle.standing = standing);
         self.update_calls(|calls, wakers| self.release_reads(calls, wakers));
     }
 
@@ -178,6 +171,41 @@ impl Shared {
     /// It cannot change while you hold the lock of the calls.
     pub(crate) fn lifecycle(&self) -> Lifecycle {
         self.status.read(|status| status.lifecycle.clone())
+    }
+
+    /// Stops the replica, and returns whether it has saved its state. If its thread is not done in
+    /// time, we tell everybody who is waiting that it has failed.
+    pub(crate) fn stop(&self) -> io::Result<bool> {
+        let timeout = self.config.stop_timeout();
+        let deadline = self.stopping_since() + timeout;
+        self.mailbox.halt();
+        if self.exit.wait_until(deadline).is_none() {
+            let text = format!(
+                "{} has not stopped within {timeout:?}, because its disk or its store's code does \
+                 not return. It has not saved its state, so start it with the same build",
+                self.mailbox.logger.name()
+            );
+            self.has_given_up.store(true, SeqCst);
+            self.update_lifecycle(Lifecycle::stop);
+            self.exit.set(Err(io::Error::new(io::ErrorKind::TimedOut, text.clone())));
+            log::error!("{text}");
+        }
+        self.wait_until_stopped().map(|()| self.has_saved.load(SeqCst))
+    }
+
+    fn stopping_since(&self) -> Instant {
+        *self.stopping_since.lock().get_or_insert_with(system::now)
+    }
+
+    /// When a replica that is stopping gives up on its snapshots. That leaves it a tenth of its time
+    /// to close its files.
+    pub(super) fn saving_deadline(&self) -> Instant {
+        self.stopping_since() + self.config.stop_timeout() / 10 * 9
+    }
+
+    /// Whether the replica's threads may still be running, although it counts as stopped.
+    pub(crate) fn has_given_up(&self) -> bool {
+        self.has_given_up.load(SeqCst)
     }
 
     /// Blocks until the replica has let go of its network and its storage, and returns why.

@@ -3,7 +3,7 @@
 use super::apply::mode::ApplyMode;
 use super::driver::Driver;
 use super::join::{Joined, join_group};
-use super::lifecycle::{Lifecycle, Stage};
+use super::lifecycle::{IS_MISSING, Lifecycle, Stage};
 use super::message_bus::MessageBus;
 use super::router::Router;
 use super::scrubber::rewrite_log;
@@ -14,12 +14,11 @@ use crate::api::config::{Bootstrap, Config};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::Error;
 use crate::api::store::Position;
-use crate::consistency::replica::{DigestVerifier, Start};
+use crate::consistency::replica::DigestVerifier;
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
-use crate::protocol::check::{Accepted, CheckMeta, Reference};
 use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks, with_snapshot};
-use crate::protocol::meta::{MemberMeta, ORIGIN, ReplicaMeta};
+use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
@@ -121,8 +120,7 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     let resumed = resume_point(shared, &member_meta, stored.as_ref())?;
     let applied_file =
         dir.map(|dir| AppliedFile::open(dir, applied_record.survived)).transpose()?;
-    let verifier = new_verifier(shared, member_meta.check, stored.as_ref(), resumed);
-    member_meta.check = verifier.meta();
+    let verifier = DigestVerifier::new(&shared.config, member_meta.check);
     member_meta.incarnations.restart(last.index);
     storage.store(member_meta.clone())?;
     let local_member =
@@ -134,14 +132,6 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     let crash_marker = dir.and_then(|dir| {
         open_crash_marker(shared, dir, applied_record.survived.saturating_add(1)..=shown.index)
     });
-    // We may have crashed between the acceptance of our release and the snapshot that follows it.
-    let snapshot = stored.as_ref().and_then(snapshot_end).unwrap_or_default();
-    let replays_other_release = verifier.is_on_trial()
-        || verifier.meta().accepted.is_some_and(|it| snapshot.index < it.index);
-    let fallback = match (&files, &stored) {
-        (Some(files), Some(stored)) if replays_other_release => files.fallback_in(stored),
-        _ => None,
-    };
     let mut router = Router::new(shared.clone(), bus, verifier, files.clone(), wal.clone());
     if has_bootstrapped {
         router.monitor.on_bootstrap();
@@ -150,47 +140,10 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
         Driver::new(shared.clone(), router, owner, shown, files, applied_file, crash_marker)?;
     shared.update_calls(|calls, wakers| calls.bootstrap.on_member(wakers));
     if let Some(stored) = &stored {
-        driver.replay(stored, resumed, applied_record.applied, fallback);
+        driver.replay(stored, resumed, applied_record.applied);
     }
     let snapshot = stored.and_then(|stored| stored.snapshot);
     Ok(Some((driver, Preloaded { log_storage, wal, snapshot, shared: shared.clone() })))
-}
-
-fn new_verifier(
-    shared: &Shared, mut meta: CheckMeta, stored: Option<&Stored>, resumed: Option<Position>,
-) -> DigestVerifier {
-    let Shared { release, config, mailbox, .. } = shared;
-    if stored.is_some() {
-        // Only the replica that bootstraps the group has a log before it has heard from anybody.
-        meta.accepted.get_or_insert(Accepted {
-            index: ORIGIN.index,
-            release: *release,
-            waiver: None,
-        });
-    }
-    let snapshot = stored.and_then(snapshot_end).unwrap_or_default().index;
-    let start = match resumed {
-        Some(position) => Start::Resumed(position.last.index),
-        None if shared.status.stage() == Stage::Missing => Start::Missing(snapshot),
-        None => Start::Restored(snapshot),
-    };
-    // A reference holds until the next command, so it may also describe the state that we begin with.
-    let log = shared.log.lock();
-    let mut known = log.latest_reference().into_iter().chain(meta.at_stop);
-    if meta.at_stop.is_none_or(|it| it.index < start.index())
-        && let Some(reference) = known.find(|it| log.has_no_commands(it.index, start.index()))
-    {
-        meta.at_stop = Some(Reference { index: start.index(), ..reference });
-    }
-    let last = stored.map(last_entry).unwrap_or_default();
-    DigestVerifier::new(
-        mailbox.id(),
-        *release,
-        config.consistency_check_interval,
-        meta,
-        start,
-        last,
-    )
 }
 
 /// Reports the command in which the previous run died, and begins to watch these entries.
@@ -209,14 +162,21 @@ fn open_crash_marker(
 }
 
 /// Returns the position from which the store can go on without restoring a snapshot. If it needs one from a
-/// peer, we enter [`Stage::Missing`].
+/// peer, we enter [`Stage::Missing`], and if it cannot use its data, [`Stage::Outdated`].
 fn resume_point(
     shared: &Shared, member_meta: &MemberMeta, stored: Option<&Stored>,
 ) -> io::Result<Option<Position>> {
     let owner = member_meta.owner();
     let refuse =
         |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.mailbox.logger.name())));
-    let position = shared.state.inspect(|store| store.position())?;
+    let position = match shared.state.inspect(|store| store.position()) {
+        Err(error) if matches!(Stage::after(&error), Stage::Outdated(_)) => {
+            log::error!("{} refuses calls: {error}", shared.mailbox.logger.name());
+            shared.enter(Stage::after(&error));
+            return Ok(None);
+        }
+        result => result?,
+    };
     let is_foreign = position.is_some_and(|it| it.is_in_group() && it.owner.group != owner.group);
     if is_foreign && shared.config.bootstrap != Bootstrap::Restore {
         let text = "was given the store of another group: start it with its own, or with a new one";
@@ -238,9 +198,8 @@ fn resume_point(
     match position {
         Some(position) if position.continues(log, snapshot.last()) => Ok(Some(position)),
         _ if snapshot.data.has_bytes() => Ok(None),
-        _ if member_meta.check.has_skipped_entries
-            || (is_empty && shared.apply_mode == ApplyMode::Background) =>
-        {
+        _ if is_empty && shared.apply_mode == ApplyMode::Background => {
+            log::warn!("{} refuses calls: {IS_MISSING}", shared.mailbox.logger.name());
             shared.enter(Stage::Missing);
             Ok(None)
         }

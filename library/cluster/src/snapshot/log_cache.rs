@@ -1,7 +1,7 @@
 //! A copy of the core's log. The core keeps its own private, so we follow what it persists. The
 //! entries are shared with the core, so this takes little memory.
 
-use crate::protocol::check::Reference;
+use crate::protocol::check::{CheckResult, Finding, LoggedRounds};
 use crate::protocol::entry::{Transition, last_entry, with_snapshot};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::updates::append;
@@ -15,8 +15,7 @@ pub(crate) struct LogCache {
     /// The last entry of the latest snapshot, and the same unless that is a checkpoint.
     pub(crate) snapshot: LogId,
     snapshot_file: Option<LogId>,
-    /// It is about a committed entry, so it is true even if its own entry never gets committed.
-    latest_reference: Option<Reference>,
+    rounds: LoggedRounds,
 }
 
 impl LogCache {
@@ -26,27 +25,35 @@ impl LogCache {
             self.snapshot = snapshot.last();
             self.snapshot_file = snapshot.data.has_bytes().then(|| snapshot.last());
         }
-        for transition in update.entries.iter().flat_map(|entry| entry.transitions.iter()) {
-            if let Transition::VerifyHash(result) = transition {
-                self.latest_reference = result.reference.or(self.latest_reference);
+        for (index, entry) in (update.first..).zip(&update.entries) {
+            for transition in entry.transitions.iter() {
+                match transition {
+                    Transition::ComputeHash { .. } => self.rounds.latest = index,
+                    Transition::VerifyHash(
+                        result @ CheckResult { finding: Finding::Agreed(_), .. },
+                    ) => {
+                        self.rounds.agreed = Some(*result);
+                    }
+                    _ => {}
+                }
             }
         }
         append(&mut self.log, with_snapshot(update, None));
     }
 
-    pub(crate) fn latest_reference(&self) -> Option<Reference> {
-        self.latest_reference
+    pub(crate) fn rounds(&self) -> LoggedRounds {
+        self.rounds
     }
 
-    /// Whether we have all entries after `first` up to `last`, and none has a command.
-    pub(crate) fn has_no_commands(&self, first: Index, last: Index) -> bool {
-        if first > last || first < self.base().index {
-            return false;
-        }
+    /// The latest agreed round, if it is about the state after this entry. It is if no command lies
+    /// between the two.
+    pub(crate) fn agreed_for(&self, index: Index) -> Option<CheckResult> {
+        let agreed =
+            self.rounds.agreed.filter(|it| (self.base().index..=index).contains(&it.round))?;
         let is_command = |it: &Transition| matches!(it, Transition::Commands { .. });
-        self.entries(first + 1..=last)
-            .iter()
-            .all(|(_, entry)| !entry.transitions.iter().any(is_command))
+        let between = self.entries(agreed.round + 1..=index);
+        let has_changed = between.iter().any(|(_, entry)| entry.transitions.iter().any(is_command));
+        (!has_changed).then_some(agreed)
     }
 
     /// The entries that we have in this range, with their indices.

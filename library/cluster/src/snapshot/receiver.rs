@@ -87,9 +87,8 @@ impl SnapshotReceiver {
             return Ok(Arrival::Incomplete);
         };
         let id = SnapshotID::of(snapshot);
-        // The core answers the first two without looking at the snapshot, and the third has no bytes.
-        if message.term < self.term || !self.has_use_for(snapshot) || snapshot.data.is_checkpoint()
-        {
+        // The core answers these without looking at the snapshot.
+        if message.term < self.term || !self.has_use_for(snapshot) {
             return Ok(Arrival::Complete(message));
         }
         match &mut self.current {

@@ -7,11 +7,9 @@
 //! long transfer would never end if each new snapshot restarted it. So we keep an offer for as long
 //! as we have the entries that follow it, and only take a new snapshot when we have no offer.
 
-use super::log_cache::LogCache;
 use crate::api::config::Config;
 use crate::api::health::SnapshotTask;
 use crate::api::progress::{Meter, Meters};
-use crate::protocol::entry::snapshot_at;
 use crate::protocol::message::{RaftBody, RaftMessage};
 use crate::protocol::meta::HighWaterMarks;
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
@@ -306,7 +304,7 @@ impl SnapshotSender {
     }
 
     /// Whether we no longer have the entries that this follower needs.
-    pub(crate) fn is_out_of_reach(&self, id: ReplicaID) -> bool {
+    fn is_out_of_reach(&self, id: ReplicaID) -> bool {
         self.followers.get(&id).is_some_and(|it| it.is_ours && it.matched < self.start)
     }
 
@@ -317,15 +315,6 @@ impl SnapshotSender {
                 it.needs_repair || it.prefers_snapshot() || self.is_out_of_reach(**id)
             })
             .map(|(id, _)| *id)
-    }
-
-    /// A message that moves a follower to the start of our log, without any data.
-    pub(crate) fn checkpoint(&self, log: &LogCache) -> RaftBody {
-        Body::InstallSnapshot {
-            snapshot: snapshot_at(log.base(), SnapshotData::checkpoint()),
-            membership: log.membership_at(log.base().index),
-            sent_at: self.sent_at,
-        }
     }
 
     pub(crate) fn needs_snapshot(&self) -> bool {

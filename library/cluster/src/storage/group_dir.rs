@@ -100,8 +100,7 @@ impl GroupDir {
             manifest.groups.insert(self.reservation.name.clone());
             match fenced {
                 Some(FenceReason::Removed) => _ = manifest.left.insert(*group),
-                Some(FenceReason::RolledBack | FenceReason::Superseded | FenceReason::Diverged) => {
-                }
+                Some(FenceReason::RolledBack | FenceReason::Superseded) => {}
                 None => _ = manifest.left.remove(group),
             }
         })

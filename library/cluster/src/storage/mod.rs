@@ -11,7 +11,6 @@
 //! groups/NAME/identity           whom the log belongs to
 //! groups/NAME/*.segment          the write-ahead log
 //! groups/NAME/INDEX-TERM.state   the latest snapshot, unless the store keeps its own position
-//! groups/NAME/INDEX-TERM.stop    the state at a clean stop, for a release that cannot replay the log
 //! groups/NAME/*.part             a snapshot that is still arriving
 //! groups/NAME/applied            the last applied entry, and the members' high-water marks
 //! groups/NAME/applying           the command that crashed the process, if any

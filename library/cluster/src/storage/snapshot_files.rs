@@ -23,7 +23,6 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 const MAGIC: &str = "little_raft_cluster state";
-const FALLBACK: &str = "stop";
 
 #[derive(Clone)]
 pub(crate) struct SnapshotFiles {
@@ -53,38 +52,24 @@ impl SnapshotFiles {
     pub(crate) fn create(
         &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
-        self.write(&self.path(last), last, writer, encoder, meter, &|| Ok(()))
+        self.write(last, writer, encoder, meter, &|| Ok(()))
     }
 
-    /// Writes the state at a clean stop. The log is not compacted, so it only serves a new release
-    /// that cannot replay that.
-    pub(crate) fn create_fallback(
-        &self, last: LogId, writer: SnapshotWriter, meter: Meter,
+    /// Like [`create`](Self::create), for a clean stop. That frees nothing, so it must leave room
+    /// for the log.
+    pub(crate) fn create_at_stop(
+        &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
     ) -> io::Result<()> {
-        let path = self.path(last).with_extension(FALLBACK);
-        let check = || check_room(&self.dir.path);
-        self.write(&path, last, writer, Encoder::Buffered, meter, &check)?;
-        self.delete(|name| name.ends_with(FALLBACK) && last_of(name) != Some(last))
-    }
-
-    /// `None` unless there is an intact one that goes with this log.
-    pub(crate) fn fallback_in<D>(
-        &self, log: &LogUpdate<Transition, D>,
-    ) -> Option<Snapshot<SnapshotData>> {
-        let name =
-            list_dir(&self.dir.path).ok()?.into_iter().filter(|it| it.ends_with(FALLBACK)).max()?;
-        let last = last_of(&name).filter(|last| contains(log, *last))?;
-        let data = self.open(&self.dir.path.join(name), last).ok()?;
-        data.restore(&Meters::default(), "", |_| Ok(())).ok()?;
-        Some(snapshot_at(last, data))
+        self.write(last, writer, encoder, meter, &|| check_room(&self.dir.path)).map(drop)
     }
 
     fn write(
-        &self, path: &Path, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
+        &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
         check: BeforeStep<'_>,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
         // Somebody may have replaced the directory since we opened it.
         check_owner(&self.dir.path, self.dir.identity)?;
+        let path = &self.path(last);
         let written = write_atomically(path, |file, _| {
             file.write_all(self.header(last).as_bytes())?;
             let loss = write_to_file(writer, encoder, meter, &mut Paced::new(file, check))?;

@@ -154,6 +154,7 @@ impl Harness {
                 assert!(has_left(replica), "replica {id} stopped unexpectedly");
                 continue;
             };
+            assert_agrees(replica);
             statuses.insert(*id, status);
         }
         statuses.keys().copied().find(|id| {
@@ -231,9 +232,16 @@ fn has_left(replica: &Shared) -> bool {
     matches!(replica.lifecycle().check_running(), Err(Error::Fenced(FenceReason::Removed)))
 }
 
+fn assert_agrees(replica: &Shared) {
+    if let Err(error @ Error::Diverged { .. }) = replica.lifecycle().admit_store_call() {
+        panic!("replica {} had failed: {error}", replica.mailbox.id());
+    }
+}
+
 /// Panics if the replica had failed.
 fn stop(replica: &Shared) {
     replica.mailbox.halt();
+    assert_agrees(replica);
     if let Err(error) = replica.wait_until_stopped() {
         assert!(has_left(replica), "replica {} had failed: {error}", replica.mailbox.id());
     }

@@ -1,10 +1,8 @@
 //! Good and bad releases, and rows that differ.
 
-use crate::support::{Cluster, make_leader, wait_for, wait_for_phase, wait_until_enabled};
-use little_raft_cluster::health::Phase;
-use little_raft_methods::{
-    CallError, Consistency, Error, Replicated, Service, replicated, version,
-};
+use crate::support::{Cluster, wait_for, wait_for_phase, wait_for_warning, wait_until_enabled};
+use little_raft_cluster::health::{MemberHealth, Phase};
+use little_raft_methods::{CallError, Error, Replicated, replicated};
 use little_raft_sqlite::{Database, Result, macros, rusqlite};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -37,19 +35,19 @@ macro_rules! bank {
     };
 }
 
-/// A bank with a timer, which is due as soon as the balance is over 100, but only at version 1.
+/// A bank with a timer, which is due as soon as the balance is over 100.
 macro_rules! taxing_bank {
-    ($name:ident, $migrations:expr) => {
+    ($name:ident, $migrations:expr $(, $marker:ident)?) => {
         bank!($name, $migrations, fee: 0, refusal: "no", {
             pub fn unused(&mut self) -> Result<()> {
                 Ok(())
             }
 
             fn next_tax(&self) -> Option<SystemTime> {
-                (version() == 1 && self.balance().ok()? > 100).then_some(UNIX_EPOCH)
+                (self.balance().ok()? > 100).then_some(UNIX_EPOCH)
             }
 
-            #[call_at(next_tax)]
+            #[call_at(next_tax $(, $marker)?)]
             fn tax(&mut self) -> Result<usize> {
                 self.db.execute("UPDATE account SET balance = 50", [])
             }
@@ -61,42 +59,44 @@ bank!(Plain, [SCHEMA], fee: 0, refusal: "no", {});
 bank!(Greedy, [SCHEMA], fee: 1, refusal: "no", {});
 bank!(Tidy, [SCHEMA, NOTES], fee: 0, refusal: "the amount must be positive", {});
 taxing_bank!(Taxing, [SCHEMA]);
-taxing_bank!(Silenced, [SCHEMA, NOTES]);
+taxing_bank!(Retiring, [SCHEMA, NOTES], retired);
 
 #[test]
-fn a_bad_release_stops_at_its_first_node_and_going_back_repairs_that() {
+fn a_bad_release_stops_at_its_first_node_which_then_gets_the_data_of_the_others() {
     let cluster = Cluster::new(3);
     let [first, old, _third] = cluster.start_all::<Plain, 3>();
     first.client().deposit(10).wait().unwrap().unwrap();
-    drop(first);
+    let bad: Replicated<Greedy> = cluster.upgrade(first);
     old.client().deposit(10).wait().unwrap().unwrap();
-    let bad = cluster.start::<Greedy>(0);
+    wait_for_phase(&bad, Phase::Diverged);
     let seen = bad.client().balance().wait();
-    assert!(matches!(seen, Err(CallError::Replica(Error::ReleaseRejected { .. }))), "{seen:?}");
-    let repaired: Replicated<Plain> = cluster.upgrade(bad);
-    assert_eq!(repaired.client().balance().wait(), Ok(Ok(20)));
+    assert!(matches!(seen, Err(CallError::Replica(Error::Diverged { .. }))), "{seen:?}");
+    drop(bad);
+    let repaired = cluster.start::<Plain>(0);
+    wait_for_phase(&repaired, Phase::Diverged);
+    repaired.handle().replace_data().wait().unwrap();
+    assert_eq!(wait_for("the data", || repaired.client().balance().wait().ok()), Ok(20));
 }
 
 #[test]
-fn two_nodes_with_a_bad_release_keep_the_quorum_and_going_back_repairs_both() {
+fn a_rule_that_is_first_used_by_most_nodes_wins_and_going_back_leaves_one_sum() {
     let cluster = Cluster::new(3);
     let [first, second, old] = cluster.start_all::<Plain, 3>();
     old.client().deposit(10).wait().unwrap().unwrap();
     let bad: [Replicated<Greedy>; 2] = [first, second].map(|node| cluster.upgrade(node));
     old.client().deposit(10).wait().unwrap().unwrap();
-    bad.iter().for_each(|node| wait_for_phase(node, Phase::Rejected));
-    old.client().deposit(10).wait().unwrap().unwrap();
-    let repaired: [Replicated<Plain>; 2] = bad.map(|node| cluster.upgrade(node));
-    for node in repaired.iter().chain([&old]) {
-        assert_eq!(node.client().balance().wait(), Ok(Ok(30)));
+    wait_for_phase(&old, Phase::Diverged);
+    for node in &bad.map(|node| cluster.upgrade::<_, Plain>(node)) {
+        assert_eq!(node.client().balance().wait(), Ok(Ok(19)));
     }
+    assert!(old.client().balance().wait().is_err());
 }
 
-/// The new release rewords an error, retires a method and a dormant timer, and has a migration.
+/// The new release rewords an error, and has a migration.
 fn upgrade_well<const COUNT: usize>(is_all_at_once: bool) {
     let cluster = Cluster::new(COUNT);
-    let old = cluster.start_all::<Taxing, COUNT>();
-    old[0].client().deposit(200).wait().unwrap().unwrap();
+    let old = cluster.start_all::<Plain, COUNT>();
+    old[0].client().deposit(50).wait().unwrap().unwrap();
     for node in &old {
         assert_eq!(node.client().balance().wait(), Ok(Ok(50)));
     }
@@ -130,86 +130,95 @@ fn a_good_release_can_replace_all_nodes_at_once() {
 }
 
 #[test]
-fn a_node_that_lacks_a_timer_is_outdated_once_that_fires_and_never_shows_what_it_has_skipped() {
-    let mut cluster = Cluster::new(2);
-    // Only the witness must tell it.
-    cluster.config.consistency_check_interval = Some(Duration::from_secs(3600));
-    let [witness, second] = cluster.start_all::<Taxing, 2>();
-    witness.client().deposit(10).wait().unwrap().unwrap();
-    let rolled_back: Replicated<Plain> = cluster.upgrade(second);
-    rolled_back.client().deposit(10).wait().unwrap().unwrap();
-    assert_eq!(rolled_back.client().balance().wait(), Ok(Ok(20)));
-
-    let write = rolled_back.client().deposit(200);
-    wait_for("the timer", || (witness.client().balance().wait() == Ok(Ok(50))).then_some(()));
-    for consistency in [Consistency::Linearizable, Consistency::Stale] {
-        let seen = rolled_back.client().with_consistency(consistency).balance().wait();
-        assert!(matches!(seen, Err(CallError::Replica(Error::Outdated(_)))), "{seen:?}");
-    }
-    assert_eq!(write.wait(), Err(Error::OutcomeUnknown.into()));
-    wait_for_phase(&rolled_back, Phase::Outdated);
-    // This needs its vote.
-    witness.client().deposit(1).wait().unwrap().unwrap();
-    let restored: Replicated<Taxing> = cluster.upgrade(rolled_back);
-    assert_eq!(restored.client().balance().wait(), Ok(Ok(51)));
+fn a_node_that_lacks_an_enabled_timer_is_outdated_at_once_but_still_votes() {
+    let cluster = Cluster::new(2);
+    let [first, second] = cluster.start_all::<Taxing, 2>();
+    second.client().deposit(10).wait().unwrap().unwrap();
+    drop(second);
+    let lacking = cluster.start::<Plain>(1);
+    let health = lacking.handle().health();
+    assert!(health.phase == Phase::Outdated && health.reason.contains("`retired`"), "{health:?}");
+    first.client().deposit(200).wait().unwrap().unwrap();
+    let seen = lacking.client().balance().wait();
+    assert!(matches!(seen, Err(CallError::Replica(Error::Outdated(_)))), "{seen:?}");
+    let restored: Replicated<Taxing> = cluster.upgrade(lacking);
+    assert_eq!(restored.client().balance().wait(), Ok(Ok(50)));
 }
 
 #[test]
-fn a_running_timer_is_silenced_by_one_release_and_deleted_by_the_next() {
+fn a_running_timer_is_retired_by_one_release_and_deleted_by_the_next() {
     let cluster = Cluster::new(2);
     let nodes = cluster.start_all::<Taxing, 2>();
     nodes[0].client().deposit(200).wait().unwrap().unwrap();
-    let nodes: [Replicated<Silenced>; 2] = nodes.map(|node| cluster.upgrade(node));
+    let nodes: [Replicated<Retiring>; 2] = nodes.map(|node| cluster.upgrade(node));
     nodes.iter().for_each(wait_until_enabled);
     nodes[0].client().deposit(200).wait().unwrap().unwrap();
     let nodes: [Replicated<Tidy>; 2] = nodes.map(|node| cluster.upgrade(node));
     assert_eq!(nodes[0].client().balance().wait(), Ok(Ok(250)));
 }
 
-/// Returns a cluster without routine checks, whose first node leads, and has a wrong row.
-fn tampered_cluster() -> (Cluster, [Replicated<Plain>; 3]) {
+#[test]
+fn a_timer_stays_until_the_absent_member_that_status_names_has_been_upgraded_too() {
+    let cluster = Cluster::new(3);
+    let [first, second, absent] = cluster.start_all::<Taxing, 3>();
+    for node in [&first, &second, &absent] {
+        wait_for_phase(node, Phase::Serving);
+    }
+    let line = format!("until {} is back", absent.handle().address());
+    drop(absent);
+    let nodes: [Replicated<Retiring>; 2] = [first, second].map(|node| cluster.upgrade(node));
+    wait_for_warning(&nodes[0], &line);
+    let [first, second] = nodes;
+    drop(first);
+    let hasty = cluster.start::<Tidy>(0);
+    wait_for_phase(&hasty, Phase::Outdated);
+    wait_for("a deposit", || second.client().deposit(200).wait().ok()).unwrap();
+    wait_for("the tax", || (second.client().balance().wait() == Ok(Ok(50))).then_some(()));
+}
+
+/// Returns a stopped cluster whose first node has a wrong row. The last deposit comes after the last
+/// check unless `is_checked`.
+fn tampered_cluster(is_checked: bool) -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.config.consistency_check_interval = Some(Duration::from_secs(3600));
-    let [first, second, third] = cluster.start_all::<Plain, 3>();
-    first.client().deposit(10).wait().unwrap().unwrap();
-    // Only states that have been confirmed can outvote another.
-    wait_for("a check", || {
-        first.handle().check_consistency().wait().ok()?;
-        let members = first.handle().health().members;
-        members.iter().all(|it| it.last_check.is_some_and(|check| check.agrees)).then_some(())
-    });
-    // Otherwise a new member might replay the whole log, rather than get the leader's rows.
-    first.handle().snapshot().wait().unwrap();
-    drop((first, second, third));
+    let nodes = cluster.start_all::<Plain, 3>();
+    let first = nodes[0].handle();
+    let check = || {
+        let commit = first.health().commit;
+        let agrees =
+            |it: &MemberHealth| it.last_check.is_some_and(|it| it.agrees && it.index > commit);
+        wait_for("a check", || {
+            first.check_consistency().wait().ok()?;
+            first.health().members.iter().all(agrees).then_some(())
+        });
+    };
+    wait_for_phase(&nodes[0], Phase::Serving);
+    check();
+    nodes[0].client().deposit(10).wait().unwrap().unwrap();
+    if is_checked {
+        check();
+    }
+    drop(nodes);
     let entries = cluster.path("0/state/main").read_dir().unwrap();
     let file = entries.map(|it| it.unwrap().path().join("db.sqlite")).find(|it| it.exists());
     let connection = rusqlite::Connection::open(file.unwrap()).unwrap();
     connection.execute("UPDATE account SET balance = 99", []).unwrap();
-    drop(connection);
+    cluster
+}
+
+#[test]
+fn a_row_that_was_changed_from_outside_is_found_at_the_start_without_a_quorum() {
+    let cluster = tampered_cluster(true);
+    wait_for_phase(&cluster.start::<Plain>(0), Phase::Diverged);
+}
+
+#[test]
+fn a_row_that_was_changed_from_outside_is_found_by_the_next_check_and_does_not_spread() {
+    let mut cluster = tampered_cluster(false);
     let nodes = cluster.start_all::<Plain, 3>();
-    make_leader(&nodes[0]);
-    nodes.iter().for_each(|node| wait_for_phase(node, Phase::Serving));
-    assert_eq!(nodes[0].client().balance().wait(), Ok(Ok(99)));
-    (cluster, nodes)
-}
-
-fn assert_diverges<S: Service>(node: &Replicated<S>) {
-    wait_for_phase(node, Phase::Stopped);
-    assert!(node.wait_until_stopped().unwrap_err().to_string().contains("differs"));
-}
-
-#[test]
-fn a_row_that_was_changed_from_outside_is_found_when_the_operator_asks() {
-    let (_cluster, nodes) = tampered_cluster();
-    nodes[1].handle().check_consistency().wait().unwrap();
-    assert_diverges(&nodes[0]);
-}
-
-#[test]
-fn a_row_that_was_changed_from_outside_is_found_at_a_join_and_does_not_spread() {
-    let (mut cluster, nodes) = tampered_cluster();
+    let _ = nodes[0].handle().transfer_leadership(nodes[0].handle().address()).wait();
     let joined = cluster.join::<Plain>();
-    assert_diverges(&nodes[0]);
+    wait_for_phase(&nodes[0], Phase::Diverged);
     assert_eq!(wait_for("the join", || joined.client().balance().wait().ok()), Ok(10));
 }
 

@@ -3,7 +3,6 @@
 use crate::rows::Method;
 use crate::support::*;
 use little_raft_cluster::backup::{Recovery, inspect, recover};
-use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::store::Scan;
 use little_raft_cluster::{Batch, Error, Handle, Position, SnapshotWriter, Store, StoreResult};
 use parking_lot::Mutex;
@@ -179,10 +178,6 @@ fn a_command_that_is_stuck_is_named() {
     wait_until("its name", || replica.health().reason.contains("`insert` has not returned"));
 }
 
-fn wait_until_diverged(replica: &Handle<Keys>) {
-    wait_until_eq(|| replica.read_stale(|_| ()), Err(Error::Fenced(FenceReason::Diverged)));
-}
-
 #[test]
 fn a_store_that_has_lost_a_row_behind_its_digest_is_found_after_a_start() {
     let disks = Disks::new(3, 0).calm();
@@ -197,10 +192,7 @@ fn a_store_that_has_lost_a_row_behind_its_digest_is_found_after_a_start() {
 fn a_store_that_has_lost_a_row_behind_its_digest_is_found_on_request() {
     let disks = quiet_disks(3).calm();
     let (stores, [first, _second, third]) = start_with_a_key(&disks);
-    insist(|| first.check_consistency().wait());
-    wait_until("the first check", || {
-        first.health().members.iter().all(|it| it.last_check.is_some_and(|it| it.agrees))
-    });
+    wait_for_agreement(&first);
     stores[2].disk.lock().keys.clear();
     insist(|| first.check_consistency().wait());
     wait_until_diverged(&third);

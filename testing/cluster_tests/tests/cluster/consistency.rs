@@ -1,10 +1,8 @@
 //! The consistency check, in which replicas compare their states.
 
 use crate::rows::*;
-use crate::support::{wait_for_status, *};
+use crate::support::*;
 use little_raft_cluster::backup::{Recovery, recover};
-use little_raft_cluster::error::FenceReason;
-use little_raft_cluster::health::Phase;
 use little_raft_cluster::{Error, Handle, State, Store};
 use parking_lot::Mutex;
 use priority_queue::PriorityQueue;
@@ -16,10 +14,6 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 const DISPUTE: &str = "sees that the replicas' states differ";
-
-fn wait_until_diverged<S: Store>(replica: &Handle<S>) {
-    wait_until_eq(|| replica.read_stale(|_| ()), Err(Error::Fenced(FenceReason::Diverged)));
-}
 
 fn wait_for_dispute<S: Store>(replica: &Handle<S>) {
     wait_for_warning(&format!("{} of main {DISPUTE}", replica.address()));
@@ -55,35 +49,32 @@ fn tamper(group: &Group, id: usize, replica: Handle<Rows>) -> Handle<Rows> {
 }
 
 #[test]
-fn a_store_that_differs_from_a_quorum_is_fenced_for_good_even_if_nobody_writes() {
+fn a_store_that_differs_from_a_quorum_stays_diverged_until_its_data_is_replaced() {
     let group = Group::new(3, 0, true);
     let [first, second, third] = group.bootstrap();
     first.submit("row".into()).wait().unwrap();
     let third = tamper(&group, 3, third);
     wait_until_diverged(&third);
-    assert!(third.wait_until_stopped().unwrap_err().to_string().contains("differs from"));
     drop(third);
     let third = group.start(3);
-    assert_eq!(third.read_stale(Rows::len), Err(Error::Fenced(FenceReason::Diverged)));
+    wait_until_diverged(&third);
     assert_eq!(second.submit("row".into()).wait(), Ok(2));
+    assert!(matches!(third.submit("row".into()).wait(), Err(Error::Diverged { .. })));
 
-    // Its replacement may get the same store, but must not trust it.
-    drop(third);
-    group.disks.host(3).erase("main").unwrap();
-    let third = group.start(3);
-    insist(|| first.add_voter(third.address()).wait());
+    third.replace_data().wait().unwrap();
     assert_eq!(insist(|| third.read(|rows| rows.table[&0].clone()).wait()), "row");
 }
 
 #[test]
-fn a_leader_that_differs_is_fenced_before_it_passes_its_state_on() {
+fn a_leader_that_differs_diverges_before_it_passes_its_state_on() {
     let mut group = Group::new(3, 1, true);
-    // Only the snapshot can cause a consistency check.
+    // After the start, only the snapshot can cause a consistency check.
     group.disks.config.consistency_check_interval = Some(100 * DEADLINE);
     let [first, second, _third] = group.bootstrap();
+    wait_for_agreement(&first);
     write_and_compact(&first);
     let first = tamper(&group, 1, first);
-    make_leader(&first);
+    let _ = first.transfer_leadership(first.address()).wait();
     let fourth = group.start(4);
     insist(|| second.add_learner(fourth.address()).wait());
     wait_until_diverged(&first);
@@ -95,7 +86,10 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     keep_warnings();
     let mut group = Group::new(3, 0, true);
     group.disks.config.call_timeout = DEADLINE;
+    // An agreed digest would tell the second replica that it is the one that is wrong.
+    group.disks.config.consistency_check_interval = Some(100 * DEADLINE);
     let [first, second, third] = group.bootstrap();
+    wait_for_agreement(&first);
     first.submit("row".into()).wait().unwrap();
     drop(third);
     let second = tamper(&group, 2, second);
@@ -116,7 +110,7 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
                 .health()
                 .members
                 .iter()
-                .all(|it| it.last_check.is_some_and(|it| it.index > commit && !it.agrees))
+                .all(|it| it.last_check.is_some_and(|it| it.index > commit && it.differs))
         });
     }
     assert_eq!(rows_at(&second), 6);
@@ -163,7 +157,7 @@ impl State for Jobs {
 }
 
 #[test]
-fn a_state_that_behaves_differently_after_a_restart_is_fenced_and_cannot_be_recovered_from() {
+fn a_state_that_behaves_differently_after_a_restart_diverges_and_is_not_recovered() {
     let mut disks = Disks::new(3, 0).calm();
     disks.config.snapshot_bytes = usize::MAX;
     let [first, second, third] = disks.bootstrap::<Jobs, 3>();
@@ -180,11 +174,14 @@ fn a_state_that_behaves_differently_after_a_restart_is_fenced_and_cannot_be_reco
         insist(|| first.submit(JobCommand::Take).wait());
     }
     wait_until_diverged(&third);
+    let taken = first.read(|jobs| jobs.taken.clone()).wait().unwrap();
     drop([first, second, third]);
-    let recovered = recover([disks.dir(2), disks.dir(3)], "main", Recovery::from_quorum(), |_| {
-        Ok(Jobs::default())
-    });
-    assert_eq!(recovered.err().unwrap().kind(), ErrorKind::InvalidInput);
+    let recover_from = |ids: &[usize], recovery| {
+        recover(ids.iter().map(|id| disks.dir(*id)), "main", recovery, |_| Ok(Jobs::default()))
+    };
+    assert_eq!(recover_from(&[3, 1], Recovery::from_quorum()).unwrap().state.taken, taken);
+    let error = recover_from(&[3], Recovery::accepting_loss()).err().unwrap();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
 }
 
 /// Equal states of this type are written in many ways.
@@ -251,17 +248,14 @@ impl State for StampedSum {
 }
 
 #[test]
-fn an_upgrade_that_makes_the_replicas_differ_is_rejected() {
+fn an_upgrade_that_makes_the_replicas_differ_is_stopped() {
     let disks = Disks::new(3, 0).calm();
     let old = disks.bootstrap::<Sum, 3>();
-    // The upgrade must be noticed although the log ends with a round, or with the first half of
-    // one.
-    let commit = old[0].status().unwrap().commit;
     old[0].submit(1).wait().unwrap();
-    wait_for_status(&old[0], |status| status.commit >= commit + 2);
+    wait_for_agreement(&old[0]);
     drop(old);
     for replica in &[1, 2, 3].map(|id| disks.start::<StampedSum>(id)) {
-        wait_until_eq(|| replica.health().phase, Phase::Rejected);
+        wait_until_diverged(replica);
     }
 }
 

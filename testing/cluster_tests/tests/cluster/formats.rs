@@ -27,13 +27,14 @@ fn write_dir(dir: &Path) {
     replica.submit(21).wait().unwrap();
     replica.snapshot().wait().unwrap();
     replica.submit(4300).wait().unwrap();
+    wait_for_agreement(&replica);
 }
 
 #[test]
 fn a_replica_starts_with_the_directory_of_every_release() {
     for dir in fixtures("cluster", write_dir) {
         let replica = open(dir.path()).unwrap();
-        // Another executable has written it, so this also checks that the digests have not changed.
+        // Its log has an agreed digest, so this also checks that the digests have not changed.
         wait_until_eq(|| replica.read_stale(|sum| sum.value), Ok(4321));
         assert_eq!(replica.submit(50_000).wait(), Ok(54_321));
     }
@@ -67,8 +68,6 @@ fn start(board: &Switchboard, id: usize, transport: Transport) -> Handle<Sum> {
     let network = board.numbered(id, transport);
     let endpoint = network.endpoint("recorded", 91..=93).unwrap();
     let mut config = calm(3);
-    // A recorded leader could not verify another release.
-    config.release = Some("recorded".into());
     config.seeds = Vec::from_iter((91..=93).map(|id| id.to_string()));
     Handle::start(config, endpoint, Memory::default(), Sum { value: 30 }).unwrap()
 }

@@ -2,13 +2,15 @@
 
 use crate::support::*;
 use little_raft_cluster::StoreResult;
-use little_raft_cluster::backup::{Recovery, recover};
+use little_raft_cluster::backup::{self, Recovery, recover};
 use little_raft_cluster::health::Phase;
-use little_raft_cluster::{Batch, Error, Handle, Position, SnapshotWriter, State, Store};
+use little_raft_cluster::store::outdated;
+use little_raft_cluster::{Batch, Error, Handle, Position, SnapshotWriter, Store};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
 /// What a release does with a deposit.
 #[derive(Clone, Copy, Debug)]
@@ -16,11 +18,21 @@ enum Release {
     Original,
     Rebuilt,
     HigherFee,
-    Panics,
     /// It no longer has deposits.
     Retired,
     /// It reads only the lowest bits of a stored balance.
     Misreads,
+    /// It hangs in `apply` or in `restore` until the test lets go of [`GATE`].
+    HangsInApply,
+    HangsInRestore,
+}
+
+static GATE: Mutex<()> = Mutex::new(());
+static HAS_REACHED_GATE: AtomicBool = AtomicBool::new(false);
+
+fn wait_at_gate() {
+    HAS_REACHED_GATE.store(true, SeqCst);
+    drop(GATE.lock());
 }
 
 type Disk = Arc<Mutex<(u64, Option<Position>)>>;
@@ -28,6 +40,7 @@ type Disk = Arc<Mutex<(u64, Option<Position>)>>;
 struct Account {
     release: Release,
     balance: u64,
+    snapshot_bytes: usize,
     /// `None` if it lives in memory.
     disk: Option<Disk>,
 }
@@ -39,12 +52,13 @@ impl Store for Account {
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let commit = batch.for_each(|amount, _| {
             self.balance += match self.release {
-                Release::Original | Release::Rebuilt | Release::Misreads => amount - 1,
                 Release::HigherFee => amount - 2,
-                Release::Retired => {
-                    return Err(little_raft_cluster::store::outdated("no such command"));
+                Release::Retired => return Err(outdated("no such command")),
+                Release::HangsInApply => {
+                    wait_at_gate();
+                    amount - 1
                 }
-                Release::Panics => panic!("this release has no deposits"),
+                _ => amount - 1,
             };
             Ok(self.balance)
         })?;
@@ -55,11 +69,15 @@ impl Store for Account {
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
-        let bytes = self.balance.to_le_bytes();
+        let mut bytes = self.balance.to_le_bytes().to_vec();
+        bytes.resize(self.snapshot_bytes, 0);
         Ok(SnapshotWriter::new(move |to| Ok(to.write_all(&bytes)?)))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        if matches!(self.release, Release::HangsInRestore) {
+            wait_at_gate();
+        }
         let mut bytes = [0; 8];
         from.read_exact(&mut bytes)?;
         self.balance = u64::from_le_bytes(bytes);
@@ -83,6 +101,7 @@ struct Bank {
     disks: Disks,
     /// Empty if the accounts live in memory.
     stores: Vec<Disk>,
+    snapshot_bytes: usize,
 }
 
 impl Bank {
@@ -90,40 +109,43 @@ impl Bank {
     fn in_memory(voters: usize) -> Bank {
         let mut disks = Disks::new(voters, 1).calm();
         disks.config.snapshot_bytes = usize::MAX;
-        Bank { disks, stores: Vec::new() }
+        Bank { disks, stores: Vec::new(), snapshot_bytes: 8 }
+    }
+
+    /// It is too large to be saved after each check, so a start after a kill replays its deposits.
+    fn large(voters: usize) -> Bank {
+        Bank { snapshot_bytes: 2 << 20, ..Bank::in_memory(voters) }
     }
 
     fn on_disk(voters: usize) -> Bank {
         Bank { stores: (0..=voters).map(|_| Disk::default()).collect(), ..Bank::in_memory(voters) }
     }
 
-    fn start(&mut self, id: usize, release: Release) -> Handle<Account> {
-        self.disks.config.release = Some(format!("{release:?}"));
+    fn start(&self, id: usize, release: Release) -> Handle<Account> {
         self.disks.try_start(id, self.account(id, release)).unwrap()
     }
 
     fn account(&self, id: usize, release: Release) -> Account {
         let disk = self.stores.get(id - 1).cloned();
         let (balance, _) = disk.as_ref().map(|disk| *disk.lock()).unwrap_or_default();
-        Account { release, balance, disk }
+        Account { release, balance, snapshot_bytes: self.snapshot_bytes, disk }
     }
 
-    fn start_all<const N: usize>(&mut self, release: Release) -> [Handle<Account>; N] {
+    fn start_all<const N: usize>(&self, release: Release) -> [Handle<Account>; N] {
         std::array::from_fn(|index| self.start(index + 1, release))
     }
 
-    /// Starts the original release, and makes the balance 99.
-    fn open<const N: usize>(&mut self) -> [Handle<Account>; N] {
+    /// Starts the original release, makes the balance 99, and waits until all have agreed on that.
+    fn open<const N: usize>(&self) -> [Handle<Account>; N] {
         let replicas = self.start_all(Release::Original);
         replicas.iter().for_each(|replica| assert_eq!(balance(replica), Ok(0)));
         assert_eq!(replicas[0].submit(100).wait(), Ok(99));
         replicas.iter().for_each(|replica| assert_eq!(balance(replica), Ok(99)));
+        wait_for_agreement(&replicas[0]);
         replicas
     }
 
-    fn restart(
-        &mut self, id: usize, replica: Handle<Account>, release: Release,
-    ) -> Handle<Account> {
+    fn restart(&self, id: usize, replica: Handle<Account>, release: Release) -> Handle<Account> {
         drop(replica);
         self.start(id, release)
     }
@@ -133,295 +155,257 @@ fn balance(replica: &Handle<Account>) -> Result<u64, Error> {
     replica.read(|account| account.balance).wait()
 }
 
-fn wait_until_rejected<S: Store>(replica: &Handle<S>) {
-    wait_until_eq(|| replica.health().phase, Phase::Rejected);
-    assert!(replica.health().reason.contains("go back to the previous release"));
-    assert!(matches!(replica.read_stale(|_| ()), Err(Error::ReleaseRejected { .. })));
-}
-
 fn assert_never_serves(replica: &Handle<Account>) {
     assert!(replica.read_stale(|_| ()).is_err());
-    assert!(matches!(balance(replica), Err(Error::ReleaseRejected { .. })));
-    wait_until_rejected(replica);
-}
-
-fn wait_until_accepted(replica: &Handle<Account>) {
-    wait_until("the release to be accepted", || replica.health().is_release_accepted);
+    assert!(matches!(balance(replica), Err(Error::Diverged { .. })));
+    wait_until_diverged(replica);
+    assert!(replica.health().reason.contains("start the previous build"));
 }
 
 #[test]
-fn a_release_that_changes_a_balance_is_rejected_but_still_votes() {
-    let mut bank = Bank::in_memory(3);
-    let [first, second, third] = bank.open();
-    let first = bank.restart(1, first, Release::HigherFee);
-    assert_never_serves(&first);
-    let second = bank.restart(2, second, Release::HigherFee);
-    assert_never_serves(&second);
-    assert_eq!(third.submit(100).wait(), Ok(198));
+fn a_clean_stop_keeps_what_happened_and_the_new_rule_applies_from_then_on() {
+    for mut bank in [Bank::large(1), Bank::on_disk(1)] {
+        bank.disks.config.consistency_check_interval = Some(100 * DEADLINE);
+        let [old] = bank.open();
+        assert_eq!(old.submit(100).wait(), Ok(198));
+        assert!(old.stop().unwrap().has_saved);
+        let new = bank.restart(1, old, Release::HigherFee);
+        assert_eq!(new.submit(100).wait(), Ok(296));
+    }
+}
 
+#[test]
+fn a_rule_that_is_in_use_is_taken_back_by_a_check_and_a_clean_stop_of_all() {
+    for bank in [Bank::large(3), Bank::on_disk(3)] {
+        drop(bank.open::<3>());
+        let bad = bank.start_all::<3>(Release::HigherFee);
+        assert_eq!(bad[0].submit(100).wait(), Ok(197));
+        wait_for_agreement(&bad[0]);
+        drop(bad);
+        let good = bank.start_all::<3>(Release::Original);
+        assert_eq!(good.each_ref().map(balance), [Ok(197), Ok(197), Ok(197)]);
+        assert_eq!(good[0].submit(100).wait(), Ok(296));
+    }
+}
+
+#[test]
+fn a_small_state_is_saved_after_a_check_so_that_a_kill_leaves_nothing_to_replay() {
+    let bank = Bank::in_memory(1);
+    let [old] = bank.open();
+    let initial = bank.disks.dir(1).join("groups/main/000000000001-0.state");
+    wait_until("a snapshot", || !initial.exists());
+    bank.disks.kill(1, old);
+    assert_eq!(balance(&bank.start(1, Release::HigherFee)), Ok(99));
+}
+
+#[test]
+fn a_replay_that_differs_from_an_agreed_digest_is_noticed_without_a_quorum() {
+    let bank = Bank::large(3);
+    (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
+    let alone = bank.start(1, Release::HigherFee);
+    assert_never_serves(&alone);
+    assert!(!alone.stop().unwrap().has_saved);
+    let repaired = bank.restart(1, alone, Release::Original);
+    wait_until_eq(|| repaired.read_stale(|account| account.balance), Ok(99));
+}
+
+#[test]
+fn replicas_that_have_diverged_still_vote_and_cannot_outvote_the_third() {
+    let bank = Bank::large(3);
+    let [first, second, third] = bank.open();
+    let bad = [(1, first), (2, second)].map(|(id, replica)| {
+        bank.disks.kill(id, replica);
+        bank.start(id, Release::HigherFee)
+    });
+    bad.iter().for_each(assert_never_serves);
+    assert_eq!(third.submit(100).wait(), Ok(198));
+    for (id, replica) in (1..).zip(bad) {
+        assert_eq!(balance(&bank.restart(id, replica, Release::Original)), Ok(198));
+    }
+}
+
+#[test]
+fn a_member_that_was_down_is_checked_on_the_entries_that_it_catches_up_on() {
+    let bank = Bank::in_memory(3);
+    let [first, _second, third] = bank.open();
+    drop(third);
+    assert_eq!(first.submit(100).wait(), Ok(198));
+    wait_for_agreement(&first);
+    let third = bank.start(3, Release::HigherFee);
+    assert!(matches!(balance(&third), Err(Error::Diverged { .. })));
+}
+
+#[test]
+fn a_bad_rule_is_noticed_after_an_unfinished_rollout_and_its_leader_hands_over() {
+    let bank = Bank::on_disk(3);
+    let [first, second, third] = bank.open();
+    let second = bank.restart(2, second, Release::Rebuilt);
+    // It replays nothing, so the difference only shows with the next deposit.
+    let first = bank.restart(1, first, Release::HigherFee);
+    assert_eq!(balance(&first), Ok(99));
+    make_leader(&first);
+    assert_eq!(third.submit(100).wait(), Ok(198));
+    wait_until_diverged(&first);
+    first.write_backup(bank.disks.dir(1).with_file_name("backup")).unwrap_err();
+    wait_for_status(&second, |status| status.leader.is_some_and(|id| id != first.id()));
+
+    // Its store has been changed, so going back is not enough.
+    let first = bank.restart(1, first, Release::Original);
+    assert_never_serves(&first);
+    first.replace_data().wait().unwrap();
+    assert_eq!(insist(|| balance(&first)), 198);
     assert_eq!(balance(&bank.restart(1, first, Release::Original)), Ok(198));
 }
 
-fn upgrade_all_at_once<const N: usize>() {
-    let mut bank = Bank::in_memory(N);
-    // So only the clean stop can have recorded the balance.
-    bank.disks.config.consistency_check_interval = Some(100 * DEADLINE);
-    drop(bank.open::<N>());
-    bank.start_all::<N>(Release::HigherFee).iter().for_each(assert_never_serves);
-    for release in [Release::Original, Release::Rebuilt] {
-        for replica in &bank.start_all::<N>(release) {
-            assert_eq!(balance(replica), Ok(99));
-            wait_until_accepted(replica);
-        }
-    }
-}
-
 #[test]
-fn a_release_is_checked_even_if_all_replicas_get_it_at_once() {
-    upgrade_all_at_once::<1>();
-    upgrade_all_at_once::<3>();
-}
-
-#[test]
-fn a_new_member_is_checked_on_the_entries_that_it_catches_up_on() {
-    let mut bank = Bank::in_memory(1);
-    let [first] = bank.open();
-    let learner = bank.start(2, Release::HigherFee);
-    insist(|| first.add_learner(learner.address()).wait());
-    wait_until_rejected(&learner);
-    assert_eq!(balance(&first), Ok(99));
-}
-
-#[test]
-fn a_rejected_leader_hands_over_and_going_back_repairs_its_store_on_disk() {
-    let mut bank = Bank::on_disk(3);
-    let [first, second, third] = bank.open();
-    // They replay nothing, so the difference only shows with the next deposit.
-    let first = bank.restart(1, first, Release::HigherFee);
+fn two_voters_that_differ_both_serve_until_the_operator_replaces_the_data_of_one() {
+    let bank = Bank::on_disk(2);
+    let [first, second] = bank.open();
     let second = bank.restart(2, second, Release::HigherFee);
-    assert_eq!([&first, &second].map(balance), [Ok(99), Ok(99)]);
-    make_leader(&first);
-    assert_eq!(third.submit(100).wait(), Ok(198));
-    wait_until_rejected(&first);
-    wait_until_rejected(&second);
-    wait_for_status(&third, |status| status.leader == Some(third.id()));
-
-    let repaired =
-        [(1, first), (2, second)].map(|(id, it)| bank.restart(id, it, Release::Original));
-    for replica in &repaired {
-        assert_eq!(insist(|| balance(replica)), 198);
-    }
-    assert_eq!(balance(&third), Ok(198));
+    make_leader(&second);
+    assert_eq!(first.submit(100).wait(), Ok(198));
+    wait_until("the dispute", || {
+        first.health().members.iter().all(|it| it.last_check.is_some_and(|check| check.differs))
+    });
+    assert_eq!([&first, &second].map(balance), [Ok(198), Ok(197)]);
+    let second = bank.restart(2, second, Release::Original);
+    make_leader(&second);
+    second.replace_data().wait().unwrap();
+    assert_eq!(insist(|| balance(&second)), 198);
 }
 
 #[test]
-fn a_learner_with_the_only_right_data_repairs_the_voters_once_it_is_promoted() {
-    let mut bank = Bank::on_disk(1);
-    let [voter] = bank.open();
+fn a_learner_with_the_only_right_data_repairs_the_voter_once_it_is_promoted() {
+    let bank = Bank::large(1);
     let learner = bank.start(2, Release::Original);
+    let [voter] = bank.open();
     insist(|| voter.add_learner(learner.address()).wait());
-    assert_eq!(insist(|| balance(&learner)), 99);
-    let voter = bank.restart(1, voter, Release::HigherFee);
-    assert_eq!(learner.submit(100).wait(), Ok(198));
-    wait_until_rejected(&voter);
-    let voter = bank.restart(1, voter, Release::Original);
-    wait_until("the advice", || voter.health().reason.contains("make it a voter"));
+    assert_eq!(voter.submit(100).wait(), Ok(198));
+    wait_for_agreement(&voter);
+    bank.disks.kill(1, voter);
+    let voter = bank.start(1, Release::HigherFee);
+    wait_until_diverged(&voter);
     insist(|| learner.add_voter(learner.address()).wait());
+    voter.replace_data().wait().unwrap();
     assert_eq!(insist(|| balance(&voter)), 198);
 }
 
 #[test]
-fn the_first_replica_to_go_back_does_not_overwrite_better_stores() {
-    let mut bank = Bank::on_disk(3);
-    // A routine check would tell the first replica that it is the one that is wrong.
-    bank.disks.config.consistency_check_interval = Some(100 * DEADLINE);
-    let [first, second, third] = bank.open();
-    make_leader(&second);
-    drop(first);
-    assert_eq!(second.submit(100).wait(), Ok(198));
-    assert_eq!(balance(&third), Ok(198));
-    drop([second, third]);
-    let [first, second, third] = bank.start_all(Release::HigherFee);
-    [&first, &second, &third].into_iter().for_each(wait_until_rejected);
-    let first = bank.restart(1, first, Release::Original);
-    wait_until("a check", || {
-        first.health().members.iter().any(|it| {
-            it.id == first.id()
-                && it.release == Some(first.health().release)
-                && it.last_check.is_some()
-        })
-    });
-    assert_eq!(first.read_stale(|_| ()), Err(Error::NotCurrent));
-    let second = bank.restart(2, second, Release::Original);
-    let third = bank.restart(3, third, Release::Original);
-    assert_eq!([&first, &second, &third].map(|it| insist(|| balance(it))), [198; 3]);
-}
-
-#[test]
-fn a_release_that_misreads_the_data_is_rejected_although_it_replays_nothing() {
-    for mut bank in [Bank::in_memory(1), Bank::on_disk(1)] {
+fn a_release_that_misreads_the_data_diverges_although_it_replays_nothing() {
+    for bank in [Bank::in_memory(1), Bank::on_disk(1)] {
         drop(bank.open::<1>());
-        bank.start_all::<1>(Release::Rebuilt).iter().for_each(wait_until_accepted);
-        let on_disk = |bank: &Bank| bank.stores.first().map(|disk| *disk.lock());
-        let before = on_disk(&bank);
         for _ in 0..2 {
             let replica = bank.start(1, Release::Misreads);
             assert_never_serves(&replica);
             insist(|| replica.probe_voters().wait());
         }
-        assert_eq!(on_disk(&bank), before);
         assert_eq!(balance(&bank.start(1, Release::Rebuilt)), Ok(99));
-
-        let replica = bank.start(1, Release::Misreads);
-        assert_never_serves(&replica);
-        insist(|| replica.accept_release().wait());
-        wait_until_eq(|| balance(&replica), Ok(99));
     }
 }
 
 #[test]
-fn a_recovery_passes_over_a_store_that_a_trial_has_changed() {
-    let mut bank = Bank::on_disk(2);
-    let [first, second] = bank.open();
-    second.snapshot().wait().unwrap();
+fn the_operator_can_keep_a_state_without_a_quorum_and_give_it_to_the_others() {
+    let bank = Bank::large(3);
+    (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
+    let first = bank.start(1, Release::HigherFee);
+    wait_until_diverged(&first);
+    first.keep_state().wait().unwrap();
+    wait_until_eq(|| first.read_stale(|account| account.balance), Ok(98));
+    let _first = bank.restart(1, first, Release::Original);
+    for (id, replica) in [2, 3].map(|id| (id, bank.start(id, Release::HigherFee))) {
+        wait_until_diverged(&replica);
+        replica.replace_data().wait().unwrap();
+        assert_eq!(insist(|| balance(&replica)), 98);
+        assert_eq!(balance(&bank.restart(id, replica, Release::Original)), Ok(98));
+    }
+}
+
+#[test]
+fn a_recovery_uses_the_log_of_a_replica_that_has_diverged_but_not_its_store() {
+    let bank = Bank::on_disk(3);
+    let [first, second, third] = bank.open();
     let second = bank.restart(2, second, Release::HigherFee);
-    make_leader(&second);
     assert_eq!(first.submit(100).wait(), Ok(198));
-    wait_until_rejected(&second);
-    drop([first, second]);
+    wait_until_diverged(&second);
+    drop(first);
+    assert_eq!(third.submit(100).wait(), Ok(297));
+    drop([second, third]);
     let dirs = [1, 2].map(|id| bank.disks.dir(id));
     let recovered = recover(&dirs, "main", Recovery::from_quorum(), |dir| {
         Ok(bank.account(if dir == dirs[0] { 1 } else { 2 }, Release::Original))
     });
-    assert_eq!(recovered.unwrap().state.balance, 198);
+    assert_eq!(recovered.unwrap().state.balance, 297);
 }
 
 #[test]
-fn a_rollout_ends_although_its_last_replica_has_lost_its_store() {
-    let mut bank = Bank::on_disk(2);
-    let [first, second] = bank.open();
-    [&first, &second].iter().for_each(|replica| replica.snapshot().wait().unwrap());
-    let _first = bank.restart(1, first, Release::Rebuilt);
-    drop(second);
-    bank.stores[1] = Disk::default();
-    let second = bank.start(2, Release::Rebuilt);
-    assert_eq!(insist(|| balance(&second)), 99);
+fn backups_compaction_and_joins_work_while_a_member_is_down_and_the_builds_are_mixed() {
+    for mut bank in [Bank::in_memory(3), Bank::on_disk(3)] {
+        bank.disks.config.snapshot_bytes = 2 << 10;
+        let [first, _second, third] = bank.open();
+        drop(third);
+        let first = bank.restart(1, first, Release::Rebuilt);
+        make_leader(&first);
+        let file = bank.disks.dir(1).with_file_name("backup");
+        first.write_backup(&file).unwrap();
+        let mut restored = Bank::in_memory(1).account(1, Release::Original);
+        backup::restore(&file, &mut restored).unwrap();
+        assert_eq!(restored.balance, 99);
+
+        let initial = bank.disks.dir(1).join("groups/main/000000000001-0.state");
+        wait_until("a compaction", || first.submit(1).wait().is_ok() && !initial.exists());
+        let newcomer = bank.start(4, Release::Original);
+        insist(|| first.add_voter(newcomer.address()).wait());
+        assert_eq!(balance(&newcomer), Ok(99));
+    }
 }
 
 #[test]
-fn a_release_that_panics_on_trial_keeps_its_vote() {
-    let mut bank = Bank::in_memory(2);
-    let [first, second] = bank.open();
-    let first = bank.restart(1, first, Release::Panics);
-    wait_until_eq(|| first.health().phase, Phase::Outdated);
-    assert_eq!(second.submit(100).wait(), Ok(198));
-    assert_eq!(balance(&bank.restart(1, first, Release::Original)), Ok(198));
+fn nobody_applies_the_commands_from_before_a_clean_stop_again_not_even_a_new_member() {
+    for bank in [Bank::large(1), Bank::on_disk(1)] {
+        let [first] = bank.open();
+        let first = bank.restart(1, first, Release::Retired);
+        assert_eq!(balance(&first), Ok(99));
+        let second = bank.start(2, Release::Retired);
+        insist(|| first.add_learner(second.address()).wait());
+        assert_eq!(insist(|| balance(&second)), 99);
+    }
 }
 
 #[test]
-fn a_release_can_retire_a_command_that_is_still_in_the_log() {
+fn a_replica_that_only_ever_runs_for_a_moment_still_compacts_its_log() {
     let mut bank = Bank::in_memory(1);
-    drop(bank.open::<1>());
-    let mut upgraded = vec![bank.start(1, Release::Retired)];
-    let mut bank = Bank::in_memory(3);
-    for (id, replica) in (1..).zip(bank.open::<3>()) {
-        upgraded.push(bank.restart(id, replica, Release::Retired));
-        assert_eq!(balance(&upgraded[id]), Ok(99));
+    bank.disks.config.snapshot_bytes = 8 << 10;
+    bank.disks.config.consistency_check_interval = None;
+    let first_segment = bank.disks.dir(1).join("groups/main/000000000001.segment");
+    for _ in 0..100 {
+        let replica = bank.start(1, Release::Original);
+        replica.submit(1).wait().unwrap();
+        insist(|| replica.probe_voters().wait());
+        if !first_segment.exists() {
+            return;
+        }
     }
-    for replica in &upgraded {
-        wait_until_accepted(replica);
-        assert_eq!(balance(replica), Ok(99));
-    }
+    panic!("the log still begins with its first segment");
 }
 
 #[test]
-fn a_voter_that_needs_a_snapshot_during_a_trial_votes_without_getting_one() {
-    let mut bank = Bank::on_disk(3);
-    bank.disks.config.catch_up_bytes = 0;
-    let [first, second, third] = bank.open();
-    drop(third);
-    for _ in 0..2 {
-        first.submit(100).wait().unwrap();
-        first.snapshot().wait().unwrap();
+fn a_stop_keeps_its_deadline_although_the_store_hangs() {
+    for release in [Release::HangsInApply, Release::HangsInRestore] {
+        let mut bank = Bank::in_memory(1);
+        let [first] = bank.open();
+        let gate = GATE.lock();
+        HAS_REACHED_GATE.store(false, SeqCst);
+        bank.disks.config.stop_timeout = Duration::from_millis(100);
+        let second = bank.start(2, release);
+        insist(|| first.add_learner(second.address()).wait());
+        wait_until("the store to hang", || {
+            first.submit(1).wait().unwrap();
+            HAS_REACHED_GATE.load(SeqCst)
+        });
+        assert_eq!(second.stop().unwrap_err().kind(), ErrorKind::TimedOut);
+        assert_eq!(second.wait_until_stopped().unwrap_err().kind(), ErrorKind::TimedOut);
+        assert_eq!(second.health().phase, Phase::Stopped);
+        drop(second);
+        drop(gate);
     }
-    drop([first, second]);
-
-    let first = bank.start(1, Release::Rebuilt);
-    let third = bank.start(3, Release::Rebuilt);
-    assert_eq!(first.submit(100).wait(), Ok(396));
-    let third = bank.restart(3, third, Release::Rebuilt);
-    assert_eq!(first.submit(100).wait(), Ok(495));
-    assert_eq!(third.read_stale(|_| ()), Err(Error::NotCurrent));
-    assert_eq!(bank.account(3, Release::Rebuilt).balance, 99);
-
-    let _second = bank.start(2, Release::Rebuilt);
-    assert_eq!(insist(|| balance(&third)), 495);
-}
-
-#[test]
-fn the_operator_can_accept_a_difference() {
-    let mut bank = Bank::in_memory(3);
-    let [first, second, third] = bank.open();
-    let first = bank.restart(1, first, Release::HigherFee);
-    assert_never_serves(&first);
-    insist(|| first.accept_release().wait());
-    wait_until_eq(|| balance(&first), Ok(98));
-    assert_eq!(balance(&second), Ok(99));
-    let others = [(2, second), (3, third)].map(|(id, it)| bank.restart(id, it, Release::HigherFee));
-    for replica in &others {
-        wait_until_eq(|| balance(replica), Ok(98));
-    }
-}
-
-#[test]
-fn a_release_is_accepted_once_even_the_learners_run_it() {
-    let mut bank = Bank::on_disk(1);
-    let [voter] = bank.open();
-    let learner = bank.start(2, Release::Original);
-    insist(|| voter.add_learner(learner.address()).wait());
-    assert_eq!(insist(|| balance(&learner)), 99);
-    let voter = bank.restart(1, voter, Release::Rebuilt);
-    assert_eq!(voter.submit(100).wait(), Ok(198));
-    assert_eq!(voter.snapshot().wait(), Err(Error::ReleaseNotAccepted));
-    voter.write_backup(bank.disks.dir(1).with_file_name("backup")).unwrap_err();
-    let learner = bank.restart(2, learner, Release::Rebuilt);
-    wait_until_accepted(&voter);
-    wait_until_accepted(&learner);
-    assert_eq!(voter.snapshot().wait(), Ok(()));
-}
-
-#[test]
-fn nobody_applies_the_entries_from_before_an_acceptance_again() {
-    let mut bank = Bank::in_memory(1);
-    let [first] = bank.open();
-    let first = bank.restart(1, first, Release::Rebuilt);
-    wait_until_accepted(&first);
-    let second = bank.start(2, Release::Panics);
-    insist(|| first.add_learner(second.address()).wait());
-    assert_eq!(insist(|| balance(&second)), 99);
-    assert_eq!(balance(&bank.restart(1, first, Release::Panics)), Ok(99));
-}
-
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Queue<const IS_REVERSED: bool>(Vec<u32>);
-
-impl<const IS_REVERSED: bool> State for Queue<IS_REVERSED> {
-    type Command = u32;
-    type Outcome = ();
-
-    fn apply(&mut self, job: u32) {
-        let Queue(jobs) = self;
-        jobs.insert(if IS_REVERSED { 0 } else { jobs.len() }, job);
-    }
-}
-
-#[test]
-fn a_state_whose_release_only_changes_an_order_is_rejected() {
-    let disks = Bank::in_memory(1).disks;
-    let old = disks.start::<Queue<false>>(1);
-    for job in [1, 2] {
-        old.submit(job).wait().unwrap();
-    }
-    drop(old);
-    wait_until_rejected(&disks.start::<Queue<true>>(1));
 }

@@ -53,15 +53,21 @@ fn initial_members_agree_on_equal_states_whose_bytes_differ() {
 fn local_reads_never_go_back_after_a_restart_without_a_quorum() {
     let mut disks = Disks::new(2, 0).calm();
     disks.config.snapshot_bytes = usize::MAX;
+    // A check would be followed by a snapshot.
+    disks.config.consistency_check_interval = None;
     let replicas = [1, 2].map(|id| disks.start::<Sum>(id));
     replicas[0].submit(1).wait().unwrap();
     replicas[0].snapshot().wait().unwrap();
     for _ in 0..4 {
         replicas[0].submit(1).wait().unwrap();
     }
-    drop(replicas);
+    let [first, second] = replicas;
+    disks.kill(1, first);
+    drop(second);
     let local = |replica: &Handle<Sum>| replica.read_stale(|sum| sum.value);
-    assert_eq!(local(&disks.start(1)), Ok(5));
+    let first = disks.start(1);
+    assert_eq!(local(&first), Ok(5));
+    disks.kill(1, first);
 
     // A power loss may destroy the record of what was applied.
     fs::write(disks.dir(1).join("groups/main/applied"), "").unwrap();
@@ -105,14 +111,15 @@ fn a_small_state_keeps_a_small_directory() {
 
 /// A directory whose log is compacted, and its snapshot's file.
 fn compacted() -> (Disks, PathBuf) {
-    let disks = Disks::new(1, 0);
+    let mut disks = Disks::new(1, 0);
+    disks.config.consistency_check_interval = None;
     let replica = disks.start::<Sum>(1);
     for _ in 0..3 {
         replica.submit(1).wait().unwrap();
         replica.snapshot().wait().unwrap();
     }
     replica.submit(1).wait().unwrap();
-    drop(replica);
+    disks.kill(1, replica);
     let mut files = files_with(&disks.dir(1), "state");
     assert_eq!(files.len(), 1);
     (disks, files.remove(0))

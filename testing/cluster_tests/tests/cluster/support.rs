@@ -1,7 +1,7 @@
 //! States, storages and clusters for the tests, and the log lines that they produce.
 
 use little_raft::{LogUpdate, Storage};
-use little_raft_cluster::health::Status;
+use little_raft_cluster::health::{MemberHealth, Phase, Status};
 use little_raft_cluster::storage::{ClusterID, Identity, MemoryStorage};
 use little_raft_cluster::transport::ChannelNetwork;
 use little_raft_cluster::{Config, Error, Handle, Host, SnapshotData, State, Store, Transition};
@@ -127,6 +127,25 @@ pub(crate) fn make_leader<S: Store>(replica: &Handle<S>) {
     insist(|| replica.transfer_leadership(replica.address()).wait());
 }
 
+#[track_caller]
+pub(crate) fn wait_until_diverged<S: Store>(replica: &Handle<S>) {
+    wait_until_eq(|| replica.health().phase, Phase::Diverged);
+    assert!(matches!(replica.read_stale(|_| ()), Err(Error::Diverged { .. })));
+}
+
+/// Waits until all members that are running have agreed in a round that begins after this call.
+pub(crate) fn wait_for_agreement<S: Store>(replica: &Handle<S>) {
+    let commit = replica.health().commit;
+    let agrees = |member: &MemberHealth| {
+        member.phase == Phase::Unreachable
+            || member.last_check.is_some_and(|check| check.index > commit && check.agrees)
+    };
+    wait_until("a round in which all agree", || {
+        insist(|| replica.check_consistency().wait());
+        replica.health().members.iter().all(agrees)
+    });
+}
+
 /// A waker that sends to a channel.
 pub(crate) struct Signal(pub(crate) mpsc::Sender<()>);
 
@@ -213,6 +232,19 @@ impl Disks {
 
     pub(crate) fn start<S: State + Default>(&self, id: usize) -> Handle<S> {
         self.try_start(id, S::default()).unwrap()
+    }
+
+    /// Stops a replica as a kill would, by deleting the snapshot that it takes at its stop.
+    pub(crate) fn kill<S: Store>(&self, id: usize, replica: Handle<S>) {
+        drop(replica);
+        let files = self.dir(id).join("groups/main").read_dir().unwrap();
+        let paths = files.map(|file| file.unwrap().path());
+        let mut snapshots =
+            Vec::from_iter(paths.filter(|it| it.extension().is_some_and(|it| it == "state")));
+        snapshots.sort();
+        if let [_, .., newest] = &snapshots[..] {
+            std::fs::remove_file(newest).unwrap();
+        }
     }
 
     /// Starts the machines 1 to `N`, and waits until each of them serves.

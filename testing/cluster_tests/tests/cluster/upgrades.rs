@@ -69,17 +69,18 @@ fn a_new_release_reads_the_log_and_the_snapshot_of_an_old_one() {
 }
 
 #[test]
-fn a_command_can_be_deleted_once_a_snapshot_covers_it() {
+fn a_command_can_be_deleted_after_a_clean_stop() {
     let mut disks = Disks::new(1, 0);
     disks.config.snapshot_bytes = usize::MAX;
-    // Otherwise a clean stop would leave the state behind.
+    // Otherwise a check would be followed by a snapshot.
     disks.config.consistency_check_interval = None;
-    disks.start::<first::Account>(1).submit(first::Change::Bonus).wait().unwrap();
+    let killed = disks.start::<first::Account>(1);
+    killed.submit(first::Change::Bonus).wait().unwrap();
+    disks.kill(1, killed);
     assert!(is_outdated(disks.start::<second::Account>(1).read(|_| ()).wait()));
 
     let old = disks.start::<first::Account>(1);
     old.read(|_| ()).wait().unwrap();
-    old.snapshot().wait().unwrap();
     drop(old);
     assert_eq!(disks.start::<second::Account>(1).read(|account| account.balance).wait(), Ok(1));
 }
@@ -103,10 +104,14 @@ fn a_snapshot_is_in_the_storage_when_its_call_returns() {
 fn a_field_with_data_is_only_dropped_on_request() {
     let disks = Disks::new(1, 0);
     let frozen = second::Account { is_frozen: true, balance: 9 };
-    disks.try_start(1, frozen).unwrap().read(|_| ()).wait().unwrap();
+    let old = disks.try_start(1, frozen).unwrap();
+    old.read(|_| ()).wait().unwrap();
+    wait_for_agreement(&old);
+    drop(old);
     assert!(is_outdated(disks.start::<first::Account>(1).read(|_| ()).wait()));
     let new = disks.start::<third::Account>(1);
-    insist(|| new.accept_release().wait());
+    wait_until_diverged(&new);
+    new.keep_state().wait().unwrap();
     wait_until_eq(|| new.read(|account| account.balance).wait(), Ok(9));
 }
 
@@ -151,8 +156,8 @@ fn old_and_new_replicas_elect_a_leader_after_a_power_loss_before_their_first_sna
     let replicas = [1, 2].map(|id| disks.start::<first::Account>(id));
     replicas[0].submit(first::Change::Deposit { amount: 7 }).wait().unwrap();
     replicas[1].read(|_| ()).wait().unwrap();
-    drop(replicas);
-    for id in [1, 2] {
+    for (id, replica) in (1..).zip(replicas) {
+        disks.kill(id, replica);
         std::fs::remove_file(disks.dir(id).join("groups/main/applied")).unwrap();
     }
     let _old = disks.start::<first::Account>(1);
@@ -174,10 +179,10 @@ fn old_and_new_replicas_serve_side_by_side() {
     assert_eq!(new.submit(second::Change::Deposit { amount: 10, fee: 0 }).wait(), Ok(10));
     assert_eq!(old.submit(first::Change::Deposit { amount: 5 }).wait(), Ok(15));
 
-    // The new replica takes no snapshot yet, so an old one can always catch up from it.
+    // The new field is not in use yet, so an old replica can load the snapshot of a new one.
     drop(behind);
     new.submit(second::Change::Deposit { amount: 3, fee: 0 }).wait().unwrap();
-    assert_eq!(new.snapshot().wait(), Err(Error::ReleaseNotAccepted));
+    assert_eq!(new.snapshot().wait(), Ok(()));
     make_leader(&new);
     assert_eq!(disks.start::<first::Account>(3).read(|account| account.balance).wait(), Ok(18));
 }

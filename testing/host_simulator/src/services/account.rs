@@ -1,5 +1,6 @@
 //! An account whose next release may take another fee for each deposit. A good upgrade has to go
-//! through. A bad one has to be rejected, and going back has to repair it.
+//! through. A bad one must never change a deposit that has been checked. If a quorum keeps the old
+//! release, it must change none at all once the operator has gone back.
 
 use super::choice;
 use crate::os::dice::chance;
@@ -112,7 +113,7 @@ impl Store for Database {
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
-        assert_eq!(self.account.first_overcharged, 0, "a snapshot has what a bad release computed");
+        assert_unchanged(self.account);
         let bytes = self.account.to_bytes();
         Ok(SnapshotWriter::new(move |to| Ok(to.write_all(&bytes)?)))
     }
@@ -152,21 +153,36 @@ impl Release for Database {
 #[derive(Default)]
 struct Acknowledged {
     so_far: u64,
-    before_upgrade: Option<u64>,
+    before_check: u64,
+    /// The same, once all members have agreed on a state with those.
+    checked: u64,
 }
 
-fn call<S: Release>(replica: &Handle<S>) -> Option<Account> {
+fn assert_unchanged(account: Account) {
+    let checked = outside(|it: &mut Acknowledged| it.checked);
+    let changed = account.first_overcharged;
+    assert!(
+        !(1..=checked).contains(&changed),
+        "deposit {changed} was checked, and has been changed"
+    );
+}
+
+fn call<S: Release>(replica: &Handle<S>) {
     let result = match random(0..3) {
         0 => replica.read_stale(S::account),
         _ => replica.submit(()).wait(),
     };
-    let account = result.ok()?;
+    let Ok(account) = result else { return };
+    assert_unchanged(account);
     outside(|it: &mut Acknowledged| it.so_far = it.so_far.max(account.deposits));
-    Some(account)
 }
 
-fn check_final<S: Release>(store: &S) {
-    assert_eq!(store.account().first_overcharged, 0, "a deposit has been changed");
+fn check_final<S: Release>(store: &S, may_keep_new_fee: bool) {
+    assert_unchanged(store.account());
+    assert!(
+        may_keep_new_fee || store.account().first_overcharged == 0,
+        "a deposit has been changed"
+    );
     assert!(store.account().deposits >= outside(|it: &mut Acknowledged| it.so_far));
 }
 
@@ -176,24 +192,25 @@ fn upgrade<Old: Release, New: Release>(
     let voters = [1, 2, 3, 3, 3, 3, 3, 5][choice(seed, "voters", 8)];
     let learners = usize::from(choice(seed, "learners", 4) == 0);
     let upgraded = 1 + choice(seed, "upgraded", voters + learners);
-    // A quorum on trial has to serve while the others are down, and so may give wrong answers.
-    let is_always_compared = !is_bad || upgraded <= voters / 2;
-    let old = old.compare(Old::account).client(move |replica| {
-        let changed = call(replica).map_or(0, |account| account.first_overcharged);
-        assert!(changed == 0 || !is_always_compared, "the old release shows a changed deposit");
-    });
-    let new = new.compare(New::account).eventually(check_final).client(move |replica| {
-        let floor = outside(|it: &mut Acknowledged| it.before_upgrade.unwrap_or_default());
-        let changed = call(replica).map_or(0, |account| account.first_overcharged);
-        let is_exact = is_always_compared || upgraded == voters + learners;
-        assert!(!(1..=floor).contains(&changed) || !is_exact, "deposit {changed} has been changed");
-    });
+    // If most voters have the new rule, they may outvote the old one.
+    let may_keep_new_fee = is_bad && 2 * upgraded >= voters;
+    let old = old.compare(Old::account).client(call);
+    let new = new.compare(New::account).client(call).eventually(|it| check_final(it, false));
     let new = new.voters(voters).learners(learners).duration(Duration::from_secs(15));
     if !is_bad {
         return old.upgrade_to(new);
     }
-    let begin = || outside(|it: &mut Acknowledged| it.before_upgrade = Some(it.so_far));
-    old.eventually(check_final).try_bad_release(new, upgraded, begin)
+    let before_check = || outside(|it: &mut Acknowledged| it.before_check = it.so_far);
+    let on_begin = || outside(|it: &mut Acknowledged| it.checked = it.before_check);
+    // A voter that gets a snapshot from a bad leader is wrong too, and then no quorum may be left that
+    // is right. The situations with a dispute cover that.
+    let old = old.config(move |config| {
+        if !may_keep_new_fee {
+            config.catch_up_bytes = 64 << 20;
+        }
+    });
+    let old = old.eventually(move |store| check_final(store, may_keep_new_fee));
+    old.try_bad_release(new, upgraded, before_check, on_begin)
 }
 
 pub(super) fn run(seed: u64, is_traced: bool) -> Report {

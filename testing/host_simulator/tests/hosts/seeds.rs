@@ -124,9 +124,16 @@ fn a_diverged_leader_and_its_copy_do_not_outvote_the_replica_that_is_right() {
 }
 
 #[test]
-fn good_upgrades_go_through_and_bad_ones_are_rejected_and_undone() {
-    let events = serve(Service::Upgrades, 32);
-    for event in ["upgrades", "rejected releases", "repaired stores"] {
+fn good_upgrades_go_through_and_bad_ones_diverge_and_are_undone() {
+    let events = serve(Service::Upgrades, 48);
+    for event in [
+        "upgrades",
+        "kills in a rollout",
+        "unfinished rollouts",
+        "upgrades while a member is down",
+        "diverged releases",
+        "repaired stores",
+    ] {
         assert!(events.contains(event), "there were no {event}");
     }
 }
@@ -310,18 +317,17 @@ fn a_member_catches_up_whatever_goes_wrong_on_the_way() {
 }
 
 #[test]
-fn a_follower_that_diverges_is_fenced_even_if_it_is_new_or_slow() {
+fn a_follower_that_diverges_notices_even_if_it_is_new_or_slow() {
     survive(Situation::DivergedFollower, 3);
 }
 
 #[test]
-fn a_trial_spreads_nothing_and_leaves_nobody_stuck() {
-    survive(Situation::LaggardOnTrial, 2);
+fn a_bad_release_spreads_nothing_and_leaves_nobody_stuck() {
+    survive(Situation::LaggardInRollout, 2);
     survive(Situation::BadRelease, 2);
-    survive(Situation::BadReleaseEverywhere, 2);
-    survive(Situation::PanickingRelease, 2);
-    survive(Situation::AcceptedDifference, 2);
-    assert!(survive(Situation::RetiredCommands, 8).contains("retired commands"));
+    assert!(survive(Situation::BadReleaseEverywhere, 4).contains("states that were kept"));
+    survive(Situation::PanicAfterDivergence, 2);
+    assert!(survive(Situation::RetiredCommands, 8).contains("clean stops"));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Two releases of a `State`.
 
 use little_raft_cluster::{Handle, State};
-use little_raft_testkit::{Simulation, is_upgraded, simulate};
+use little_raft_testkit::{Simulation, is_upgraded, simulate, unique_id};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -76,4 +76,27 @@ fn a_new_command_that_is_used_during_the_rollout_is_found() {
 #[test]
 fn a_changed_rule_is_found() {
     assert_eq!(upgrade(100, is_upgraded).try_run().unwrap_err().check, "replicas agree");
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Queue<const IS_REVERSED: bool> {
+    jobs: Vec<u64>,
+}
+
+impl<const IS_REVERSED: bool> State for Queue<IS_REVERSED> {
+    type Command = u64;
+    type Outcome = ();
+
+    fn apply(&mut self, job: u64) {
+        self.jobs.insert(if IS_REVERSED { 0 } else { self.jobs.len() }, job);
+    }
+}
+
+#[test]
+fn a_release_that_only_changes_an_order_is_found() {
+    let simulation = simulate(Queue::<false>::default())
+        .client(|replica| _ = replica.submit(unique_id()).wait())
+        .upgrade_to(simulate(Queue::<true>::default()))
+        .client(|replica| _ = replica.submit(unique_id()).wait());
+    assert_eq!(simulation.seeds(0..3).try_run().unwrap_err().check, "replicas agree");
 }

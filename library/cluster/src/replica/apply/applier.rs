@@ -30,7 +30,6 @@ use crate::storage::snapshot_files::SnapshotFiles;
 use crate::util::stack::STACK_BYTES;
 use crossbeam_channel::Sender;
 use little_raft::{Index, LogId, Membership, Snapshot};
-use little_raft_codec::StateDigest;
 use little_raft_system as system;
 use little_raft_system::simulator::{Observation, observe, simulator};
 use little_raft_system::sync::{Latch, Mutex};
@@ -45,8 +44,6 @@ use std::time::{Duration, Instant};
 
 /// The least time between two routine checks of a stored digest. The value is arbitrary.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(600);
-/// A store that is large or hangs must not hold up a stop. `docker stop` waits for twice as long.
-const MAX_WAIT_AT_STOP: Duration = Duration::from_secs(5);
 
 /// What the applier tells the replica's thread, in the order in which it happened.
 pub(crate) enum Event {
@@ -80,9 +77,6 @@ pub(crate) struct Applier {
     /// How many commands of the next entry we have begun.
     commands_begun: usize,
     crash_marker: Option<CrashMarker>,
-    /// Set while we replay what the accepted release had applied at its stop, and has its state there.
-    /// If this release has retired one of those commands, we skip to that state.
-    fallback: Option<Snapshot<SnapshotData>>,
     /// How long the store took to commit the latest batch.
     commit_time: Duration,
     /// The outcomes of the commands that we have applied since we last settled our calls.
@@ -108,8 +102,6 @@ impl Applier {
         shared: Arc<Shared>, files: Option<SnapshotFiles>, owner: Owner, last_at_start: LogId,
         crash_marker: Option<CrashMarker>, events: Sender<Event>,
     ) -> Applier {
-        // The previous release has stored the digest, so it says nothing about how this one reads the data.
-        let doubts_digest = !shared.lifecycle().is_release_accepted;
         Applier {
             shared,
             files,
@@ -119,13 +111,12 @@ impl Applier {
             last_at_start,
             commands_begun: 0,
             crash_marker,
-            fallback: None,
             commit_time: Duration::ZERO,
             outcomes: Vec::new(),
             snapshot_thread: None,
             follower_thread: None,
             digest_thread: None,
-            scans: Arc::new(Mutex::new(Scans { doubts_digest, ..Scans::default() })),
+            scans: Arc::default(),
             has_begun_snapshot: false,
         }
     }
@@ -171,6 +162,13 @@ impl Applier {
         self.check_applied(result);
         self.advance_to(end.last, end.commands);
         unfinished
+    }
+
+    /// Applies all that is left of one entry.
+    pub(super) fn apply_entry(&mut self, mut entry: QueuedEntry) {
+        while let Some(unfinished) = self.apply_batch(entry, &mut || None) {
+            entry = unfinished;
+        }
     }
 
     /// Applies a part of an entry. That will do for a `State`, which needs no term and no commit.
@@ -228,11 +226,9 @@ impl Applier {
         shared.state.modify(should_give_up, |store| {
             match catch_unwind(AssertUnwindSafe(|| change(self, store))) {
                 Ok(result) => result.inspect_err(|error| self.stop_applying(Stage::after(error))),
-                // Most likely the new release is to blame, and the group may need our vote.
-                Err(panic) if !shared.lifecycle().is_release_accepted => {
-                    self.fallback = None;
-                    let error =
-                        to_io(outdated(format!("this release panics: {}", message_of(&*panic))));
+                // Our state is known to be wrong, and the group may need our vote.
+                Err(panic) if shared.lifecycle().has_diverged() => {
+                    let error = to_io(outdated(format!("it panics: {}", message_of(&*panic))));
                     self.stop_applying(Stage::after(&error));
                     Err(error)
                 }
@@ -248,42 +244,65 @@ impl Applier {
     fn stop_applying(&mut self, stage: Stage) {
         let outcomes = take(&mut self.outcomes);
         self.shared.update_calls(|calls, wakers| calls.writes.on_outcomes(outcomes, wakers));
-        let can_skip = matches!(stage, Stage::Outdated(_)) && self.fallback.is_some();
-        self.shared.enter(if can_skip { Stage::Missing } else { stage });
+        self.shared.enter(stage);
     }
 
-    pub(super) fn keep_fallback(&mut self, snapshot: Snapshot<SnapshotData>) {
-        self.fallback = Some(snapshot);
-    }
-
-    /// We have applied or skipped all entries of the fallback.
-    pub(super) fn use_fallback(&mut self) {
-        if let Some(snapshot) = self.fallback.take()
-            && self.shared.status.stage() == Stage::Missing
-        {
-            self.restore(&snapshot);
+    /// Saves the state at a clean stop, so that the next start has no commands to apply again.
+    /// `has_snapshot` says that the latest snapshot has all of them already.
+    ///
+    /// # Errors
+    /// Why the state could not be saved.
+    pub(crate) fn save(&mut self, has_snapshot: bool) -> io::Result<()> {
+        // The core may have paused within an entry, and a snapshot cannot.
+        let next = self.applied.index + 1;
+        let begun = self.shared.log.lock().entries(next..=next).pop();
+        if let Some((index, entry)) = begun.filter(|_| self.commands_begun > 0) {
+            self.apply_entry(QueuedEntry::new(
+                LogId { term: entry.term, index },
+                &entry.transitions,
+            ));
+        }
+        if self.shared.status.stage() != Stage::Current {
+            return Err(io::Error::other("its store is not up to date with its own log"));
+        }
+        let is_durable =
+            self.make_durable().ok_or_else(|| io::Error::other("its store has failed"))?;
+        if is_durable || (has_snapshot && self.shared.state.inspect(|it| it.files()).is_empty()) {
+            return Ok(());
+        }
+        match self.write_last_snapshot(Encoder::Streaming) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                self.write_last_snapshot(Encoder::Buffered)
+            }
+            result => result,
         }
     }
 
-    /// Leaves our state behind, in case the next release cannot read our latest commands.
-    pub(crate) fn write_fallback(&mut self) {
-        let Some(files) = self.files.clone() else { return };
-        let deadline = system::now() + MAX_WAIT_AT_STOP;
-        if !self.is_applying() || self.commands_begun > 0 || !self.join_threads(deadline) {
-            return;
+    fn write_last_snapshot(&mut self, encoder: Encoder) -> io::Result<()> {
+        let files = self.files.clone().expect("only a replica with a directory saves its state");
+        let deadline = self.shared.saving_deadline();
+        let too_late = || io::Error::other("the snapshot takes longer than `Config::stop_timeout`");
+        if !self.join_threads(deadline) {
+            return Err(too_late());
         }
         let last = self.applied;
         // The replica's own meters have been cancelled.
         let meters = Meters::default();
         let meter = meters.start(SnapshotTask::Writing, None);
+        let outcome = Arc::new(Mutex::new(None));
+        let slot = outcome.clone();
         self.snapshot_thread = self.in_background(
             "raft snapshot",
             |store| store.snapshot(),
-            move |_, writer| files.create_fallback(last, writer, meter),
-            |_| Event::Snapshot(Taken::Skipped),
+            move |_, writer| files.create_at_stop(last, writer, encoder, meter),
+            move |result| {
+                *slot.lock() = Some(result);
+                Event::Snapshot(Taken::Skipped)
+            },
         );
         self.join_threads(deadline);
         meters.cancel();
+        outcome.lock().take().unwrap_or_else(|| Err(too_late()))
     }
 
     /// Returns whether they have all ended in time. One that hangs in the user's code can do no harm
@@ -355,11 +374,6 @@ impl Applier {
         let stage = shared.status.stage();
         if matches!(stage, Stage::Broken | Stage::Fenced(_)) {
             return;
-        }
-        self.fallback = None;
-        if snapshot.data.is_checkpoint() {
-            shared.enter(Stage::Missing);
-            return self.finish_entry(last);
         }
         // This may take minutes, and readers should hear why rather than run into their timeout.
         if self.shared.apply_mode == ApplyMode::Background && stage == Stage::Current {
@@ -488,10 +502,10 @@ impl Applier {
 
     /// Computes the digest for the consistency check. We must be between two entries.
     pub(crate) fn compute_digest(&mut self, purpose: Purpose) {
-        // If this digest rejects a release, our store may be the only one that is still right. So it
-        // must never replay these entries under that release.
+        // A store never goes back behind a digest that it has reported, so after a crash, a new build
+        // only applies the commands since the last round.
         let is_ready =
-            self.is_applying() && (purpose == Purpose::Replay || self.make_durable().is_some());
+            self.is_applying() && (purpose == Purpose::Start || self.make_durable().is_some());
         let index = self.applied.index;
         let began = system::now();
         let event = |outcome| Event::Digest { index, outcome, cost: system::now() - began };
@@ -504,12 +518,12 @@ impl Applier {
         let Scans { is_running, doubts_digest, next_at } = *self.scans.lock();
         match stored {
             Some(digest) if !doubts_digest => {
-                self.send(event(DigestOutcome::Computed(digest.into())));
+                self.send(event(DigestOutcome::Computed(digest)));
                 if !is_running && next_at.is_none_or(|at| began >= at) {
                     self.scan(stored, None);
                 }
             }
-            _ if is_running && purpose != Purpose::Replay => {
+            _ if is_running && purpose != Purpose::Start => {
                 self.send(event(DigestOutcome::Skipped))
             }
             _ => self.scan(stored, Some(purpose)),
@@ -522,17 +536,20 @@ impl Applier {
         self.scans.lock().is_running = true;
         let index = self.applied.index;
         let began = system::now();
-        let stored = stored.map(StateDigest::from);
         let scans = self.scans.clone();
         let shared = self.shared.clone();
         self.digest_thread = self.in_background(
             "raft digest",
             |store| store.scan(),
-            |shared, scan| scan.map(|scan| scan.run(&|| shared.mailbox.should_halt())).transpose(),
+            |shared, scan| {
+                let digest =
+                    scan.map(|scan| scan.run(&|| shared.mailbox.should_halt())).transpose()?;
+                Ok(digest.map(|digest| digest.in_any_order))
+            },
             move |result| {
                 let cost = system::now() - began;
-                let outcome = outcome_of_scan(&shared, purpose, result.map(|it| it.or(stored)));
-                let matches = stored.zip(outcome.digest()).map(|(stored, it)| stored.matches(it));
+                let outcome = outcome_of_scan(&shared, result.map(|it| it.or(stored)));
+                let matches = stored.zip(outcome.digest()).map(|(stored, it)| stored == it);
                 let mut scans = scans.lock();
                 scans.is_running = false;
                 scans.next_at = Some(system::now() + MIN_SCAN_INTERVAL.max(cost * REST_FACTOR));
@@ -549,19 +566,6 @@ impl Applier {
     fn make_durable(&mut self) -> Option<bool> {
         let result = self.checkpoint(self.applied);
         self.check(result, "make its store durable")
-    }
-
-    /// Prepares for a start with another release, and returns the index and the digest that this has to
-    /// arrive at. A store that keeps its position becomes durable, so that it replays nothing.
-    pub(crate) fn close(&mut self) -> Option<(Index, StateDigest)> {
-        if !self.is_applying() || self.commands_begun > 0 || self.applied.index == 0 {
-            return None;
-        }
-        let is_durable = self.make_durable()?;
-        let deadline = system::now() + MAX_WAIT_AT_STOP;
-        let is_too_late = || is_durable && system::now() > deadline;
-        let digest = self.shared.state.inspect(|store| store.digest_unless(&is_too_late));
-        Some((self.applied.index, digest.ok()??))
     }
 
     /// Lets a new thread `freeze` a view of the store, and pass it to `job`. Returns once that
@@ -623,7 +627,6 @@ impl Applier {
         let index = self.applied.index;
         match Error::inside(&error) {
             Some(Error::Stopped) if self.shared.mailbox.should_halt() => {}
-            Some(Error::Outdated(_)) if self.fallback.is_some() => {}
             Some(Error::Outdated(_)) => {
                 let name = self.shared.mailbox.logger.name();
                 log::error!("{name} has stopped applying the log after index {index}: {error}");
@@ -641,7 +644,7 @@ impl Applier {
 // Once the replica has stopped, another one may use its directory and its store.
 impl Drop for Applier {
     fn drop(&mut self) {
-        self.join_threads(system::now() + MAX_WAIT_AT_STOP);
+        self.join_threads(self.shared.saving_deadline());
     }
 }
 
@@ -656,15 +659,10 @@ fn failure(shared: &Shared, error: io::Error) -> Taken {
     if shared.mailbox.should_halt() { Taken::Skipped } else { Taken::Failed(error) }
 }
 
-fn outcome_of_scan(
-    shared: &Shared, purpose: Option<Purpose>, result: io::Result<Option<StateDigest>>,
-) -> DigestOutcome {
+fn outcome_of_scan(shared: &Shared, result: io::Result<Option<u64>>) -> DigestOutcome {
     match result {
         Ok(digest) => return digest.map_or(DigestOutcome::NoDigest, DigestOutcome::Computed),
         Err(_) if shared.mailbox.should_halt() => {}
-        Err(error) if purpose == Some(Purpose::Replay) => {
-            shared.fail(io::Error::other(format!("cannot verify its new release: {error}")))
-        }
         Err(error) => shared.mailbox.logger.warn(&format!("cannot compute its digest: {error}")),
     }
     DigestOutcome::Skipped

@@ -3,6 +3,9 @@
 //! If a snapshot has to write out all data, the next one is due when the log has grown by the size
 //! of the last, which keeps the cost of snapshots proportional to the cost of the log.
 //!
+//! A small state is also saved once it is quiet, and a check has agreed with it. If all replicas crash
+//! and come back with a new build, that build then has no commands to apply by its own rules.
+//!
 //! A store that keeps its own position only needs a checkpoint, which is cheap, so its log stays
 //! short however large the store is. Its data is only written out when a follower needs it. The
 //! core never sees such a snapshot, and checkpoints go on while it is being written.
@@ -10,6 +13,7 @@
 use super::mode::ApplyMode;
 use crate::api::error::Error;
 use crate::api::snapshot_writer::Encoder;
+use crate::consistency::replica::DigestVerifier;
 use crate::protocol::entry::ENTRY_BYTES;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::lifecycle::Stage;
@@ -29,6 +33,8 @@ const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
 /// For a member that is down, we keep at least this fraction of `catch_up_bytes`, however small a
 /// snapshot would be. By default, that is 16 MiB.
 const RETAINED_FRACTION: usize = 32;
+/// Up to this size, a quiet state is worth a snapshot after each check. That takes a few milliseconds.
+const SMALL_STATE_BYTES: usize = 1 << 20;
 /// A log that is shorter than this is not worth a warning.
 const LONG_LOG_BYTES: usize = 64 << 20;
 /// Each attempt at a snapshot for a follower may fill the disk that the log needs too, so we double
@@ -119,15 +125,17 @@ impl SnapshotPolicy {
         self.is_durable = is_durable;
     }
 
-    pub(crate) fn is_durable(&self) -> bool {
-        self.is_durable
-    }
-
     /// Counts the log from the snapshot that we start with, or from one that the leader has sent.
     pub(crate) fn on_restored(&mut self, snapshot: &Snapshot<SnapshotData>) {
         self.set_latest(snapshot);
         self.log_bytes = 0;
         self.is_at_base = !snapshot.data.has_bytes();
+    }
+
+    /// Our log has this many bytes before the snapshot that we start with. A clean stop compacts
+    /// nothing, so without this, a replica that restarts often would keep its whole log.
+    pub(crate) fn count_earlier_bytes(&mut self, bytes: usize) {
+        self.count_bytes(bytes.saturating_sub(self.interval(false)));
     }
 
     fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
@@ -150,9 +158,9 @@ impl SnapshotPolicy {
     }
 
     /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued
-    /// right after the entry `queued`. One is also due if our latest is before the index `floor`.
+    /// right after the entry `queued`.
     pub(crate) fn begin_snapshot(
-        &mut self, queued: LogId, floor: Index, is_catching_up: bool,
+        &mut self, queued: LogId, verifier: &DigestVerifier, is_catching_up: bool,
     ) -> Option<Encoder> {
         let stage = self.shared.status.stage();
         if self.is_taking || queued.index == 0 || !stage.is_applying() {
@@ -170,10 +178,14 @@ impl SnapshotPolicy {
             calls.snapshots.has_goal_after(self.latest.index)
         });
         let due_at = (self.interval(is_catching_up) / 100).saturating_mul(self.due_percent);
-        let is_due =
-            take(&mut self.is_urgent) || (self.log_bytes >= due_at && queued > self.latest);
-        let is_for_release = self.latest.index.max(self.begun_at) < floor && floor <= queued.index;
-        if !is_due && !is_wanted && !is_for_release {
+        let can_wait =
+            verifier.awaits_first_round() && !self.is_durable && self.excess_bytes().is_none();
+        let has_grown = self.log_bytes >= due_at && queued > self.latest && !can_wait;
+        let is_small = !self.is_durable && self.latest_size <= SMALL_STATE_BYTES;
+        let is_unsaved = |changed_at| changed_at > self.latest.index.max(self.begun_at);
+        let is_quiet = is_small && verifier.quiet_since().is_some_and(is_unsaved);
+        let is_urgent = take(&mut self.is_urgent);
+        if !is_urgent && !has_grown && !is_wanted && !is_quiet {
             return None;
         }
         self.begun_at = queued.index;
@@ -189,6 +201,11 @@ impl SnapshotPolicy {
         Some(self.encoder)
     }
 
+    /// Makes the next snapshot due at once.
+    pub(crate) fn hurry(&mut self) {
+        self.is_urgent = true;
+    }
+
     /// Our snapshot has to be written again, even if nothing has changed since.
     pub(crate) fn on_lost(&mut self, now: Instant) {
         if !self.is_taking && self.urgent_again_at.is_none_or(|at| now >= at) {
@@ -201,13 +218,20 @@ impl SnapshotPolicy {
         self.latest
     }
 
-    pub(crate) fn supply(&self, floor: Index, may_take_snapshots: bool) -> Supply {
+    /// What we can offer to followers. `is_in_use` says whether a transfer may be under way.
+    pub(crate) fn supply(&self, verifier: &DigestVerifier, is_in_use: bool) -> Supply {
+        if !verifier.trusts_state() {
+            return Supply { floor: Index::MAX, can_take_one: false, expected_bytes: 0 };
+        }
+        // A caller asks for a snapshot to be rid of the entries before it, so a new member should
+        // not get an older one. But that is no reason to restart a transfer.
+        let requested_at = if is_in_use { 0 } else { self.requested_at };
         let has_failed = self.retry_at.is_some_and(|at| system::now() < at);
-        let is_working =
-            !has_failed && !self.is_stalled && self.shared.status.stage().is_applying();
         Supply {
-            floor,
-            can_take_one: may_take_snapshots && is_working,
+            floor: verifier.started_at().max(requested_at),
+            can_take_one: !has_failed
+                && !self.is_stalled
+                && self.shared.status.stage().is_applying(),
             expected_bytes: self.latest_size as u64,
         }
     }
@@ -225,15 +249,6 @@ impl SnapshotPolicy {
     pub(crate) fn excess_bytes(&self) -> Option<usize> {
         let limit = self.interval(false).saturating_mul(4).max(LONG_LOG_BYTES);
         (self.uncompacted_bytes > limit).then(|| 1 << self.uncompacted_bytes.ilog2())
-    }
-
-    pub(crate) fn requested_at(&self) -> Index {
-        self.requested_at
-    }
-
-    /// Whether the log has grown far beyond the point at which we would usually compact it.
-    pub(crate) fn is_overdue(&self) -> bool {
-        self.log_bytes / 4 > self.interval(false)
     }
 
     /// By how many bytes the log may grow between two snapshots.

@@ -57,16 +57,12 @@ struct Backlog {
     work: VecDeque<Work>,
     bytes: usize,
     is_closed: bool,
-    /// While this is set, entries wait. If the queue fills up, they go ahead, or we would stop storing the log.
-    holds_entries: bool,
 }
 
 pub(crate) enum Work {
     Resume(Position),
     Entry(QueuedEntry),
     Restore(Snapshot<SnapshotData>),
-    KeepFallback(Snapshot<SnapshotData>),
-    UseFallback,
     Digest(Purpose),
     Snapshot(Encoder),
     /// It is given up beyond this many bytes.
@@ -161,13 +157,6 @@ impl ApplyWorker {
         self.applier.lock()
     }
 
-    /// Keeps the store from being changed, or lets it go on.
-    pub(crate) fn hold_entries(&self, holds_entries: bool) {
-        let Some(Background { queue, .. }) = &self.background else { return };
-        queue.backlog.lock().holds_entries = holds_entries;
-        queue.changed.notify_one();
-    }
-
     pub(crate) fn is_full(&self) -> bool {
         let Some(background) = &self.background else { return false };
         background.queue.backlog.lock().bytes >= MAX_QUEUED_BYTES.get()
@@ -178,8 +167,9 @@ fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
     shared.catch_panic(|| {
         while let Some(work) = queue.pop() {
             // A restore may take as long as it likes, so we show its progress rather than time it.
+            // So may a digest at the start, which waits for the previous scan.
             match work {
-                Work::Restore(_) | Work::UseFallback => work.run(applier),
+                Work::Restore(_) | Work::Digest(Purpose::Start) => work.run(applier),
                 Work::Entry(first) => shared.timers.time_store(|| {
                     if let Some(unfinished) = applier.apply_batch(first, &mut || queue.pop_entry())
                     {
@@ -199,14 +189,8 @@ impl Work {
     fn run(self, applier: &mut Applier) {
         match self {
             Work::Resume(position) => applier.resume(position),
-            Work::Entry(mut entry) => {
-                while let Some(unfinished) = applier.apply_batch(entry, &mut || None) {
-                    entry = unfinished;
-                }
-            }
+            Work::Entry(entry) => applier.apply_entry(entry),
             Work::Restore(snapshot) => applier.restore(&snapshot),
-            Work::KeepFallback(snapshot) => applier.keep_fallback(snapshot),
-            Work::UseFallback => applier.use_fallback(),
             Work::Digest(purpose) => applier.compute_digest(purpose),
             Work::Snapshot(encoder) => applier.snapshot(encoder),
             Work::SnapshotForFollower(membership, max_bytes) => {
@@ -218,8 +202,6 @@ impl Work {
     fn size(&self) -> usize {
         match self {
             Work::Resume(_)
-            | Work::KeepFallback(_)
-            | Work::UseFallback
             | Work::Digest(_)
             | Work::Snapshot(_)
             | Work::SnapshotForFollower(..) => 0,
@@ -230,19 +212,10 @@ impl Work {
     }
 }
 
-impl Backlog {
-    fn has_work(&self) -> bool {
-        self.work
-            .front()
-            .is_some_and(|work| !(self.holds_entries && matches!(work, Work::Entry(_))))
-    }
-}
-
 impl Queue {
     fn push(&self, work: Work) {
         let mut backlog = self.backlog.lock();
         backlog.bytes += work.size();
-        backlog.holds_entries &= backlog.bytes < MAX_QUEUED_BYTES.get();
         backlog.work.push_back(work);
         self.changed.notify_one();
     }
@@ -250,7 +223,7 @@ impl Queue {
     /// Waits for work. Returns `None` once the queue is closed, even if there is more.
     fn pop(&self) -> Option<Work> {
         let mut backlog = self.backlog.lock();
-        self.changed.wait_while(&mut backlog, None, |it| !it.has_work() && !it.is_closed);
+        self.changed.wait_while(&mut backlog, None, |it| it.work.is_empty() && !it.is_closed);
         if backlog.is_closed {
             return None;
         }

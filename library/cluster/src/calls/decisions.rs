@@ -1,0 +1,53 @@
+//! What an operator has decided about this replica's data. It needs no leader, but it has to be
+//! durable before the caller hears back, so the replica's thread carries it out.
+
+use super::changes::MAX_RARE_CALLS;
+use crate::api::error::Error;
+use crate::api::pending::{Pending, Promise, Wakers, promise};
+use std::time::Instant;
+
+#[derive(Clone, Copy)]
+pub(crate) enum Decision {
+    ReplaceData,
+    KeepState,
+}
+
+pub(crate) struct DecisionCall {
+    pub(crate) decision: Decision,
+    pub(crate) promise: Promise,
+    deadline: Instant,
+}
+
+#[derive(Default)]
+pub(crate) struct Decisions {
+    waiting: Vec<DecisionCall>,
+}
+
+impl Decisions {
+    pub(crate) fn begin(
+        &mut self, decision: Decision, deadline: Instant,
+    ) -> Result<Pending<()>, Error> {
+        if self.waiting.len() >= MAX_RARE_CALLS.get() {
+            return Err(Error::Busy);
+        }
+        let (promise, pending) = promise();
+        self.waiting.push(DecisionCall { decision, promise, deadline });
+        Ok(pending)
+    }
+
+    pub(crate) fn take(&mut self) -> Vec<DecisionCall> {
+        std::mem::take(&mut self.waiting)
+    }
+
+    pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
+        for call in self.take() {
+            call.promise.resolve(Err(error.clone()), wakers);
+        }
+    }
+
+    pub(crate) fn expire(&mut self, now: Instant, timeout: &Error, wakers: &mut Wakers) {
+        for call in self.waiting.extract_if(.., |call| call.deadline <= now) {
+            call.promise.resolve(Err(timeout.clone()), wakers);
+        }
+    }
+}
