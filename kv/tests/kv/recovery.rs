@@ -333,9 +333,15 @@ async fn a_node_that_has_diverged_stays_up_and_serves_again_once_its_data_is_rep
     let get = async |path| try_send(&cluster.http[0], "GET", path, &[], "", TIMEOUT).await;
     let has_diverged = async || get("/readyz").await.is_ok_and(|it| it.text().contains("diverged"));
     eventually("it has diverged", has_diverged).await;
-    assert_eq!(get("/kv/fruit").await.unwrap().status, 503);
-    assert_eq!(get("/livez").await.unwrap().status, 200);
+    // It closes the connections that are open at that moment.
+    for (path, status) in [("/kv/fruit", 503), ("/livez", 200)] {
+        eventually(path, async || get(path).await.map(|it| assert_eq!(it.status, status)).is_ok())
+            .await;
+    }
     run(&cluster.http[1], &["replace-data"]).fails(1, "has not diverged");
     assert_eq!(run(&cluster.http[0], &["replace-data"]).code, 0);
-    eventually("it is repaired", async || get("/kv/fruit").await.unwrap().text() == "apple").await;
+    eventually("it is repaired", async || {
+        get("/kv/fruit").await.is_ok_and(|it| it.text() == "apple")
+    })
+    .await;
 }

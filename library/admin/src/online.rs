@@ -4,7 +4,7 @@ use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
 use indicatif::DecimalBytes;
-use little_raft_cluster::health::{Health, MemberHealth, Phase, SnapshotTask};
+use little_raft_cluster::health::{Health, LastCheck, MemberHealth, Phase, SnapshotTask};
 use little_raft_cluster::{Error, Index, StoreResult};
 use serde::Serialize;
 use serde_json::json;
@@ -26,6 +26,11 @@ const MAX_ABSENCE: Duration = Duration::from_secs(10);
 /// It also does if the learner is unreachable, or makes no progress, for this long. Both are normal for
 /// a while: a large `State` is silent while it loads, and an export may write nothing at first.
 const MAX_UNREACHABLE: Duration = Duration::from_secs(60);
+/// A replica that has just started does not know yet whether another member is healthy. This is time
+/// enough for a few elections.
+const TIME_TO_HEAR_PEERS: Duration = Duration::from_secs(5);
+const NOT_COMPARED: &str = "this replica is still comparing its data: try again in a moment";
+const NOTHING_TO_DO: &str = "this replica has not diverged, so nothing was done";
 const MAX_IDLE: Duration = Duration::from_secs(600);
 
 /// The host that a command is for, and the group if the operator has named one.
@@ -230,7 +235,14 @@ impl Client<'_> {
         if healths.is_empty() {
             return Err("no group has diverged here: name the one to replace with --group".into());
         }
+        healths.retain(|_, health| !is_healthy(health));
+        if healths.is_empty() {
+            return Ok(Report::done(NOTHING_TO_DO.into()));
+        }
         for (group, health) in &healths {
+            if health.phase == Phase::Serving && own_check(health).is_none() {
+                return Err(NOT_COMPARED.into());
+            }
             if healthy_peer(health).is_none_or(|peer| !peer.is_voter) {
                 let advice = "no other voter is serving, so there is no data to fetch: start one, \
                               make a healthy learner a voter, or go back to the previous build";
@@ -241,18 +253,18 @@ impl Client<'_> {
         for group in healths.keys() {
             self.watch_replacement(group).map_err(|error| format!("{group}: {error}"))?;
         }
-        Ok(Report::done("this replica has the data of the leader, and is serving".into()))
+        Ok(Report::done("this replica agrees with the others, and is serving".into()))
     }
 
     /// Waits until the new data has passed a check, because a faulty build may spoil it again.
     fn watch_replacement(&self, group: &str) -> StoreResult<()> {
         let bar = Bar::new(format!("{group}: waiting"));
         let mut active_at = Instant::now();
+        let mut divergence = None;
         loop {
             let health = self.healths()?.remove(group).ok_or("it has stopped")?;
             show_progress(&bar, group, &health, Some(&health.address));
-            let own = member_at(&health, Some(&health.address));
-            if health.phase == Phase::Serving && own.is_some_and(MemberHealth::has_passed_check) {
+            if is_healthy(&health) {
                 return Ok(());
             }
             let is_busy = |it: &MemberHealth| it.progress.is_some_and(|it| it.idle < MAX_IDLE);
@@ -261,21 +273,42 @@ impl Client<'_> {
             if is_catching_up || health.members.iter().any(is_busy) {
                 active_at = Instant::now();
             }
-            let differs = own.and_then(|it| it.last_check).is_some_and(|it| it.differs);
-            if (health.phase == Phase::Serving && differs) || active_at.elapsed() > MAX_UNREACHABLE
-            {
-                let advice = "its data has not arrived, or has diverged again: check its build";
-                return Err(format!("{advice}\n{}", describe_health(group, &health)).into());
+            let fail = |text| Err(format!("{text}\n{}", describe_health(group, &health)).into());
+            // The reason names the index at which it has diverged.
+            let differs_again = match health.phase {
+                Phase::Diverged => {
+                    *divergence.get_or_insert(health.reason.clone()) != health.reason
+                }
+                Phase::Serving => own_check(&health).is_some_and(|check| check.differs),
+                _ => false,
+            };
+            if differs_again {
+                return fail("its new data differs again: check its build");
+            }
+            if active_at.elapsed() > MAX_UNREACHABLE {
+                return fail("its data has not arrived yet: repeat this command to keep watching");
             }
             thread::sleep(POLL_INTERVAL);
         }
     }
 
     pub(crate) fn keep_state(&self) -> StoreResult<Report> {
+        let began = Instant::now();
+        let is_settled = |it: &Health| match it.phase {
+            Phase::Diverged => healthy_peer(it).is_some(),
+            phase => phase == Phase::Serving,
+        };
         let mut healths = self.running_healths()?;
+        while !healths.values().all(is_settled) && began.elapsed() < TIME_TO_HEAR_PEERS {
+            thread::sleep(POLL_INTERVAL);
+            healths = self.running_healths()?;
+        }
+        if healths.values().any(|health| health.phase == Phase::Verifying) {
+            return Err(NOT_COMPARED.into());
+        }
         healths.retain(|_, health| health.phase == Phase::Diverged);
         if healths.is_empty() {
-            return Ok(Report::done("this replica has not diverged, so nothing was done".into()));
+            return Ok(Report::done(NOTHING_TO_DO.into()));
         }
         for (group, health) in &healths {
             if let Some(MemberHealth { address, .. }) = healthy_peer(health) {
@@ -439,6 +472,15 @@ fn is_complete(health: &Health) -> bool {
     health.phase == Phase::Serving
         && voters(health).all(MemberHealth::has_passed_check)
         && (health.can_spare_a_voter || voters(health).count() < 3)
+}
+
+/// Whether this replica is serving, and its latest check has found no difference.
+fn is_healthy(health: &Health) -> bool {
+    health.phase == Phase::Serving && own_check(health).is_some_and(|check| !check.differs)
+}
+
+fn own_check(health: &Health) -> Option<LastCheck> {
+    member_at(health, Some(&health.address))?.last_check
 }
 
 /// Another member that is serving, and a voter if there is one.

@@ -191,7 +191,9 @@ fn wait_stops_a_bad_rule_under_load_and_the_operator_replaces_the_data() {
     wait_until(|| machines.json(2, "status")["main"]["phase"] == "diverged");
     machines.fail(2, "health");
     machines.run(2, "health --live");
-    wait_until(|| machines.run(2, "status").contains("serving"));
+    drop(bad);
+    let bad = start_greedy(&machines, 2);
+    // It has not heard from the others yet.
     assert!(machines.fail(2, "keep-state").contains("is healthy"));
     assert!(machines.run(2, "replace-data").contains("is serving"));
     let (replica, _admin) = bad;
@@ -214,12 +216,14 @@ fn wait_fails_while_two_voters_differ() {
 }
 
 #[test]
-fn data_is_only_replaced_if_another_voter_is_serving() {
-    let machines = Machines::new(1, 0);
-    let _only = machines.start(0);
+fn data_is_only_replaced_if_it_differs_and_another_voter_is_serving() {
+    let machines = Machines::new(2, 0);
+    let [_first, second] = [0, 1].map(|machine| machines.start(machine));
     machines.run(0, "wait 60");
+    assert!(machines.run(0, "replace-data").contains("nothing was done"));
+    drop(second);
+    wait_until(|| machines.json(0, "status")["main"]["phase"] == "leaderless");
     assert!(machines.fail(0, "replace-data").contains("no other voter"));
-    machines.run(0, "health");
 }
 
 #[test]

@@ -304,7 +304,10 @@ impl<S: Store> Handle<S> {
     }
 
     /// **Replaces this replica's data with the leader's.** Use it if the replica has
-    /// [diverged](Error::Diverged), and going back to the previous build has not helped.
+    /// [diverged](Error::Diverged), and going back to the previous build has not helped. It also
+    /// works if the replica's latest check has found a difference that no quorum could settle.
+    /// Otherwise it does nothing.
+
     ///
     /// It resolves once the replica has begun. From then on the replica counts as diverged, until it
     /// has the new data. If it leads, it hands over first, so some other voter has to be healthy.
@@ -461,7 +464,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// As for [`wait_until_stopped`](Self::wait_until_stopped), or [`io::ErrorKind::TimedOut`] if
     /// the disk or your store's code has not returned within
-    /// [`Config::stop_timeout`](crate::Config::stop_timeout). The replica then keeps its directory
+    /// [`Config::stop_timeout`](field@crate::Config::stop_timeout). The replica then keeps its directory
     /// until that changes, so end the process. Nothing is lost either way.
     pub fn stop(&self) -> io::Result<Stopped> {
         self.shared.stop().map(|has_saved| Stopped { has_saved })

@@ -168,7 +168,13 @@ impl<S: Release> Client<S> {
             // And a store shows nothing while it loads a snapshot.
             let is_wrong =
                 is_early && update.applied > 0 && self.is_new && scenario().kind == Kind::State;
-            check!(!is_wrong, TRUE_STATUS, "there is nothing to read after {update:?}");
+            // A replica that has just started hides its state again if it finds a digest to match.
+            let is_verifying = || self.handle.health().phase == Phase::Verifying;
+            check!(
+                !is_wrong || is_verifying(),
+                TRUE_STATUS,
+                "there is nothing to read after {update:?}"
+            );
         }
     }
 

@@ -53,7 +53,7 @@ $ ./reminders-bad wait 1 --data 1 >/dev/null; echo $?
 1
 $ restart ./reminders-1 1
 $ for try in {1..600}; do ./reminders-1 replace-data --data 1 && break; sleep 0.2; done
-this replica has the data of the leader, and is serving
+this replica agrees with the others, and is serving
 $ for node in 1 2 3; do restart ./reminders-2 $node; ./reminders-2 wait 120 --data $node; done
 all voters are serving, and one may go down
 all voters are serving, and one may go down

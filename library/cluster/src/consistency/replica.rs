@@ -228,10 +228,29 @@ impl DigestVerifier {
         self.has_diverged_in_this_run = false;
     }
 
-    /// The operator says that our data is wrong, and wants the leader's in its place.
+    /// The operator wants the leader's data in the place of ours. If nothing speaks against ours, we
+    /// keep it, or the same command at all members would leave none to fetch it from.
     pub(crate) fn replace_data(&mut self) {
-        self.diverge(self.meta.diverged_at.unwrap_or(self.queued));
-        self.wanted_snapshot = Some(self.queued);
+        let is_disputed = self.last_check.is_some_and(|check| check.differs);
+        if self.meta.diverged_at.is_some() || is_disputed || self.is_damaged {
+            self.diverge(self.meta.diverged_at.unwrap_or(self.queued));
+            self.wanted_snapshot.get_or_insert(self.queued);
+        }
+    }
+
+    /// The store is given the entry at `index` again, on top of the leader's data. Returns whether
+    /// we need its digest there.
+    pub(crate) fn on_replaying(&mut self, index: Index, logged: LoggedRounds) -> bool {
+        let agreed = logged.agreed.filter(|it| it.round == index && self.is_bound_by(it));
+        let Some(CheckResult { finding, .. }) = agreed else { return false };
+        let comparison = Comparison {
+            own: None,
+            finding: Some(finding),
+            is_part_of_start: true,
+            holds_calls: true,
+        };
+        self.comparisons.insert(index, comparison);
+        true
     }
 
     /// The operator says that our state is right, whatever the digests in our log say. Returns
@@ -472,6 +491,27 @@ mod tests {
         let mut verifier = restart(CheckMeta::default(), 6);
         assert!(verifier.keep_state());
         assert_eq!(restart(verifier.meta(), 6).standing(), Standing::Good);
+    }
+
+    #[test]
+    fn new_data_is_only_served_once_the_replay_on_top_of_it_has_been_compared() {
+        for (digest, standing) in [(5, Standing::Good), (6, Standing::Diverged { index: 7 })] {
+            let mut verifier = restart(CheckMeta::default(), 6);
+            verifier.replace_data();
+            verifier.on_restoring(4);
+            assert!(verifier.on_replaying(7, LoggedRounds { latest: 7, agreed: Some(AGREED) }));
+            verifier.on_installed();
+            assert_eq!(verifier.standing(), Standing::Verifying);
+            verifier.on_own_digest(7, DigestOutcome::Computed(digest), Instant::now());
+            assert_eq!(verifier.standing(), standing);
+        }
+    }
+
+    #[test]
+    fn data_that_nothing_speaks_against_is_not_replaced() {
+        let mut verifier = restart(CheckMeta::default(), 5);
+        verifier.replace_data();
+        assert_eq!((verifier.standing(), verifier.wanted_snapshot()), (Standing::Good, None));
     }
 
     #[test]

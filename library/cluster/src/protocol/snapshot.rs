@@ -66,7 +66,7 @@ impl SnapshotData {
         SnapshotData { size: 0, checksum: u32::MAX, location: None }
     }
 
-    /// This also works for an announcement, because an empty snapshot has the checksum 0.
+    /// Whether this stands for a store's own data. An empty snapshot has the checksum 0.
     pub fn is_checkpoint(&self) -> bool {
         self.size == 0 && self.checksum == u32::MAX
     }

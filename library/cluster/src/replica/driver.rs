@@ -83,6 +83,7 @@ impl Driver {
         shared.status.edit(|status| status.group_id = Some(owner.group));
         let applier =
             Applier::new(shared.clone(), files.clone(), owner, last, crash_marker, send_event);
+
         Ok(Driver {
             worker: ApplyWorker::start(&shared, applier)?,
             events,
@@ -455,9 +456,9 @@ impl Driver {
         self.router.verifier.on_stored_digest_checked(matches, now);
         if !matches {
             self.shared.mailbox.logger.warn(
-            "has data that does not match its digest: run `replace-data` here. If all members say so, \
-                 check that `scan` and `digest` compute the same hash",
-        );
+                "has data that does not match its digest: run `replace-data` here. If all members \
+                 say so, check that `scan` and `digest` compute the same hash",
+            );
         }
     }
 
@@ -521,11 +522,15 @@ impl Driver {
             self.shared.log.lock().entries(snapshot.last_included_index + 1..=self.queued.index);
         self.installing = Some(snapshot.last_included_index);
         self.queue_restore(snapshot.clone());
+        let rounds = self.shared.log.lock().rounds();
         for (index, entry) in entries {
             self.worker.push(Work::Entry(QueuedEntry::new(
                 LogId { term: entry.term, index },
                 &entry.transitions,
             )));
+            if self.router.verifier.on_replaying(index, rounds) {
+                self.queue_digest(Purpose::Start);
+            }
         }
         self.on_snapshot(snapshot);
     }

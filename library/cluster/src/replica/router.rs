@@ -23,6 +23,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::mem::{replace, take};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
 
 /// Limits the memory of a leader that hears from no quorum. Beyond it, we drop reads and
@@ -162,6 +163,7 @@ impl Router {
         self.monitor.own.last_check = self.verifier.last_check();
         self.monitor.own.wanted_snapshot = self.wanted_snapshot();
         self.bus.stats = self.monitor.own;
+        self.shared.is_marked_diverged.store(self.verifier.meta().diverged_at.is_some(), SeqCst);
         let standing = self.verifier.standing();
         if replace(&mut self.published, standing) != standing {
             self.shared.set_standing(standing);

@@ -8,6 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const SCHEMA: &str = "CREATE TABLE account (balance); INSERT INTO account VALUES (0)";
 const NOTES: &str = "CREATE TABLE notes (text)";
+const EVEN: &str =
+    "CREATE TABLE even (a CHECK (a % 2 = 0)); INSERT INTO even SELECT balance FROM account";
 
 macro_rules! bank {
     ($name:ident, $migrations:expr, fee: $fee:expr, refusal: $refusal:expr, { $($more:tt)* }) => {
@@ -58,6 +60,7 @@ macro_rules! taxing_bank {
 bank!(Plain, [SCHEMA], fee: 0, refusal: "no", {});
 bank!(Greedy, [SCHEMA], fee: 1, refusal: "no", {});
 bank!(Tidy, [SCHEMA, NOTES], fee: 0, refusal: "the amount must be positive", {});
+bank!(Strict, [SCHEMA, EVEN], fee: 0, refusal: "no", {});
 taxing_bank!(Taxing, [SCHEMA]);
 taxing_bank!(Retiring, [SCHEMA, NOTES], retired);
 
@@ -76,6 +79,28 @@ fn a_bad_release_stops_at_its_first_node_which_then_gets_the_data_of_the_others(
     wait_for_phase(&repaired, Phase::Diverged);
     repaired.handle().replace_data().wait().unwrap();
     assert_eq!(wait_for("the data", || repaired.client().balance().wait().ok()), Ok(20));
+}
+
+#[test]
+fn a_migration_that_fails_on_diverged_data_costs_no_vote() {
+    let cluster = Cluster::new(3);
+    let [first, second, third] = cluster.start_all::<Plain, 3>();
+    first.client().deposit(10).wait().unwrap().unwrap();
+    let bad: Replicated<Greedy> = cluster.upgrade(first);
+    second.client().deposit(10).wait().unwrap().unwrap();
+    wait_for_phase(&bad, Phase::Diverged);
+    drop(bad);
+    let mut diverged = cluster.start::<Strict>(0);
+    let [second, third]: [Replicated<Strict>; 2] = [second, third].map(|it| cluster.upgrade(it));
+    wait_until_enabled(&second);
+    drop(third);
+    for _ in 0..2 {
+        wait_for("a deposit", || second.client().deposit(0).wait().ok()).unwrap_err();
+        drop(diverged);
+        diverged = cluster.start::<Strict>(0);
+    }
+    diverged.handle().replace_data().wait().unwrap();
+    assert_eq!(wait_for("the data", || diverged.client().balance().wait().ok()), Ok(20));
 }
 
 #[test]

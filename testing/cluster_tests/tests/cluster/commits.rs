@@ -196,4 +196,9 @@ fn a_store_that_has_lost_a_row_behind_its_digest_is_found_on_request() {
     stores[2].disk.lock().keys.clear();
     insist(|| first.check_consistency().wait());
     wait_until_diverged(&third);
+
+    // Its stored digest still matches the agreed one.
+    drop(third);
+    let third = disks.try_start(3, stores[2].clone()).unwrap();
+    assert!(matches!(third.read(|_| ()).wait(), Err(Error::Diverged { .. })));
 }

@@ -270,6 +270,11 @@ fn two_voters_that_differ_both_serve_until_the_operator_replaces_the_data_of_one
     assert_eq!([&first, &second].map(balance), [Ok(198), Ok(197)]);
     let second = bank.restart(2, second, Release::Original);
     make_leader(&second);
+    wait_until("the next dispute", || {
+        let members = second.health().members;
+        let own = members.iter().find(|member| member.id == second.id());
+        own.and_then(|it| it.last_check).is_some_and(|check| check.differs)
+    });
     second.replace_data().wait().unwrap();
     assert_eq!(insist(|| balance(&second)), 198);
 }

@@ -34,6 +34,7 @@ use little_raft_system as system;
 use little_raft_system::simulator::{Observation, observe, simulator};
 use little_raft_system::sync::{Latch, Mutex};
 use little_raft_system::thread::{self, JoinHandle};
+use std::fmt::Display;
 use std::io;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -102,6 +103,9 @@ impl Applier {
         shared: Arc<Shared>, files: Option<SnapshotFiles>, owner: Owner, last_at_start: LogId,
         crash_marker: Option<CrashMarker>, events: Sender<Event>,
     ) -> Applier {
+        // If we have diverged because the data is damaged, the stored digest may still be right.
+        let scans =
+            Scans { doubts_digest: shared.is_marked_diverged.load(SeqCst), ..Scans::default() };
         Applier {
             shared,
             files,
@@ -116,7 +120,7 @@ impl Applier {
             snapshot_thread: None,
             follower_thread: None,
             digest_thread: None,
-            scans: Arc::default(),
+            scans: Arc::new(Mutex::new(scans)),
             has_begun_snapshot: false,
         }
     }
@@ -224,19 +228,25 @@ impl Applier {
         // deadlock, we stop waiting for readers when we are told to halt.
         let should_give_up = || shared.mailbox.should_halt();
         shared.state.modify(should_give_up, |store| {
-            match catch_unwind(AssertUnwindSafe(|| change(self, store))) {
-                Ok(result) => result.inspect_err(|error| self.stop_applying(Stage::after(error))),
-                // Our state is known to be wrong, and the group may need our vote.
-                Err(panic) if shared.lifecycle().has_diverged() => {
-                    let error = to_io(outdated(format!("it panics: {}", message_of(&*panic))));
-                    self.stop_applying(Stage::after(&error));
-                    Err(error)
-                }
+            let result = catch_unwind(AssertUnwindSafe(|| change(self, store)));
+            // Code may well fail on a state that is known to be wrong. The group may need our vote, so
+            // we only stop applying the log, until the operator has the data replaced.
+            let has_diverged =
+                shared.is_marked_diverged.load(SeqCst) && !shared.mailbox.should_halt();
+            let give_up = |cause: &dyn Display| {
+                let advice = "it has diverged, so run `replace-data` here";
+                Err(to_io(outdated(format!("{advice}. On its present data, it fails: {cause}"))))
+            };
+            let result = match result {
+                Ok(Err(error)) if has_diverged => give_up(&error),
+                Err(panic) if has_diverged => give_up(&message_of(&*panic)),
+                Ok(result) => result,
                 Err(panic) => {
                     self.stop_applying(Stage::Broken);
                     resume_unwind(panic)
                 }
-            }
+            };
+            result.inspect_err(|error| self.stop_applying(Stage::after(error)))
         })
     }
 
