@@ -329,7 +329,8 @@ impl<S: Store> Handle<S> {
     /// diverges again at the next check.
     ///
     /// # Errors
-    /// The call is always safe to repeat.
+    /// [`Error::Outdated`] if the replica cannot apply the log to its state. The call is always safe
+    /// to repeat.
     pub fn keep_state(&self) -> Pending<()> {
         self.shared.decide(Decision::KeepState)
     }

@@ -146,6 +146,13 @@ impl DigestVerifier {
         self.standing() == Standing::Good
     }
 
+    /// Whether a check has found a difference, even if no quorum has settled who is wrong. Unlike
+    /// `Standing::Diverged`, this also holds while a restart gives our data another chance.
+    pub(crate) fn is_suspect(&self) -> bool {
+        let is_disputed = self.last_check.is_some_and(|check| check.differs);
+        self.meta.diverged_at.is_some() || is_disputed || self.is_damaged
+    }
+
     /// Whether a snapshot should wait if it can. If this build has a bad rule, the snapshot that we
     /// have now is what lets the previous build repair the state.
     pub(crate) fn awaits_first_round(&self) -> bool {
@@ -231,8 +238,7 @@ impl DigestVerifier {
     /// The operator wants the leader's data in the place of ours. If nothing speaks against ours, we
     /// keep it, or the same command at all members would leave none to fetch it from.
     pub(crate) fn replace_data(&mut self) {
-        let is_disputed = self.last_check.is_some_and(|check| check.differs);
-        if self.meta.diverged_at.is_some() || is_disputed || self.is_damaged {
+        if self.is_suspect() {
             self.diverge(self.meta.diverged_at.unwrap_or(self.queued));
             self.wanted_snapshot.get_or_insert(self.queued);
         }

@@ -494,9 +494,15 @@ impl Driver {
     fn carry_out_decisions(&mut self) {
         let calls = self.shared.calls.lock().decisions.take();
         for call in calls {
-            match call.decision {
-                Decision::ReplaceData => self.router.verifier.replace_data(),
-                Decision::KeepState => {
+            match (call.decision, self.shared.status.stage()) {
+                (Decision::ReplaceData, _) => self.router.verifier.replace_data(),
+                // We cannot apply the log to this state, so it is of no use to anybody.
+                (Decision::KeepState, Stage::Outdated(reason)) => {
+                    let result = Err(Error::Outdated(reason));
+                    self.shared.update_calls(|_, wakers| call.promise.resolve(result, wakers));
+                    continue;
+                }
+                (Decision::KeepState, _) => {
                     if self.router.verifier.keep_state() {
                         self.snapshot_policy.hurry();
                     }

@@ -163,7 +163,7 @@ impl Router {
         self.monitor.own.last_check = self.verifier.last_check();
         self.monitor.own.wanted_snapshot = self.wanted_snapshot();
         self.bus.stats = self.monitor.own;
-        self.shared.is_marked_diverged.store(self.verifier.meta().diverged_at.is_some(), SeqCst);
+        self.shared.is_suspect.store(self.verifier.is_suspect(), SeqCst);
         let standing = self.verifier.standing();
         if replace(&mut self.published, standing) != standing {
             self.shared.set_standing(standing);

@@ -66,8 +66,8 @@ pub(crate) struct Shared {
     pub(crate) exit: Arc<Latch<io::Result<()>>>,
     /// When the replica was first told to stop, or began to stop by itself.
     stopping_since: Mutex<Option<Instant>>,
-    /// Unlike our `Standing`, this stays set while a restart gives the data another chance.
-    pub(super) is_marked_diverged: AtomicBool,
+    /// Whether a consistency check has found something against our data.
+    pub(super) is_suspect: AtomicBool,
     /// Whether it has saved its state at its stop, and whether we have stopped waiting for that.
     pub(super) has_saved: AtomicBool,
     has_given_up: AtomicBool,
@@ -102,7 +102,7 @@ impl Shared {
             failure: Mutex::default(),
             exit: Arc::default(),
             stopping_since: Mutex::default(),
-            is_marked_diverged: AtomicBool::new(false),
+            is_suspect: AtomicBool::new(false),
             has_saved: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
             notify_transition,

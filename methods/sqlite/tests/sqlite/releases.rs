@@ -99,6 +99,10 @@ fn a_migration_that_fails_on_diverged_data_costs_no_vote() {
         drop(diverged);
         diverged = cluster.start::<Strict>(0);
     }
+    wait_for("the failure", || {
+        matches!(diverged.handle().read_stale(|_| ()), Err(Error::Outdated(_))).then_some(())
+    });
+    assert!(matches!(diverged.handle().keep_state().wait(), Err(Error::Outdated(_))));
     diverged.handle().replace_data().wait().unwrap();
     assert_eq!(wait_for("the data", || diverged.client().balance().wait().ok()), Ok(20));
 }

@@ -104,8 +104,7 @@ impl Applier {
         crash_marker: Option<CrashMarker>, events: Sender<Event>,
     ) -> Applier {
         // If we have diverged because the data is damaged, the stored digest may still be right.
-        let scans =
-            Scans { doubts_digest: shared.is_marked_diverged.load(SeqCst), ..Scans::default() };
+        let scans = Scans { doubts_digest: shared.is_suspect.load(SeqCst), ..Scans::default() };
         Applier {
             shared,
             files,
@@ -229,17 +228,16 @@ impl Applier {
         let should_give_up = || shared.mailbox.should_halt();
         shared.state.modify(should_give_up, |store| {
             let result = catch_unwind(AssertUnwindSafe(|| change(self, store)));
-            // Code may well fail on a state that is known to be wrong. The group may need our vote, so
+            // Code may well fail on a state that differs from the others. The group may need our vote, so
             // we only stop applying the log, until the operator has the data replaced.
-            let has_diverged =
-                shared.is_marked_diverged.load(SeqCst) && !shared.mailbox.should_halt();
+            let is_suspect = shared.is_suspect.load(SeqCst) && !shared.mailbox.should_halt();
             let give_up = |cause: &dyn Display| {
-                let advice = "it has diverged, so run `replace-data` here";
+                let advice = "its data differs from the others', so run `replace-data` here";
                 Err(to_io(outdated(format!("{advice}. On its present data, it fails: {cause}"))))
             };
             let result = match result {
-                Ok(Err(error)) if has_diverged => give_up(&error),
-                Err(panic) if has_diverged => give_up(&message_of(&*panic)),
+                Ok(Err(error)) if is_suspect => give_up(&error),
+                Err(panic) if is_suspect => give_up(&message_of(&*panic)),
                 Ok(result) => result,
                 Err(panic) => {
                     self.stop_applying(Stage::Broken);
