@@ -307,7 +307,6 @@ impl<S: Store> Handle<S> {
     /// [diverged](Error::Diverged), and going back to the previous build has not helped. It also
     /// works if the replica's latest check has found a difference that no quorum could settle.
     /// Otherwise it does nothing.
-
     ///
     /// It resolves once the replica has begun. From then on the replica counts as diverged, until it
     /// has the new data. If it leads, it hands over first, so some other voter has to be healthy.
