@@ -26,12 +26,12 @@ const MAX_ABSENCE: Duration = Duration::from_secs(10);
 /// It also does if the learner is unreachable, or makes no progress, for this long. Both are normal for
 /// a while: a large `State` is silent while it loads, and an export may write nothing at first.
 const MAX_UNREACHABLE: Duration = Duration::from_secs(60);
+const MAX_IDLE: Duration = Duration::from_secs(600);
 /// A replica that has just started does not know yet whether another member is healthy. This is time
 /// enough for a few elections.
 const TIME_TO_HEAR_PEERS: Duration = Duration::from_secs(5);
 const NOT_COMPARED: &str = "this replica is still comparing its data: try again in a moment";
 const NOTHING_TO_DO: &str = "this replica has not diverged, so nothing was done";
-const MAX_IDLE: Duration = Duration::from_secs(600);
 
 /// The host that a command is for, and the group if the operator has named one.
 pub(crate) struct Client<'a> {

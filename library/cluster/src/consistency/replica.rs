@@ -46,14 +46,14 @@ pub(crate) struct DigestVerifier {
     /// `None` if the check is off.
     interval: Option<Duration>,
     /// For how long we serve after a start before we ask for a round.
-    first_interval: Duration,
+    first_round_delay: Duration,
     /// It has to be durable before we act on it.
     meta: CheckMeta,
     /// Whether we have diverged in this run. If it was in an earlier one, we get another chance.
     has_diverged_in_this_run: bool,
     /// Set until we have caught up with a leader for the first time.
     is_starting: bool,
-    /// Whether a round that began after that has ended, whatever it has found.
+    /// Whether we have taken part in a whole round since we caught up. Its finding does not matter.
     has_seen_a_round: bool,
     /// The latest agreed round that we have found in our log while we were starting.
     agreed_at: Index,
@@ -98,7 +98,7 @@ impl DigestVerifier {
             LastCheck { index: 0, agrees: false, differs: false, requested: 0 };
         DigestVerifier {
             interval,
-            first_interval: interval.unwrap_or_default().min(config.longest_election_timeout()),
+            first_round_delay: interval.unwrap_or_default().min(config.longest_election_timeout()),
             meta,
             has_diverged_in_this_run: false,
             is_starting: true,
@@ -213,6 +213,12 @@ impl DigestVerifier {
         self.interval.is_some() && result.round >= self.meta.bound_from
     }
 
+    /// The agreed digest of the round at `index`, if that is the latest in our log, and binds us.
+    fn binding_finding(&self, index: Index, logged: LoggedRounds) -> Option<Finding> {
+        let agreed = logged.agreed?;
+        (agreed.round == index && self.is_bound_by(&agreed)).then_some(agreed.finding)
+    }
+
     /// Call this before the leader's snapshot, which ends at `index`, can reach our disk.
     pub(crate) fn on_receiving_snapshot(&mut self, index: Index) {
         self.meta.is_copy = true;
@@ -247,8 +253,7 @@ impl DigestVerifier {
     /// The store is given the entry at `index` again, on top of the leader's data. Returns whether
     /// we need its digest there.
     pub(crate) fn on_replaying(&mut self, index: Index, logged: LoggedRounds) -> bool {
-        let agreed = logged.agreed.filter(|it| it.round == index && self.is_bound_by(it));
-        let Some(CheckResult { finding, .. }) = agreed else { return false };
+        let Some(finding) = self.binding_finding(index, logged) else { return false };
         let comparison = Comparison {
             own: None,
             finding: Some(finding),
@@ -316,12 +321,12 @@ impl DigestVerifier {
         if purpose == Purpose::Requested {
             self.requested.insert(index);
         }
-        let agreed = logged.agreed.filter(|it| it.round == index && self.is_bound_by(it));
+        let agreed = self.binding_finding(index, logged);
         let is_superseded = agreed.is_none() && logged.latest > index;
         if is_superseded || self.has_diverged_in_this_run || self.wanted_snapshot.is_some() {
             return None;
         }
-        self.begin_comparison(agreed.map(|it| it.finding));
+        self.begin_comparison(agreed);
         Some(if self.is_starting && purpose == Purpose::Round { Purpose::Start } else { purpose })
     }
 
@@ -433,7 +438,7 @@ impl DigestVerifier {
             let delay = if self.has_seen_a_round {
                 interval.saturating_mul(backoff)
             } else {
-                self.first_interval
+                self.first_round_delay
             };
             self.ask_at = now.checked_add(delay);
         }

@@ -118,8 +118,9 @@ impl Driver {
         self.queued = resumed.map_or(snapshot.last(), |position| position.last);
         let stage = self.shared.status.stage();
         let is_in_entry = resumed.is_some_and(|position| position.commands > 0);
-        let agreed = self.shared.log.lock().agreed_for(self.queued.index);
-        let agreed = agreed.filter(|_| stage.is_applying() && !is_in_entry);
+        let can_compare = stage.is_applying() && !is_in_entry;
+        let agreed =
+            if can_compare { self.shared.log.lock().agreed_for(self.queued.index) } else { None };
         let needs_digest = self.router.verifier.on_start(self.queued.index, agreed);
         if stage == Stage::Missing {
             self.router.verifier.on_missing(self.queued.index);
@@ -544,9 +545,9 @@ impl Driver {
     /// Saves the state at a clean stop, and says whether that has worked.
     fn save_state(&mut self) {
         let verifier = &self.router.verifier;
-        let snapshot =
-            self.shared.log.lock().snapshot_file().filter(|_| !self.scrubber.needs_snapshot);
-        let has_snapshot = snapshot.is_some_and(|last| verifier.is_covered_by(last.index));
+        let snapshot = self.shared.log.lock().snapshot_file();
+        let has_snapshot = !self.scrubber.needs_snapshot
+            && snapshot.is_some_and(|last| verifier.is_covered_by(last.index));
         let result = match verifier.standing() {
             _ if self.queued.index == 0 => return,
             Standing::Good => self.worker.finish().save(has_snapshot),

@@ -172,7 +172,7 @@ impl Router {
     }
 
     pub(super) fn wanted_snapshot(&self) -> Option<Index> {
-        self.verifier.wanted_snapshot().filter(|_| self.repair.is_none())
+        if self.repair.is_some() { None } else { self.verifier.wanted_snapshot() }
     }
 
     /// Returns what the core gets in the place of a message.

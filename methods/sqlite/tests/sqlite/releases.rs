@@ -64,14 +64,21 @@ bank!(Strict, [SCHEMA, EVEN], fee: 0, refusal: "no", {});
 taxing_bank!(Taxing, [SCHEMA]);
 taxing_bank!(Retiring, [SCHEMA, NOTES], retired);
 
+/// Starts three nodes, and deposits 10 both before and after the first one gets a bad release.
+fn diverge_first_node(cluster: &Cluster) -> (Replicated<Greedy>, [Replicated<Plain>; 2]) {
+    let [first, second, third] = cluster.start_all::<Plain, 3>();
+    first.client().deposit(10).wait().unwrap().unwrap();
+    let bad = cluster.upgrade(first);
+    second.client().deposit(10).wait().unwrap().unwrap();
+    wait_for_phase(&bad, Phase::Diverged);
+    (bad, [second, third])
+}
+
 #[test]
 fn a_bad_release_stops_at_its_first_node_which_then_gets_the_data_of_the_others() {
     let cluster = Cluster::new(3);
-    let [first, old, _third] = cluster.start_all::<Plain, 3>();
-    first.client().deposit(10).wait().unwrap().unwrap();
-    let bad: Replicated<Greedy> = cluster.upgrade(first);
-    old.client().deposit(10).wait().unwrap().unwrap();
-    wait_for_phase(&bad, Phase::Diverged);
+    let (bad, _healthy) = diverge_first_node(&cluster);
+
     let seen = bad.client().balance().wait();
     assert!(matches!(seen, Err(CallError::Replica(Error::Diverged { .. }))), "{seen:?}");
     drop(bad);
@@ -84,14 +91,11 @@ fn a_bad_release_stops_at_its_first_node_which_then_gets_the_data_of_the_others(
 #[test]
 fn a_migration_that_fails_on_diverged_data_costs_no_vote() {
     let cluster = Cluster::new(3);
-    let [first, second, third] = cluster.start_all::<Plain, 3>();
-    first.client().deposit(10).wait().unwrap().unwrap();
-    let bad: Replicated<Greedy> = cluster.upgrade(first);
-    second.client().deposit(10).wait().unwrap().unwrap();
-    wait_for_phase(&bad, Phase::Diverged);
+    let (bad, healthy) = diverge_first_node(&cluster);
+
     drop(bad);
     let mut diverged = cluster.start::<Strict>(0);
-    let [second, third]: [Replicated<Strict>; 2] = [second, third].map(|it| cluster.upgrade(it));
+    let [second, third]: [Replicated<Strict>; 2] = healthy.map(|it| cluster.upgrade(it));
     wait_until_enabled(&second);
     drop(third);
     for _ in 0..2 {

@@ -262,13 +262,13 @@ impl Applier {
     /// Why the state could not be saved.
     pub(crate) fn save(&mut self, has_snapshot: bool) -> io::Result<()> {
         // The core may have paused within an entry, and a snapshot cannot.
-        let next = self.applied.index + 1;
-        let begun = self.shared.log.lock().entries(next..=next).pop();
-        if let Some((index, entry)) = begun.filter(|_| self.commands_begun > 0) {
-            self.apply_entry(QueuedEntry::new(
-                LogId { term: entry.term, index },
-                &entry.transitions,
-            ));
+        if self.commands_begun > 0 {
+            let next = self.applied.index + 1;
+            let begun = self.shared.log.lock().entries(next..=next);
+            for (index, entry) in begun {
+                let id = LogId { term: entry.term, index };
+                self.apply_entry(QueuedEntry::new(id, &entry.transitions));
+            }
         }
         if self.shared.status.stage() != Stage::Current {
             return Err(io::Error::other("its store is not up to date with its own log"));
