@@ -23,8 +23,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
-      - run: cargo test -p little_raft -p little_raft_cluster -p cluster_tests
-      - run: cargo test -p little_raft_simulator --test simulator traces::
+      - run: cargo test
+      - run: cargo test -p suites --test cluster --test simulator
+        if: runner.os == 'macOS'
       - run: cargo check -p little_raft_methods -p little_raft_simulator
   packaging:
     runs-on: ubuntu-latest

@@ -9,7 +9,6 @@
 //! cargo test -p little_raft --test scripts               compares
 //! SCRIPT=vote cargo test -p little_raft --test scripts   only scripts with this in their names
 //! UPDATE=1 cargo test -p little_raft --test scripts      writes what happens into the scripts
-//! TRACE=DIR cargo test -p little_raft --test scripts     writes traces for examples/lab
 //! ```
 //!
 //! After an update, read the diff and check that each script still demonstrates the rule that its
@@ -22,18 +21,6 @@ use little_raft::{Body, Message, ReadState, Role, Snapshot};
 use little_raft_simulator::ready;
 use runner::Cluster;
 use std::{collections::BTreeSet, env, fs, panic::*, path::Path, sync::Arc, time::Duration};
-
-/// Runs a script, and writes a trace if one is wanted.
-fn run_traced(name: &str, script: &str) -> Option<String> {
-    let mut cluster = Cluster::default();
-    let Some(directory) = env::var_os("TRACE") else { return run(&mut cluster, script) };
-    cluster.record_as(&format!("The script {name}"));
-    let happened = run(&mut cluster, script);
-    let file = Path::new(&directory).join(name).with_extension("trace");
-    let recorder = cluster.recorder().expect("it was recorded");
-    recorder.save(&file).unwrap_or_else(|error| panic!("cannot write {}: {error}", file.display()));
-    happened
-}
 
 /// Runs the commands in a script. Returns the script with their actual output, or `None` if a
 /// command panics.
@@ -65,8 +52,7 @@ fn run(cluster: &mut Cluster, script: &str) -> Option<String> {
 /// Compares a script with the actual output, or updates it. Returns true if it passes.
 fn check(path: &Path) -> bool {
     let script = fs::read_to_string(path).expect("a script is readable");
-    let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    let Some(happened) = run_traced(&name, &script) else {
+    let Some(happened) = run(&mut Cluster::default(), &script) else {
         eprintln!("in {}\n", path.display());
         return false;
     };

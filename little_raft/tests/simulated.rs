@@ -2,10 +2,9 @@
 //! `little_raft_simulator`.
 //!
 //! ```text
-//! cargo test -p little_raft --test simulated -- --include-ignored
+//! cargo test -p little_raft --test simulated
 //! cargo run --release -p little_raft_simulator -- --seeds 0..10000          many more seeds
 //! cargo run --release -p little_raft_simulator -- --seed 38 --trace         what happens with one seed
-//! cargo run --release -p little_raft_simulator -- --replica                 the same with `Replica`
 //! ```
 
 use little_raft_simulator::Registers;
@@ -14,18 +13,9 @@ use little_raft_simulator::Registers;
 const FIRST: u64 = 1_000_000;
 
 #[test]
-#[ignore = "takes long: run scripts/long-tests"]
 fn no_seed_violates_an_invariant() {
-    for seed in FIRST..FIRST + 400 {
+    for seed in FIRST..FIRST + 200 {
         Registers::simulate(seed)
             .unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
-    }
-}
-
-#[test]
-fn no_seed_violates_an_invariant_with_real_replicas() {
-    for seed in FIRST..FIRST + 200 {
-        Registers::simulate_replicas(seed)
-            .unwrap_or_else(|violation| panic!("seed {seed} with --replica violates {violation}"));
     }
 }

@@ -118,8 +118,8 @@ def judge(output, checkers, is_control):
 def test(arguments):
     tools.find_network_tools()
     checkers = tools.build_checkers()
-    package = SUBJECTS[arguments.subject].package
-    binaries = arguments.binaries or tools.build_release(package)
+    subject = SUBJECTS[arguments.subject]
+    binaries = arguments.binaries or tools.build_release(subject.package, subject.program)
 
     name = arguments.subject + ("-stale-reads" if arguments.stale_reads else "")
     output = tools.TARGET / "faults" / name
@@ -128,7 +128,7 @@ def test(arguments):
     print(f"{name}: seed {arguments.seed}, output in {output}", flush=True)
     run_in_namespaces({
         "subject": arguments.subject,
-        "program": str((binaries / package).resolve(strict=True)),
+        "program": str((binaries / subject.program).resolve(strict=True)),
         "seconds": arguments.seconds,
         "faults": arguments.fault,
         "stale_reads": arguments.stale_reads,

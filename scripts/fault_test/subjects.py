@@ -94,8 +94,9 @@ class Subject:
     they succeeded, and are safe to repeat.
     """
 
-    # The package, which has a program of the same name.
+    # The package, and the program in it.
     package = None
+    program = None
     # The path under which the registers are, and the query that makes a read stale.
     path = None
     stale_query = "stale=true"
@@ -173,7 +174,7 @@ class Subject:
 class Library(Subject):
     """`little_raft_cluster`, with several groups in each process."""
 
-    package = "flags"
+    package = program = "flags"
     path = "/flags"
     can_be_wiped = True
     ballast_writes = 80
@@ -228,7 +229,8 @@ class Library(Subject):
 class Sqlite(Subject):
     """`little_raft_sqlite`, with the commands of `little_raft_admin`."""
 
-    package = "registers"
+    package = "suites"
+    program = "registers"
     path = "/registers"
     can_be_wiped = True
     ballast_writes = 30
@@ -259,7 +261,7 @@ def decode(text):
 class Kv(Subject):
     """The database, whose state is on disk. We use both its REST API and etcd's."""
 
-    package = "kv"
+    package = program = "kv"
     path = "/kv"
     stale_query = "consistency=stale"
     swaps_missing_keys = True

@@ -24,9 +24,9 @@ def cargo(*arguments):
     subprocess.run(["cargo", *arguments, "--locked"], cwd=ROOT, check=True)
 
 
-def build_release(package):
-    """Returns the directory that has the package's program."""
-    cargo("build", "--release", "--package", package, "--target-dir", TARGET)
+def build_release(package, program):
+    """Returns the directory that has this program of a package."""
+    cargo("build", "--release", "--package", package, "--bin", program, "--target-dir", TARGET)
     return TARGET / "release"
 
 

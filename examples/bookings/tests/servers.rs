@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 use tempfile::TempDir;
-use test_support::free_address;
+use test_support::{Process, free_address, insist, wait_until};
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 
@@ -51,7 +51,7 @@ struct Servers {
     nodes: Vec<String>,
     /// Where they answer customers.
     http: Vec<String>,
-    processes: BTreeMap<usize, Child>,
+    processes: BTreeMap<usize, Process>,
     webhook: Option<String>,
     /// The option that says how they become members.
     membership_flag: &'static str,
@@ -80,11 +80,7 @@ impl Servers {
             seats: SEATS,
         };
         let url = format!("http://{}/events/{event}", self.http[0]);
-        let began = Instant::now();
-        while ureq::put(&url).send_json(&concert).is_err() {
-            assert!(began.elapsed() < Duration::from_secs(60), "the servers do not start");
-            thread::sleep(Duration::from_millis(10));
-        }
+        insist(|| ureq::put(&url).send_json(&concert));
         event
     }
 
@@ -96,16 +92,11 @@ impl Servers {
     }
 
     fn repeat(&self, index: usize, arguments: &[&str]) {
-        let began = Instant::now();
-        while !self.administer(index, arguments) {
-            assert!(began.elapsed() < Duration::from_secs(60), "{arguments:?} keeps failing");
-            thread::sleep(Duration::from_millis(100));
-        }
+        wait_until(&arguments.join(" "), || self.administer(index, arguments));
     }
 
     fn signal(&self, index: usize, signal: &str) {
-        let pid = self.processes[&index].id().to_string();
-        assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
+        self.processes[&index].signal(signal);
     }
 
     fn start(&mut self, index: usize, version: u32) {
@@ -128,25 +119,13 @@ impl Servers {
             command
         };
         command.envs(self.webhook.iter().map(|url| ("WEBHOOK", format!("{url}/{index}"))));
-        let process = command.env("HTTP", &self.http[index]).spawn().unwrap();
+        let process = Process::spawn(command.env("HTTP", &self.http[index]));
         self.processes.insert(index, process);
     }
 
     /// Kills a server without warning.
     fn kill(&mut self, index: usize) {
-        let mut process = self.processes.remove(&index).unwrap();
-        process.kill().unwrap();
-        process.wait().unwrap();
-    }
-}
-
-impl Drop for Servers {
-    fn drop(&mut self) {
-        for index in 0..SERVERS {
-            if self.processes.contains_key(&index) {
-                self.kill(index);
-            }
-        }
+        self.processes.remove(&index).unwrap();
     }
 }
 
@@ -324,11 +303,7 @@ fn a_server_answers_before_it_stops() {
     let mut servers = Servers::new(1);
     servers.start(0, 2);
     let address = servers.http[0].clone();
-    let began = Instant::now();
-    while ureq::get(format!("http://{address}/events")).call().is_err() {
-        assert!(began.elapsed() < Duration::from_secs(60), "the server does not start");
-        thread::sleep(Duration::from_millis(10));
-    }
+    insist(|| ureq::get(format!("http://{address}/events")).call());
 
     let body = r#"{"name": "Concert", "begins": "2040-06-01T20:00:00Z", "price": "1", "rows": 1, "seats": 1}"#;
     let mut connection = TcpStream::connect(&address).unwrap();
@@ -349,9 +324,7 @@ fn a_server_answers_before_it_stops() {
 
     servers.signal(0, "-TERM");
     let mut process = servers.processes.remove(&0).unwrap();
-    while TcpStream::connect(&address).is_ok() {
-        thread::sleep(Duration::from_millis(5));
-    }
+    wait_until("the port to close", || TcpStream::connect(&address).is_err());
     connection.write_all(body.as_bytes()).unwrap();
     line.clear();
     answer.read_line(&mut line).unwrap();

@@ -2,8 +2,8 @@
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
-use test_support::free_address;
+use std::process::{ChildStdout, Command, Stdio};
+use test_support::{Process, free_address};
 
 fn program() -> Command {
     Command::new(env!("CARGO_BIN_EXE_dinner"))
@@ -24,7 +24,7 @@ fn guests_in_one_process_agree() {
 }
 
 struct Guest {
-    process: Child,
+    process: Process,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
@@ -33,7 +33,7 @@ impl Guest {
         let mut command = program();
         command.args(["--listen", &addresses[own], "--peers", &addresses.join(",")]);
         command.arg("--directory").arg(directory.join(own.to_string()));
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let mut guest = Guest { process, lines };
         assert_eq!(guest.hear(), format!("seated at {}; Ctrl-C to leave", addresses[own]));
@@ -51,12 +51,6 @@ impl Guest {
     fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
-    }
-}
-
-impl Drop for Guest {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
 

@@ -2,27 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
-use test_support::free_address;
+use test_support::{Process, SetOnDrop, free_address, wait_until};
 use ureq::http::Request;
 
 const FIRST: &str = env!("CARGO_BIN_EXE_flags");
 const NEXT: &str = env!("CARGO_BIN_EXE_flags-next");
 const IDS: [usize; 3] = [1, 2, 3];
-
-/// Dropping a process is a `kill -9`.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 struct Cluster {
     running: BTreeMap<usize, Process>,
@@ -58,7 +48,7 @@ impl Cluster {
             .env("SNAPSHOT_BYTES", "4000")
             .env("CATCH_UP_BYTES", "4000")
             .env("RUST_LOG", "error");
-        self.running.insert(id, Process(command.spawn().unwrap()));
+        self.running.insert(id, Process::spawn(&mut command));
     }
 }
 
@@ -100,14 +90,6 @@ impl Web {
     }
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < deadline, "waited a minute for {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
-
 /// Counts a flag up with compare-and-swap, at one process after another. Each swap shows whether
 /// the earlier ones were applied as we were told. Returns the values that the flag may have in the
 /// end.
@@ -131,15 +113,6 @@ fn count_up(web: &Web, name: &str, swaps: &AtomicUsize, is_done: &AtomicBool) ->
         swaps.fetch_add(1, Relaxed);
     }
     [value, value + usize::from(may_have_swapped)]
-}
-
-/// Ends the clients even if the test fails.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Relaxed);
-    }
 }
 
 #[test]

@@ -2,43 +2,30 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
-use test_support::free_address;
+use std::process::Command;
+use test_support::{Process, free_address, insist};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_grpc_store");
-
-/// A replica, which is killed when this is dropped.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// Starts the replica with this number, counting from 1. The first three are the initial members.
 fn start(dir: &Path, addresses: &[String], number: usize) -> Process {
     let mut command = Command::new(PROGRAM);
     command.arg("serve").arg(dir.join(number.to_string()));
     command.arg(&addresses[number - 1]).args(&addresses[..3]);
-    Process(command.env("RUST_LOG", "error").spawn().unwrap())
+    Process::spawn(command.env("RUST_LOG", "error"))
 }
 
 /// Repeats a command until it succeeds with output that `is_wanted`, and returns that output.
 /// Replicas need a moment to start, and a busy machine may cause an election at any time.
 fn until(address: &str, words: &[&str], is_wanted: impl Fn(&str) -> bool) -> String {
-    let began = Instant::now();
-    loop {
+    insist(|| {
         let output = Command::new(PROGRAM).args(["ask", address]).args(words).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).trim().to_string();
         if output.status.success() && is_wanted(&text) {
-            return text;
+            return Ok(text);
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "{words:?}: {output:?}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        Err((words, output))
+    })
 }
 
 fn run(address: &str, words: &[&str]) -> String {

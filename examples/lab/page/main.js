@@ -90,9 +90,8 @@ function draw() {
   drawAnswers(element("answers"), view);
   drawNotes(element("notes"), view, lab);
   drawLesson(element("lesson"), view, isPlaying, lab);
-  element("intro").hidden = Boolean(view.lesson || view.trace);
-  element("new").hidden = Boolean(view.lesson || view.trace);
-  element("actions").hidden = Boolean(view.trace);
+  element("intro").hidden = Boolean(view.lesson);
+  element("new").hidden = Boolean(view.lesson);
   drawControls();
   if (!isPlaying) drawTime();
 }
@@ -181,8 +180,7 @@ const lab = {
     isPlaying = true;
     lettersToWrite = 3;
     element("lessons").value = "";
-    // After a trace with fewer than 3 or more than 7 replicas, nothing is chosen in the list.
-    ask({ do: "begin", replicas: Number(element("replicas").value) || 5, seed });
+    ask({ do: "begin", replicas: Number(element("replicas").value), seed });
   },
   lesson(name) {
     selection = null;
@@ -208,14 +206,7 @@ const lab = {
       else if (machine.is_paused) lab.act(`resume.${machine.id}`);
     }
   },
-  async open(file) {
-    isPlaying = false;
-    selection = null;
-    lettersToWrite = 0;
-    ask({ do: "trace", text: await file.text() });
-  },
   async share() {
-    if (view.trace) return say("A link cannot contain a trace. Share the file instead.");
     const link = new URL(location.href);
     link.hash = view.moment;
     history.replaceState(null, "", link);
@@ -246,7 +237,6 @@ function frame(time) {
       stopAt = null;
       draw();
     }
-    if (view.trace && now >= view.end && isPlaying) lab.pause();
     cluster.frame(now);
     // The clock changes only ten times a second, so that it can be read.
     if (time >= timeDrawn + 100) {
@@ -299,16 +289,6 @@ function connect() {
   on("back", "click", lab.back);
   on("step", "click", lab.step);
   on("share", "click", lab.share);
-  on("open", "click", () => element("file").click());
-  on("file", "change", (event) => {
-    if (event.target.files.length) lab.open(event.target.files[0]);
-    event.target.value = "";
-  });
-  addEventListener("dragover", (event) => event.preventDefault());
-  addEventListener("drop", (event) => {
-    event.preventDefault();
-    if (event.dataTransfer.files.length) lab.open(event.dataTransfer.files[0]);
-  });
   on("speed", "input", drawSpeed);
   on("timeline", "input", (event) => lab.go(Number(event.target.value)));
   on("replicas", "change", lab.begin);

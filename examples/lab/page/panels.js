@@ -30,7 +30,7 @@ export function drawDetails(root, view, selection, lab) {
   } else if (selection.link) {
     const [one, other] = selection.link;
     fill(root, [selection, view.links], () => part(
-      `Between replicas ${one} and ${other}`, view.trace ? "" : linkChoice(view, one, other, lab),
+      `Between replicas ${one} and ${other}`, linkChoice(view, one, other, lab),
     ));
   } else if (selection.explanation) {
     const number = selection.message;
@@ -39,7 +39,7 @@ export function drawDetails(root, view, selection, lab) {
       selection.explanation.title,
       selection.heading ? html("p", { class: "heading" }, selection.heading) : "",
       ...explanation(selection.explanation),
-      number && isOnItsWay && !view.trace ? html(
+      number && isOnItsWay ? html(
         "p", { class: "buttons" },
         button("Let it arrive now", () => lab.act(`deliver.${number}`)),
         button("Lose it", () => lab.act(`lose.${number}`)),
@@ -65,7 +65,6 @@ function replica(view, machine, lab) {
     "p", {}, `${words[0].toUpperCase()}${words.slice(1)}, in term ${machine.term}. ${vote}. `,
     machine.state ? `Its state is ${machine.state}. ` : "", html("span", { id: "until" }),
   );
-  if (view.trace) return [facts];
   const act = (name) => () => lab.act(`${name}.${id}`);
   if (machine.role === "down") {
     return [
@@ -180,23 +179,16 @@ export function drawAnswers(root, view) {
 export function drawNotes(root, view, lab) {
   const notes = view.notes.slice(-12).reverse();
   fill(root, notes, () => notes.map((note) => html(
-    "li", {}, button(seconds(note.clock), () => lab.go(note.at), { title: "Go back to this moment" }),
+    "li", {}, button(seconds(note.at), () => lab.go(note.at), { title: "Go back to this moment" }),
     html("span", {}, note.text),
   )));
 }
 
-/** Shows the text of a lesson, or what a trace is about. */
+/** Shows the text of a lesson. */
 export function drawLesson(root, view, isPlaying, lab) {
-  const { lesson, trace } = view;
-  root.hidden = !lesson && !trace;
-  fill(root, [lesson, trace, isPlaying], () => {
-    if (trace) {
-      return [
-        html("p", { class: "heading" }, "A trace ", html("span", {}, `step ${trace.step} of ${trace.steps}`)),
-        html("p", {}, trace.title),
-        html("p", { class: "buttons" }, button("Close the trace", () => lab.begin())),
-      ];
-    }
+  const { lesson } = view;
+  root.hidden = !lesson;
+  fill(root, [lesson, isPlaying], () => {
     if (!lesson) return [];
     const isLast = lesson.step + 1 === lesson.steps;
     const next = isLast
@@ -212,7 +204,7 @@ export function drawLesson(root, view, isPlaying, lab) {
 
 /** Shows the time, and the time until the selected replica campaigns. */
 export function drawClock(node, view, selection, now) {
-  setText(node, seconds(view.trace ? view.clock : now));
+  setText(node, seconds(now));
   const until = document.getElementById("until");
   const machine = until && view.machines.find((machine) => machine.id === selection?.replica);
   if (!machine) return;

@@ -15,7 +15,7 @@ const TARGET: &str = "wasm32-unknown-unknown";
 /// The functions that the page calls.
 const EXPORTS: [&str; 3] = ["prepare", "call", "answer"];
 /// The directories that contain the module's sources.
-const SOURCES: [&str; 2] = ["little_raft/src", "examples/lab/simulation/src"];
+const SOURCES: [&str; 2] = ["little_raft/src", "examples/lab/src/simulation"];
 const MODULE: &str = "examples/lab/page/lab.wasm";
 const LIST: &str = "examples/lab/page/lab.wasm.sources";
 
@@ -89,7 +89,7 @@ pub fn build() -> io::Result<usize> {
     }
     run(Command::new(cargo)
         .current_dir(&root)
-        .args(["rustc", "--release", "--package", "lab_simulation", "--target", TARGET])
+        .args(["rustc", "--release", "--lib", "--package", "lab", "--target", TARGET])
         // The library's `timer` dependency brings in functions for browsers, which an ordinary
         // module would export. From a static library, the linker only takes what is needed.
         .args(["--crate-type", "staticlib"])
@@ -106,7 +106,7 @@ pub fn build() -> io::Result<usize> {
     let mut linker = Command::new(linker(&rustc)?);
     linker.args(["-flavor", "wasm", "--no-entry", "--gc-sections", "--strip-all", "-O2"]);
     linker.args(EXPORTS.map(|name| format!("--export={name}")));
-    linker.arg(dir.join(TARGET).join("release/liblab_simulation.a")).arg("-o").arg(&module);
+    linker.arg(dir.join(TARGET).join("release/liblab.a")).arg("-o").arg(&module);
     run(&mut linker)?;
     let small = without_custom_sections(&fs::read(&module)?);
     fs::write(&module, &small)?;

@@ -133,24 +133,6 @@ const tests = {
     await until(() => lab.find(".replica.leader"), "a leader is elected");
   },
 
-  async "a file that is no trace gets a sentence"() {
-    const lab = await open();
-    await give(lab, "Dear Sir or Madam");
-    await until(() => !lab.find("#toast").hidden, "there is a message");
-    same(lab.text("#toast"), "This file is not a Little Raft trace.", "the message");
-    holds(lab.find(".replica"), "the cluster must still be there");
-  },
-
-  async "a trace of the simulator can be watched"() {
-    const lab = await open();
-    await give(lab, await (await fetch("/simulator.trace")).text());
-    await until(() => lab.text("#lesson").includes("a run for this test"), "the trace is open");
-    lab.choose("#timeline", lab.find("#timeline").max);
-    await until(() => lab.text("#notes").includes("the end of the run"), "the last step is shown");
-    lab.button("Close the trace").click();
-    holds(!lab.find("#intro").hidden, "a new cluster must begin");
-  },
-
   async "a replica can be added, and another one removed"() {
     const lab = await open();
     lab.choose("#speed", 90);
@@ -202,14 +184,6 @@ const tests = {
     same(lab.page.querySelectorAll(".message").length, count - 1, "the number of messages");
   },
 };
-
-function give(lab, text) {
-  const files = new lab.frame.contentWindow.DataTransfer();
-  files.items.add(new File([text], "a file"));
-  const input = lab.find("#file");
-  input.files = files.files;
-  input.dispatchEvent(new lab.frame.contentWindow.Event("change"));
-}
 
 const report = (result) => fetch("/report", { method: "POST", body: JSON.stringify(result) });
 // If a test never ends, this says what it waits for.

@@ -3,17 +3,14 @@
 
 use lab::page::PageFile;
 use lab::server;
-use little_raft_simulator::{Registers, Simulation};
 use serde_json::Value;
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
-use std::{env, fs, thread};
-
-/// A test that waits longer than this has failed. It is generous because machines can be slow.
-const DEADLINE: Duration = Duration::from_secs(120);
+use std::{env, thread};
+use test_support::{DEADLINE, Process};
 
 /// Finds a browser that these tests can use.
 fn find_chromium() -> Option<PathBuf> {
@@ -28,47 +25,11 @@ fn find_chromium() -> Option<PathBuf> {
     None
 }
 
-/// A browser that is stopped at the end of the test.
-struct Browser {
-    process: Child,
-    profile: PathBuf,
-}
-
-impl Browser {
-    fn open(program: &Path, address: &str) -> Browser {
-        let profile = env::temp_dir().join(format!("lab-browser-{}", std::process::id()));
-        let process = Command::new(program)
-            .args(["--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run"])
-            .arg(format!("--user-data-dir={}", profile.display()))
-            .arg(address)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the browser starts");
-        Browser { process, profile }
-    }
-}
-
-impl Drop for Browser {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-        let _ = fs::remove_dir_all(&self.profile);
-    }
-}
-
-/// A run of the simulator, as `little_raft_simulator --trace FILE` writes it.
-fn simulator_trace() -> Vec<u8> {
-    let simulation = Simulation::new(Registers::default(), 8);
-    let mut simulation =
-        simulation.recorded("a run for this test", |write| write.number.to_string());
-    simulation.run().expect("all invariants hold");
-    let recorder = simulation.recording().expect("it is recorded");
-    recorder.note("the end of the run");
-    let mut file = Vec::new();
-    recorder.write(&mut file).expect("memory can be written");
-    file
+fn open_browser(program: &Path, profile: &Path, address: &str) -> Process {
+    let mut command = Command::new(program);
+    command.args(["--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run"]);
+    command.arg(format!("--user-data-dir={}", profile.display())).arg(address);
+    Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))
 }
 
 /// Serves the page and the tests, and forwards the tests' reports.
@@ -76,14 +37,12 @@ fn serve(listener: &TcpListener, reports: &Sender<Value>) {
     let tests = PageFile { name: "", mime: "text/html", content: include_bytes!("browser.html") };
     let script =
         PageFile { name: "", mime: "text/javascript", content: include_bytes!("browser.js") };
-    let trace = PageFile { name: "", mime: "text/plain", content: simulator_trace().leak() };
     for stream in listener.incoming() {
         let stream: TcpStream = stream.expect("connections are accepted");
         let Ok(request) = server::receive(&stream) else { continue };
         let file = match request.path.as_str() {
             "/tests" => Some(&tests),
             "/browser.js" => Some(&script),
-            "/simulator.trace" => Some(&trace),
             path => server::find(path),
         };
         if request.path == "/report" {
@@ -106,7 +65,9 @@ fn in_a_browser() {
     let (sender, reports) = channel();
     thread::spawn(move || serve(&listener, &sender));
     let only = env::var("TEST").unwrap_or_default().replace(' ', "%20");
-    let _browser = Browser::open(&program, &format!("http://{address}/tests?{only}"));
+    let profile = tempfile::tempdir().unwrap();
+    let _browser =
+        open_browser(&program, profile.path(), &format!("http://{address}/tests?{only}"));
     let mut failures = Vec::new();
     let mut waits = String::from("the browser opens the page");
     let mut last_result = Instant::now();

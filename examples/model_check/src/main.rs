@@ -1,11 +1,10 @@
 //! `check` visits every state within the bounds; `explore` shows them in the browser.
 
 use clap::{Parser, Subcommand};
-use model_check::{Bounds, ClusterModel, print_path, record_path};
+use model_check::{Bounds, ClusterModel, print_path};
 use stateright::report::{ReportData, ReportDiscovery, Reporter};
 use stateright::{Checker, HasDiscoveries, Model};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread::available_parallelism;
 
@@ -29,10 +28,6 @@ enum Command {
         /// The number of threads. The default is one per core.
         #[arg(long)]
         threads: Option<usize>,
-        /// If an invariant is violated, write the steps that lead there to this file. You can watch
-        /// them with `cargo run --release -p lab`.
-        #[arg(long, value_name = "FILE")]
-        trace: Option<PathBuf>,
     },
     /// Show the states in the browser.
     Explore {
@@ -46,9 +41,7 @@ enum Command {
 
 fn main() -> ExitCode {
     match Arguments::parse().command {
-        Command::Check { bounds, depth, threads, trace } => {
-            check(bounds, depth, threads, trace.as_deref())
-        }
+        Command::Check { bounds, depth, threads } => check(bounds, depth, threads),
         Command::Explore { bounds, address } => {
             println!("open http://{address}");
             ClusterModel::new(bounds).checker().serve(address);
@@ -57,25 +50,21 @@ fn main() -> ExitCode {
     }
 }
 
-fn check(
-    bounds: Bounds, depth: Option<usize>, threads: Option<usize>, trace: Option<&Path>,
-) -> ExitCode {
+fn check(bounds: Bounds, depth: Option<usize>, threads: Option<usize>) -> ExitCode {
     let cores = available_parallelism().map_or(1, usize::from);
     let checker = ClusterModel::new(bounds).checker().threads(threads.unwrap_or(cores));
     let checker = checker.finish_when(HasDiscoveries::AnyFailures);
     match depth {
         // The checker counts states rather than steps, and does not check those at the maximum
         // depth.
-        Some(steps) => report(checker.target_max_depth(steps + 2).spawn_bfs(), false, trace),
-        None => report(checker.spawn_dfs(), true, trace),
+        Some(steps) => report(checker.target_max_depth(steps + 2).spawn_bfs(), false),
+        None => report(checker.spawn_dfs(), true),
     }
 }
 
 /// Waits for the checker to finish. Fails if an invariant is violated, or if we have visited all
 /// states and something that ought to be possible never happened.
-fn report(
-    checker: impl Checker<ClusterModel> + Send + Sync, is_complete: bool, trace: Option<&Path>,
-) -> ExitCode {
+fn report(checker: impl Checker<ClusterModel> + Send + Sync, is_complete: bool) -> ExitCode {
     let checker = checker.join_and_report(&mut Progress { seconds: 0 });
     let mut discoveries = checker.discoveries();
     let mut result = ExitCode::SUCCESS;
@@ -87,13 +76,7 @@ fn report(
                 let violation = path.last_state().history.violation.as_ref();
                 let invariant = violation.map_or(property.name, |violation| violation.invariant);
                 println!("this invariant is violated: {invariant}");
-                print_path(path.clone());
-                if let Some(file) = trace {
-                    match record_path(path, invariant).save(file) {
-                        Ok(()) => println!("the steps are in {}", file.display()),
-                        Err(error) => println!("cannot write {}: {error}", file.display()),
-                    }
-                }
+                print_path(path);
                 return ExitCode::FAILURE;
             }
             None if !is_invariant && is_complete => {

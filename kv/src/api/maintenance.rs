@@ -238,9 +238,8 @@ impl Server {
     /// and so does the snapshot that a follower needs in order to catch up.
     fn needs_space_of_backups(&self) -> bool {
         let node = self.database.node_status().unwrap_or_default();
-        let is_catching_up = |phase| matches!(phase, Phase::Joining | Phase::Loading);
         let is_crowded = node.health.snapshot_error.is_some()
-            && node.replicas.iter().any(|member| is_catching_up(member.phase));
+            && node.replicas.iter().any(|member| member.phase == Phase::Loading);
         is_crowded || self.database.is_disk_short.load(Ordering::Relaxed)
     }
 
@@ -282,7 +281,7 @@ impl Server {
 /// Notes for the operator about long-running work, and about problems that the node lives with.
 fn notes(node: &NodeStatus) -> Vec<String> {
     let mut notes = Vec::new();
-    let is_busy = |phase| matches!(phase, Phase::Joining | Phase::Loading | Phase::Stuck);
+    let is_busy = |phase| matches!(phase, Phase::Loading | Phase::Stuck);
     for member in node.replicas.iter().filter(|member| node.is_leader && is_busy(member.phase)) {
         let work = member.progress.as_ref().map_or(member.phase.to_string(), describe);
         notes.push(format!("member {} is {work}", member.id));

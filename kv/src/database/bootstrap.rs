@@ -147,7 +147,7 @@ impl Database {
             if self.store().is_ok() && phases().all(|phase| phase == Phase::Serving) {
                 return Ok(());
             }
-            let is_loading = phases().any(|phase| matches!(phase, Phase::Joining | Phase::Loading));
+            let is_loading = phases().any(|phase| phase == Phase::Loading);
             if is_loading || !status.health.progress.is_empty() {
                 deadline = Instant::now() + PATIENCE + election;
             }

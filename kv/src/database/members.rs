@@ -13,6 +13,7 @@ use crate::proto::kv::command::Action;
 use crate::proto::kv::{NodeRecord, UnstartedMember};
 use crate::store::own_command;
 use little_raft_cluster::Error;
+use little_raft_cluster::error::AddressError;
 use little_raft_cluster::health::{MemberHealth, Phase};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,10 +27,10 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Clients take any `Unavailable` to mean that nothing was done, and would just try the next node.
 fn change_failure(error: Error) -> Failure {
     let reason = match error {
-        Error::NoAnswer => {
+        Error::WrongAddress(AddressError::NoAnswer) => {
             "no node answers at this address; start it first, with an empty data directory"
         }
-        Error::OtherGroup => {
+        Error::WrongAddress(AddressError::OtherGroup) => {
             "the node at this address belongs to another cluster; check the address, or start it \
              with an empty data directory"
         }
@@ -143,7 +144,7 @@ impl Database {
         }
         for address in addresses {
             match self.replica.call(|handle| handle.remove_member(&address)).await {
-                Ok(()) | Err(Error::UnknownAddress) => {}
+                Ok(()) | Err(Error::WrongAddress(AddressError::Unknown)) => {}
                 // A replica stops as soon as it is removed, and so may never get the answer.
                 Err(_) if id == self.own.id && self.is_removed().await => break,
                 Err(error) => return Err(change_failure(error)),
@@ -159,8 +160,11 @@ impl Database {
     /// Makes a member the leader.
     pub(crate) async fn transfer_leadership(&self, id: u64) -> Result<(), Failure> {
         let status = self.node_status().unwrap_or_default();
-        let member =
-            status.replicas_of(id).next().ok_or(Error::NotVoter).map_err(change_failure)?;
+        let member = status
+            .replicas_of(id)
+            .next()
+            .ok_or(Error::WrongAddress(AddressError::NotVoter))
+            .map_err(change_failure)?;
         let transfer = self.replica.call(|handle| handle.transfer_leadership(&member.address));
         transfer.await.map_err(change_failure)
     }

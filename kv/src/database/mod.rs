@@ -36,6 +36,7 @@ use crate::proto::kv::{Call, Command};
 use crate::store::{NEWER_RELEASE, Retention, Store, own_command};
 use crate::tls::{self, ServerConfigs};
 use batches::Batches;
+use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::{Phase, Update};
 use little_raft_cluster::{Error, Handle};
 use metrics::{Counter, Gauge, counter, gauge};
@@ -545,8 +546,9 @@ async fn follow_role(database: Arc<Database>, role: watch::Sender<Role>) {
         let mut next_update = async || subscription.as_mut()?.changed().await.ok();
         let seen = next_update().await;
         let Some(status) = database.node_status() else { return };
+        let is_removed = status.health.fenced == Some(FenceReason::Removed);
         match status.health.phase {
-            Phase::Stopped => return database.fail(None),
+            Phase::Stopped if !is_removed => return database.fail(None),
             Phase::Outdated => return database.fail(Some(NEWER_RELEASE.into())),
             _ => {}
         }
@@ -558,10 +560,8 @@ async fn follow_role(database: Arc<Database>, role: watch::Sender<Role>) {
             term: status.health.term as u64,
             cluster: database.replica.with(Handle::group_id).flatten().unwrap_or_default(),
             since: if has_new_leader { Instant::now() } else { old.since },
-            is_outsider: matches!(
-                status.health.phase,
-                Phase::Waiting | Phase::Removed | Phase::Obsolete | Phase::Diverged
-            ),
+            is_outsider: is_removed
+                || matches!(status.health.phase, Phase::Waiting | Phase::Diverged),
             is_current: status.health.phase != Phase::Diverged
                 && (old.is_current || seen.is_some_and(|update| update.applied > 0)),
         };

@@ -7,7 +7,7 @@
 use crate::config::{NodeConfig, Url, id_at, is_same_address};
 use crate::database::Database;
 use crate::etcd::EtcdData;
-use little_raft_cluster::error::NotMemberReason;
+use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::health::{Health, Phase, SnapshotProgress};
 use little_raft_cluster::transport::Traffic;
 use little_raft_cluster::{Error, Handle, ReplicaID};
@@ -166,7 +166,7 @@ impl Database {
         let health = self.node_status().unwrap_or_default().health;
         let notice = match (health.phase, self.waiting()) {
             (Phase::Stuck, _) => format!("is stuck: {}", health.reason),
-            (Phase::Obsolete, _) => {
+            (Phase::Waiting, _) if health.is_obsolete => {
                 "belongs to a cluster that a restored one has replaced; switch it off, or if that \
                  restore was a mistake, stop it, and run `kv keep-cluster` with this node"
                     .into()
@@ -177,7 +177,7 @@ impl Database {
                  resort, run `kv keep-state` with one of them"
                     .into()
             }
-            (Phase::Removed, _) => format!(
+            _ if health.fenced == Some(FenceReason::Removed) => format!(
                 "was removed from the cluster; to bring it back, start it with an empty data \
                  directory, and run `{}`",
                 self.add_command()

@@ -294,7 +294,7 @@ async fn the_configuration_from_init_works_unchanged() {
         let name = format!("node{}", index + 1);
         let serve = ["serve", "--bootstrap", "--config", &file, "--name", &name];
         cluster.children[index] =
-            Some(program("").args(serve).stdout(Stdio::null()).spawn().unwrap());
+            Some(test_support::Process::spawn(program("").args(serve).stdout(Stdio::null())));
     }
 
     let token = std::fs::read_to_string(format!("{dir}/root.token")).unwrap();

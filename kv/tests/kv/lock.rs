@@ -5,12 +5,13 @@ use crate::common::processes::Processes;
 use crate::common::{eventually, send};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+use test_support::Process;
 
 /// A `kv lock` whose program is hard to kill: it ignores SIGTERM, and its child has left its
 /// session. macOS has no `setsid`, so there the child exits at once.
 struct Holder {
-    lock: Child,
+    lock: Process,
     guard: String,
     program: String,
     grandchild: String,
@@ -24,7 +25,7 @@ impl Holder {
                         mv "$0.new" "$0"; exec sleep 1000"#;
         let mut command = program(&cluster.addresses());
         command.args(["lock", name, "--ttl", ttl, "--", "sh", "-c", script]).arg(&file);
-        let lock = command.stdin(Stdio::null()).spawn().unwrap();
+        let lock = Process::spawn(command.stdin(Stdio::null()));
         eventually("the program runs", async || file.exists()).await;
         let text = std::fs::read_to_string(file).unwrap();
         let mut words = text.split_whitespace().map(str::to_string);
@@ -34,13 +35,6 @@ impl Holder {
 
     fn has_ended(&self) -> bool {
         !exists(&self.program) && !exists(&self.grandchild)
-    }
-}
-
-impl Drop for Holder {
-    fn drop(&mut self) {
-        let _ = self.lock.kill();
-        let _ = self.lock.wait();
     }
 }
 

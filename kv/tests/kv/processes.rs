@@ -5,7 +5,7 @@ use crate::cli::run;
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
 use crate::common::{HttpResponse, TIMEOUT, eventually, send, try_send};
-use little_raft_simulator::linearizability::{Call, Model, Verdict, check};
+use little_raft_simulator::linearizability::{Call, Linearizability, Model, check};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
@@ -231,7 +231,7 @@ impl Load {
         }
         for (key, calls) in &history {
             let verdict = check(&Register, calls, 50_000_000);
-            assert_eq!(verdict, Verdict::Linearizable, "key{key}: {calls:#?}");
+            assert_eq!(verdict, Linearizability::Linearizable, "key{key}: {calls:#?}");
         }
         eprintln!("{answered} calls were answered, and are linearizable");
         assert!(answered > 50, "{answered} calls are too few");

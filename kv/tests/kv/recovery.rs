@@ -207,7 +207,8 @@ async fn identical_replicas_bootstrap_grow_and_heal() {
     let start = |cluster: &mut Processes, ordinal: usize| {
         let mut command = program("");
         command.arg("serve").env("KV_CONFIG", &config).env("HOSTNAME", format!("kv-{ordinal}"));
-        cluster.children[ordinal] = Some(command.stdout(Stdio::null()).spawn().unwrap());
+        cluster.children[ordinal] =
+            Some(test_support::Process::spawn(command.stdout(Stdio::null())));
     };
     let votes = async |cluster: &Processes, ordinal: usize| {
         let response = try_send(&cluster.http[ordinal], "GET", "/cluster/status", &[], "", TIMEOUT);

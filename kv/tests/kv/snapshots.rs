@@ -8,13 +8,13 @@ use kv::proto::etcdserverpb::Empty;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use serde_json::{Value, json};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
-use test_support::free_address;
+use test_support::{Process, free_address};
 
 /// A running etcd, which is killed when it is dropped.
 struct Etcd {
-    process: Child,
+    _process: Process,
     address: String,
 }
 
@@ -27,17 +27,10 @@ impl Etcd {
         command.arg(format!("--listen-peer-urls=http://{}", free_address()));
         command.arg(format!("--listen-client-urls=http://{address}"));
         command.arg(format!("--advertise-client-urls=http://{address}"));
-        let etcd = Etcd { process: command.spawn().unwrap(), address };
+        let etcd = Etcd { _process: Process::spawn(&mut command), address };
         let answers = async || try_send(&etcd.address, "GET", "/version", &[], "", TIMEOUT).await;
         eventually("etcd answers", async || answers().await.is_ok()).await;
         etcd
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

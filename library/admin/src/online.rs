@@ -4,6 +4,7 @@ use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
 use indicatif::DecimalBytes;
+use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::{Health, LastCheck, MemberHealth, Phase, SnapshotTask};
 use little_raft_cluster::{Error, Index, StoreResult};
 use serde::Serialize;
@@ -132,6 +133,8 @@ impl Client<'_> {
         }
         let healths = self.running_healths()?;
         let is_fine = |health: &Health| match only_liveness {
+            // A restart would not bring a removed replica back.
+            true if health.fenced == Some(FenceReason::Removed) => true,
             true => !matches!(health.phase, Phase::Stuck | Phase::Stopped),
             false => health.phase == Phase::Serving,
         };
@@ -268,8 +271,7 @@ impl Client<'_> {
                 return Ok(());
             }
             let is_busy = |it: &MemberHealth| it.progress.is_some_and(|it| it.idle < MAX_IDLE);
-            let is_catching_up =
-                matches!(health.phase, Phase::Loading | Phase::Verifying | Phase::Serving);
+            let is_catching_up = matches!(health.phase, Phase::Loading | Phase::Serving);
             if is_catching_up || health.members.iter().any(is_busy) {
                 active_at = Instant::now();
             }
@@ -303,7 +305,7 @@ impl Client<'_> {
             thread::sleep(POLL_INTERVAL);
             healths = self.running_healths()?;
         }
-        if healths.values().any(|health| health.phase == Phase::Verifying) {
+        if healths.values().any(|health| health.phase == Phase::Loading) {
             return Err(NOT_COMPARED.into());
         }
         healths.retain(|_, health| health.phase == Phase::Diverged);
@@ -390,8 +392,9 @@ impl Client<'_> {
     /// repeated.
     fn groups_to_bootstrap(&self) -> StoreResult<Vec<String>> {
         let mut healths = self.running_healths()?;
-        if healths.values().any(|health| health.phase == Phase::Waiting) {
-            healths.retain(|_, health| health.phase == Phase::Waiting);
+        let is_new = |health: &Health| health.phase == Phase::Waiting && health.commit == 0;
+        if healths.values().any(is_new) {
+            healths.retain(|_, health| is_new(health));
         }
         Ok(healths.into_keys().collect())
     }

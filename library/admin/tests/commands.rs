@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 
 const README: &str = include_str!("../README.md");
@@ -109,12 +109,8 @@ impl Machines {
 }
 
 #[track_caller]
-fn wait_until(mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < Duration::from_secs(60));
-        thread::sleep(Duration::from_millis(5));
-    }
+fn wait_until(condition: impl FnMut() -> bool) {
+    test_support::wait_until("a condition", condition);
 }
 
 #[test]
@@ -244,7 +240,7 @@ fn members_change_in_all_groups_or_in_one() {
     wait_until(|| members("other") == [true, true]);
     assert!(members("main").contains(&false));
     machines.run(0, &format!("remove {newcomer}"));
-    wait_until(|| machines.json(1, "status")["other"]["phase"] == "removed");
+    wait_until(|| machines.json(1, "status")["other"]["fenced"] == "Removed");
 
     assert!(machines.fail(0, "backup file").contains("--group"));
     assert!(machines.fail(0, "status --group typo").contains("other"));

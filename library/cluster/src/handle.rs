@@ -3,7 +3,7 @@
 use crate::api::address::Address;
 use crate::api::bookmark::Bookmark;
 use crate::api::command::Encode;
-use crate::api::error::{Error, to_io};
+use crate::api::error::{AddressError, Error, to_io};
 use crate::api::health::{Health, Note};
 use crate::api::pending::Pending;
 use crate::api::store::Store;
@@ -232,9 +232,9 @@ impl<S: Store> Handle<S> {
     /// So this is also how you repair a lost disk, and how you move a member with its data.
     ///
     /// # Errors
-    /// [`Error::NoAnswer`], [`Error::OtherGroup`], or [`Error::Removed`] if somebody removes it in
-    /// the meantime; [`Error::NotPromoted`] if it cannot use the data. After any other error, it
-    /// may have become a learner already. The call is always safe to repeat.
+    /// [`Error::WrongAddress`] if nothing answers there, if it belongs to another group, or if somebody
+    /// removes it in the meantime. [`Error::NotPromoted`] if it cannot use the data. After any other
+    /// error, it may have become a learner already. The call is always safe to repeat.
     pub fn add_voter(&self, address: &str) -> Pending<()> {
         self.shared.add(address, true)
     }
@@ -253,8 +253,8 @@ impl<S: Store> Handle<S> {
     /// is off right now.
     ///
     /// # Errors
-    /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left,
-    /// [`Error::NotReady`] if it is healthy and too few of the others become ready in time, or
+    /// [`Error::WrongAddress`] if it is no member. [`Error::NotReady`] if too few voters would be
+    /// left, or if it is healthy and too few of the others become ready in time, or
     /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe
     /// to repeat.
     pub fn remove_member(&self, address: &str) -> Pending<()> {
@@ -275,8 +275,8 @@ impl<S: Store> Handle<S> {
     /// [priority](crate::Config::leader_priority), and however many groups its host leads.
     ///
     /// # Errors
-    /// [`Error::NotVoter`], [`Error::NotReady`] unless it becomes ready in time, or
-    /// [`Error::TransferFailed`].
+    /// [`Error::WrongAddress`] if it is no voter, [`Error::NotReady`] unless it becomes ready in
+    /// time, or [`Error::TransferFailed`].
     pub fn transfer_leadership(&self, address: &str) -> Pending<()> {
         self.shared.change(parse(address).map(Change::Transfer))
     }
@@ -384,14 +384,6 @@ impl<S: Store> Handle<S> {
         *self.shared.health_hook.lock() = Some(Arc::new(amend));
     }
 
-    /// Logs a problem of your own, and shows it among the [warnings](Health::warnings) for ten
-    /// seconds. You can repeat the call for as long as the problem lasts, because the same text is
-    /// only logged once in that time. It follows the name of the replica, as in "has a clock that
-    /// is off".
-    pub fn warn(&self, text: &str) {
-        self.shared.mailbox.logger.warn(text);
-    }
-
     /// From now on, calls `observe` with the duration of each write to the log, including its
     /// fsync. It runs on the replica's thread, so it must be quick, like recording a histogram.
     pub fn observe_log_writes(&self, observe: impl FnMut(Duration) + Send + 'static) {
@@ -403,11 +395,11 @@ impl<S: Store> Handle<S> {
     /// clock, or the address of your own API.
     ///
     /// # Errors
-    /// [`Error::TooLarge`] if it has more than 4 KiB.
+    /// [`Error::Invalid`] if it has more than 4 KiB.
     pub fn publish_note(&self, note: impl Into<Vec<u8>>) -> Result<(), Error> {
         let note = note.into();
         if note.len() > MAX_NOTE_BYTES {
-            return Err(Error::TooLarge);
+            return Err(Error::Invalid("a note must not have more than 4 KiB".into()));
         }
         self.shared.notes.lock().publish(note.into(), system::now());
         self.shared.mailbox.wake();
@@ -492,10 +484,14 @@ impl Shared {
     fn submit(&self, encoded: Result<Bytes, little_raft_codec::CodecError>) -> Pending<()> {
         let command = match encoded {
             Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
-                return Pending::failed(Error::TooLarge);
+                let text = "a command must be smaller than 1 GiB: split it";
+                return Pending::failed(Error::Invalid(text.into()));
             }
             Ok(bytes) => bytes,
-            Err(reason) => return Pending::failed(Error::Unserializable(reason)),
+            Err(reason) => {
+                let text = format!("the command cannot be stored ({reason}): change its type");
+                return Pending::failed(Error::Invalid(text));
+            }
         };
         let for_simulator = simulator().map(|_| command.clone());
         let mut calls = self.calls.lock();
@@ -604,7 +600,7 @@ impl Shared {
 }
 
 fn parse(address: &str) -> Result<Address, Error> {
-    Address::parse(address).map_err(|_| Error::UnknownAddress)
+    Address::parse(address).map_err(|_| Error::WrongAddress(AddressError::Unknown))
 }
 
 impl<S: Store> Drop for Handle<S> {

@@ -54,13 +54,14 @@ pub mod config {
 
 /// The reasons that an [`Error`] can carry.
 pub mod error {
-    pub use crate::api::error::{BootstrapRefusal, FenceReason, NotMemberReason};
+    pub use crate::api::error::{AddressError, BootstrapRefusal, FenceReason, NotMemberReason};
 }
 
 /// What a [`Handle`] reports about its replica and its group.
 pub mod health {
-    pub use crate::api::health::{Health, LastCheck, MemberHealth, Note, Phase, Promotion, Update};
+    pub use crate::api::health::{Health, LastCheck, MemberHealth, Note, Promotion, Update};
     pub use crate::api::health::{SnapshotProgress, SnapshotTask};
+    pub use crate::api::phase::Phase;
     pub use crate::replica::subscription::PendingUpdate;
     pub use little_raft::{LogId, Role, Status};
 }

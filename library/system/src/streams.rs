@@ -108,7 +108,7 @@ impl Network for Tcp {
     }
 
     fn listen(&self, address: &str) -> io::Result<Box<dyn Port>> {
-        Ok(Box::new(TcpListener::bind(address)?))
+        Ok(Box::new(TcpPort { listener: TcpListener::bind(address)? }))
     }
 
     fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Arc<dyn Stream>> {
@@ -116,13 +116,26 @@ impl Network for Tcp {
     }
 }
 
-impl Port for TcpListener {
+struct TcpPort {
+    listener: TcpListener,
+}
+
+/// If another thread is just starting a program, that child has a copy of our socket for a moment.
+/// Closing ours would then leave the port open, and a host that restarts could not listen at it.
+#[cfg(target_os = "linux")]
+impl Drop for TcpPort {
+    fn drop(&mut self) {
+        let _ = socket2::SockRef::from(&self.listener).shutdown(Shutdown::Both);
+    }
+}
+
+impl Port for TcpPort {
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        TcpListener::local_addr(self)
+        self.listener.local_addr()
     }
 
     fn accept(&self) -> io::Result<(Arc<dyn Stream>, SocketAddr)> {
-        let (stream, sender) = TcpListener::accept(self)?;
+        let (stream, sender) = self.listener.accept()?;
         Ok((Arc::new(stream), sender))
     }
 }
@@ -158,5 +171,19 @@ impl Stream for TcpStream {
 
     fn shut_down(&self) {
         let _ = self.shutdown(Shutdown::Both);
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_free_again_although_a_child_process_still_has_its_socket() {
+        let port = TcpPort { listener: TcpListener::bind("127.0.0.1:0").unwrap() };
+        let address = port.local_addr().unwrap();
+        let _inherited = port.listener.try_clone().unwrap();
+        drop(port);
+        Tcp.listen(&address.to_string()).unwrap();
     }
 }

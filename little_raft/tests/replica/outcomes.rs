@@ -30,8 +30,9 @@ fn a_transition_that_another_leader_replaces_is_abandoned() {
     let user: Arc<Mutex<User>> = Arc::default();
     let peers = vec![2, 3];
     let election = (DEADLINE, DEADLINE);
-    let replica =
+    let mut replica =
         Replica::new(1, peers, user.clone(), user.clone(), Write(NOOP), HEARTBEAT, election);
+    replica.raft.election_at = Duration::ZERO;
     let replica = Running::start(&user, replica);
     // A pre-vote, and then the vote in the next term.
     for term in [0, 1] {

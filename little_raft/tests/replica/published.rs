@@ -11,7 +11,8 @@ use little_raft::{
 use rand::{RngExt, seq::SliceRandom};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use test_support::wait_until;
 
 /// Adds an amount, which may be negative, to the balance.
 #[derive(Clone, Debug)]
@@ -156,14 +157,6 @@ fn start_nodes(is_bad: bool, snapshot_delta: usize) -> Vec<Node> {
         nodes.push(Node { bank, network, notify_transition });
     }
     nodes
-}
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < Duration::from_secs(60), "waited too long for {what}");
-        thread::sleep(Duration::from_millis(2));
-    }
 }
 
 /// Makes a payment on the leader, retrying if it is abandoned.

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
+pub(crate) use test_support::{DEADLINE, wait_until};
 
 pub(crate) type Data = Vec<usize>;
 pub(crate) type TestBody = Body<Write, Data>;
@@ -26,9 +27,6 @@ pub(crate) type Memory = MemoryStorage<Write, Data>;
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(25);
 pub(crate) const ELECTION: (Duration, Duration) =
     (Duration::from_millis(150), Duration::from_millis(300));
-/// Long enough for any condition, however busy the machine is.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
-
 /// The state machine and the network of one replica. It records all calls.
 ///
 /// Both are one struct behind one mutex, which the library allows. If a replica ever locked the
@@ -361,14 +359,6 @@ pub(crate) fn lock(user: &Mutex<User>) -> MutexGuard<'_, User> {
             Err(TryLockError::WouldBlock) => thread::yield_now(),
         }
         assert!(began.elapsed() < DEADLINE, "the replica does not unlock the mutex");
-    }
-}
-
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < DEADLINE, "waited {DEADLINE:?} for {what}");
-        thread::sleep(Duration::from_millis(1));
     }
 }
 

@@ -55,14 +55,12 @@ impl Cluster {
     /// Runs one line of a script.
     pub(crate) fn command(&mut self, line: &str) {
         let Some(command) = line.strip_prefix("show ") else {
-            self.execute(line);
-            return self.record(line);
+            return self.execute(line);
         };
         let before = self.output.len();
         self.shows_messages = true;
         self.execute(command);
         self.shows_messages = false;
-        self.record(command);
         if self.output.len() == before {
             self.print("(no messages)".to_string());
         }
@@ -160,9 +158,8 @@ impl Cluster {
 
     fn start_cluster(&mut self, words: &Words) {
         let output = self.take_output();
-        let recorder = self.recorder.take();
         let limit = words.value("limit").map(parse);
-        *self = Cluster { output, limit, recorder, steps: self.steps, ..Cluster::default() };
+        *self = Cluster { output, limit, ..Cluster::default() };
         Logger::install();
         let voters = BTreeSet::from_iter(words.replicas());
         self.begin_history(voters.clone());

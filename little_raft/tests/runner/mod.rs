@@ -3,14 +3,12 @@
 
 mod commands;
 mod disk;
-mod record;
 mod text;
 
 use disk::Disk;
 use little_raft::raft::{Raft, ReadIndex};
 use little_raft::{Index, LogId, ReadState, ReplicaID, Role};
 use little_raft_simulator::invariants::{Invariants, Violation};
-use little_raft_simulator::trace::Recorder;
 use little_raft_simulator::{initial_membership, ready};
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
 use text::*;
@@ -79,9 +77,6 @@ pub(crate) struct Cluster {
     invariants: Option<Invariants>,
     shows_messages: bool,
     output: Vec<String>,
-    recorder: Option<Recorder>,
-    /// The number of steps that were recorded.
-    steps: u32,
 }
 
 impl Cluster {
@@ -263,7 +258,6 @@ impl Cluster {
         if self.nodes.get(&id).is_some_and(|node| node.raft.is_some()) {
             self.step(id, message);
             self.iterate(id);
-            self.record("");
         }
     }
 

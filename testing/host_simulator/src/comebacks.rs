@@ -15,7 +15,6 @@ use crate::stories::{expect_fenced, switch_off, switch_on};
 use crate::{logs, os, replicas};
 use little_raft_cluster::Error;
 use little_raft_cluster::error::FenceReason;
-use little_raft_cluster::health::Phase;
 use std::collections::BTreeSet;
 
 /// A backup is restored under the name of machine 1. The other two are down or paused meanwhile,
@@ -77,7 +76,7 @@ fn start_restored_group() {
 
 fn check_obsolete(machine: MachineID) {
     let refuses = program::ask(machine, 0, |client| {
-        client.health().phase == Phase::Obsolete && !client.write_one() && !client.read_one()
+        client.health().is_obsolete && !client.write_one() && !client.read_one()
     });
     check!(refuses == Some(true), MISTAKES, "m{machine} serves beside its successor");
 }

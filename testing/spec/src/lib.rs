@@ -1,9 +1,9 @@
-//! Specifications in TLA+, each beside a twin that [stateright] searches in our tests.
+//! The twin of `Raft.tla` in Rust, which [stateright] searches in our tests, and against which we
+//! validate the traces of the code.
 //!
-//! Read the `.tla` files first. A twin has the same variables and the same steps under the same
+//! Read the `.tla` files first. The twin has the same variables and the same steps under the same
 //! names, and takes its bounds from the same `.cfg` files, so both reach the same number of states.
 //! `README.md` has the numbers.
 
 pub mod constants;
-pub mod identity;
 pub mod raft;

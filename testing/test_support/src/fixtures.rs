@@ -1,5 +1,5 @@
 //! Files that each release has written, which all later releases must be able to read. They are in
-//! `fixtures/RELEASE/NAME/`, and `docs/formats.md` explains how to add more.
+//! `testing/fixtures/RELEASE/NAME/`, and `docs/formats.md` explains how to add more.
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -21,11 +21,11 @@ pub fn fixtures(name: &str, write: impl FnOnce(&Path)) -> Vec<TempDir> {
     // Two tests may use the same fixture, and only one of them must write it.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fixtures");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures");
     let current = root.join(RELEASE).join(name);
     if !current.exists() {
         let may_write = env::var_os("WRITE_FIXTURES").is_some();
-        assert!(may_write, "fixtures/{RELEASE}/{name} is missing: see docs/formats.md");
+        assert!(may_write, "testing/fixtures/{RELEASE}/{name} is missing: see docs/formats.md");
         let written = TempDir::new().unwrap();
         write(written.path());
         copy_dir(written.path(), &current);

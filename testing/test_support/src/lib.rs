@@ -1,10 +1,14 @@
 //! Helpers that the tests of several packages share.
 
 mod fixtures;
+mod process;
 mod tutorial;
+mod waiting;
 
 pub use fixtures::fixtures;
+pub use process::{Process, example};
 pub use tutorial::{code_blocks, follow};
+pub use waiting::{DEADLINE, SetOnDrop, insist, wait_for, wait_until, wait_until_eq};
 
 use std::io::{self, Write};
 use std::net::TcpStream;

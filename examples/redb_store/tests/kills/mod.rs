@@ -2,20 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{array, thread};
 use tempfile::TempDir;
-use test_support::free_address;
+use test_support::{Process, SetOnDrop, free_address, wait_for};
 
-const DEADLINE: Duration = Duration::from_secs(120);
 /// Each write has this much padding, so that the log is compacted every few dozen writes.
 const PADDING: usize = 20_000;
 
-struct Process {
-    child: Child,
+struct Replica {
+    child: Process,
     answers: BufReader<ChildStdout>,
 }
 
@@ -25,34 +24,27 @@ pub(crate) struct Cluster {
     dir: TempDir,
     /// The last one is not an initial member.
     pub(crate) addresses: [String; 4],
-    processes: [Mutex<Option<Process>>; 4],
+    processes: [Mutex<Option<Replica>>; 4],
     /// Their IDs, with which we can kill them in the middle of a request.
     pids: [AtomicUsize; 4],
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 impl Cluster {
     fn start(&self, number: usize) {
         let mut slot = self.processes[number].lock().unwrap();
         *slot = None;
-        let mut child = Command::new(self.program)
+        let mut command = Command::new(self.program);
+        command
             .args(self.arguments)
             .arg(self.dir.path().join(number.to_string()))
             .arg(&self.addresses[number])
             .args(&self.addresses[..3])
             .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
+            .stdout(Stdio::piped());
+        let mut child = Process::spawn(&mut command);
         self.pids[number].store(child.id() as usize, SeqCst);
         let answers = BufReader::new(child.stdout.take().unwrap());
-        *slot = Some(Process { child, answers });
+        *slot = Some(Replica { child, answers });
     }
 
     fn kill(&self, number: usize) {
@@ -68,26 +60,6 @@ impl Cluster {
         let mut answer = String::new();
         process.answers.read_line(&mut answer).ok()?;
         Some(answer.strip_prefix("ok ")?.strip_suffix('\n')?.into())
-    }
-}
-
-pub(crate) fn wait_for<V>(what: &str, mut attempt: impl FnMut() -> Option<V>) -> V {
-    let began = Instant::now();
-    loop {
-        if let Some(value) = attempt() {
-            return value;
-        }
-        assert!(began.elapsed() < DEADLINE, "waited {DEADLINE:?} for {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
-
-/// Tells the writers to end, even if the test fails.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
     }
 }
 

@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::Instant;
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
-use test_support::free_address;
+use test_support::{Process, free_address, insist};
 use tokio::sync::watch;
 
 /// A cluster in which each node is a separate process.
 pub(crate) struct Processes {
-    pub(crate) dir: TempDir,
     pub(crate) http: Vec<String>,
     pub(crate) raft: Vec<String>,
-    pub(crate) children: Vec<Option<Child>>,
+    pub(crate) children: Vec<Option<Process>>,
+    /// It is removed after the processes have been killed.
+    pub(crate) dir: TempDir,
     /// The links between nodes, keyed by their indices. Empty if the cluster has no proxies.
     pub(crate) lines: BTreeMap<(usize, usize), watch::Sender<Line>>,
     /// Where each node listens, if a proxy has its address in `raft`.
@@ -145,34 +145,24 @@ impl Processes {
         let log = self.dir.path().join(format!("node{}.log", index + 1));
         let log = File::options().create(true).append(true).open(log).unwrap();
         command.env("RUST_LOG", "info").stdin(Stdio::null());
-        let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        let child = Process::spawn(command.stdout(log.try_clone().unwrap()).stderr(log));
         self.children[index] = Some(child);
     }
 
     pub(crate) fn signal(&self, index: usize, signal: &str) {
-        let Some(child) = &self.children[index] else { return };
-        let status = Command::new("kill").args([signal, &child.id().to_string()]).status();
-        assert!(status.unwrap().success(), "{signal}");
+        if let Some(child) = &self.children[index] {
+            child.signal(signal);
+        }
     }
 
     pub(crate) fn kill(&mut self, index: usize) {
-        if let Some(mut child) = self.children[index].take() {
-            child.kill().unwrap();
-            child.wait().unwrap();
-        }
+        self.children[index] = None;
     }
 
     /// Waits for a process to exit by itself, and returns its exit code.
     pub(crate) fn wait(&mut self, index: usize) -> Option<i32> {
         let mut child = self.children[index].take().expect("it runs");
-        let started = Instant::now();
-        loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                return status.code();
-            }
-            assert!(started.elapsed() < TIMEOUT, "it does not end\n{}", self.logs());
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
+        insist(|| child.try_wait().unwrap().ok_or_else(|| self.logs())).code()
     }
 
     /// Fails if any node has exited by itself.
@@ -213,13 +203,5 @@ impl Processes {
             response.is_ok_and(|response| response.status == 200)
         })
         .await;
-    }
-}
-
-impl Drop for Processes {
-    fn drop(&mut self) {
-        for index in 0..self.children.len() {
-            self.kill(index);
-        }
     }
 }

@@ -25,7 +25,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// ```
 pub trait Encode: Sized {
     /// Returns bytes that [`decode`](Self::decode) accepts. You can make an error from a `String`,
-    /// and the caller gets it as [`Error::Unserializable`](crate::Error::Unserializable).
+    /// and the caller gets it as [`Error::Invalid`](crate::Error::Invalid).
     fn encode(self) -> Result<Bytes, CodecError>;
 
     /// Reads a command from the log. `unchecked` is

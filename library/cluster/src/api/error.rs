@@ -1,6 +1,6 @@
 //! The ways in which a call to a replica can fail.
 
-use super::health::Phase;
+use super::phase::Phase;
 use serde::{Deserialize, Serialize};
 use std::{fmt, io};
 
@@ -57,34 +57,39 @@ pub enum Error {
     /// The replica has stopped. [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped)
     /// says why.
     Stopped,
-    /// The command cannot be serialized and read back, for this reason.
-    Unserializable(little_raft_codec::CodecError),
-    /// The command has 1 GiB or more, or the note has more than 4 KiB.
-    TooLarge,
+    /// The command or the note is too large, or cannot be serialized and read back. The text says
+    /// which. Sending it again won't help.
+    Invalid(String),
     /// The snapshot could not be taken or written. The reason was logged.
     SnapshotFailed,
-    /// After the membership change, too few voters would be up to date to form a quorum.
-    NoQuorum,
-    /// The change relies on a member that is not [ready](crate::health::MemberHealth::is_ready), but
-    /// in this phase.
-    NotReady(Phase),
+    /// The change relies on members that are not [ready](crate::health::MemberHealth::is_ready). This
+    /// is the phase of one of them, or `None` if too few voters would be left to form a quorum.
+    NotReady(Option<Phase>),
     /// The new member cannot use the group's data, as this phase shows. It stays a learner, and still
     /// gets its vote if it becomes ready.
     NotPromoted(Phase),
-    /// The replica that was supposed to become a voter was removed, or told to stay a learner.
-    Removed,
-    /// The text cannot be an address, or no member has ever had it.
-    UnknownAddress,
-    /// No replica of the group's name has answered at the address that was supposed to be added.
-    NoAnswer,
-    /// The replica that was supposed to be added belongs to another group of the same name.
-    OtherGroup,
-    /// The replica that was supposed to become the leader is not a voter.
-    NotVoter,
+    /// The replica at the address that the call names is not the one that it needs, for this reason.
+    WrongAddress(AddressError),
     /// The other replica did not take over the leadership within an election timeout. It still may.
     TransferFailed,
     /// This replica has refused to [bootstrap](crate::Handle::bootstrap), for this reason.
     CannotBootstrap(BootstrapRefusal),
+}
+
+/// Why a change cannot use the address that it was given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum AddressError {
+    /// The text cannot be an address, or no member has ever had it.
+    Unknown,
+    /// No replica of the group's name has answered there.
+    NoAnswer,
+    /// The replica there belongs to another group of the same name.
+    OtherGroup,
+    /// The replica there was supposed to become the leader, but is not a voter.
+    NotVoter,
+    /// The replica there was supposed to become a voter, but was removed, or told to stay a learner.
+    Removed,
 }
 
 /// Why a replica cannot bootstrap its group, whatever the other initial members say.
@@ -232,18 +237,15 @@ impl fmt::Display for Error {
                 );
             }
             Error::Stopped => "the replica has stopped: ask another one",
-            Error::Unserializable(reason) => {
-                return write!(f, "the command cannot be stored ({reason}): change its type");
-            }
-            Error::TooLarge => "a command must be smaller than 1 GiB, and a note at most 4 KiB",
+            Error::Invalid(reason) => reason,
             Error::SnapshotFailed => {
                 "the snapshot has failed: see the replica's log for the reason"
             }
-            Error::NoQuorum => {
+            Error::NotReady(None) => {
                 "too few of the remaining voters are up to date to form a quorum: start them, or \
                  add others first"
             }
-            Error::NotReady(phase) => {
+            Error::NotReady(Some(phase)) => {
                 return write!(
                     f,
                     "this relies on a member that is {phase}: see `status`, and try again once \
@@ -257,20 +259,7 @@ impl fmt::Display for Error {
                      remove it"
                 );
             }
-            Error::Removed => {
-                "the new replica was removed, or told to stay a learner, before it could become a \
-                 voter: erase it if it was removed, and try again"
-            }
-            Error::UnknownAddress => "no member has this address: check its spelling",
-            Error::NoAnswer => {
-                "no replica answers at this address: start it first, and if its log says that it \
-                 is fenced, erase it"
-            }
-            Error::OtherGroup => {
-                "the replica at this address belongs to another group of the same name: check the \
-                 address, or erase that replica and start it without letting it bootstrap"
-            }
-            Error::NotVoter => "the leadership can only be transferred to a voter",
+            Error::WrongAddress(reason) => return reason.fmt(f),
             Error::TransferFailed => {
                 "the other replica did not take over the leadership: check that it is running"
             }
@@ -362,6 +351,27 @@ impl fmt::Display for NotMemberReason {
                  them, and restore the result"
             ),
         }
+    }
+}
+
+impl fmt::Display for AddressError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            AddressError::Removed => {
+                "the new replica was removed, or told to stay a learner, before it could become a \
+                 voter: erase it if it was removed, and try again"
+            }
+            AddressError::Unknown => "no member has this address: check its spelling",
+            AddressError::NoAnswer => {
+                "no replica answers at this address: start it first, and if its log says that it \
+                 is fenced, erase it"
+            }
+            AddressError::OtherGroup => {
+                "the replica at this address belongs to another group of the same name: check the \
+                 address, or erase that replica and start it without letting it bootstrap"
+            }
+            AddressError::NotVoter => "the leadership can only be transferred to a voter",
+        })
     }
 }
 

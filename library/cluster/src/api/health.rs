@@ -1,5 +1,7 @@
 //! What a replica tells its operator.
 
+use super::error::FenceReason;
+use super::phase::Phase;
 use little_raft::{Index, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,6 +18,10 @@ pub struct Health {
     pub phase: Phase,
     /// Why it is not serving, and what to do about that. This is empty while it serves.
     pub reason: String,
+    /// Set if it has stopped for good.
+    pub fenced: Option<FenceReason>,
+    /// Whether a restored group has [replaced](crate::Error::Obsolete) its own.
+    pub is_obsolete: bool,
     /// Problems that it lives with, such as a disk that is filling up or a peer that it has to
     /// ignore. The texts are for people, and may change in any release.
     pub warnings: Vec<String>,
@@ -100,48 +106,6 @@ pub struct Promotion {
     pub idle: Duration,
 }
 
-/// What a replica is doing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum Phase {
-    /// It is [not a member](crate::error::NotMemberReason), and waits for the other initial members
-    /// or for an operator.
-    Waiting,
-    /// It has asked to be added or has been added, and has none of the group's data yet.
-    Joining,
-    /// It is receiving or restoring a snapshot, or its store is behind.
-    Loading,
-    /// It has just started, and holds its calls back until it has compared its state with the digest
-    /// that a quorum agreed on.
-    Verifying,
-    /// It is up to date, and hears from a leader.
-    Serving,
-    /// It hears from no leader, so only stale reads work.
-    Leaderless,
-    /// Its disk, its store or other code of yours has not returned for a while.
-    Stuck,
-    /// Its program [cannot read](crate::Error::Outdated) what the group has written.
-    Outdated,
-    /// Its state [differs](crate::Error::Diverged) from that of a quorum.
-    Diverged,
-    /// A restored group has [replaced](crate::Error::Obsolete) its own.
-    Obsolete,
-    /// It was removed from the group.
-    Removed,
-    /// It was stopped, has failed, or is [fenced](crate::error::FenceReason) for another reason.
-    Stopped,
-    /// The leader does not hear from this member. It may be down, cut off, or stuck on its disk.
-    Unreachable,
-    /// We don't know how this member is doing, because only a leader does.
-    #[default]
-    Unknown,
-    /// Its store is migrating its data. Only a [program](crate::Handle::amend_health) reports this.
-    Migrating,
-    /// It works, but its program serves nothing until an operator steps in. Only that reports this.
-    Unavailable,
-}
-
 impl MemberHealth {
     /// Whether the group can count on this member, because it is [serving](Phase::Serving).
     /// It is in touch with the leader, and its store has applied all that it has missed, and keeps
@@ -170,20 +134,6 @@ impl MemberHealth {
             files_checked: 0,
             promotion: None,
         }
-    }
-}
-
-impl Phase {
-    /// Whether the replica cannot use the group's data until an operator steps in, for example with
-    /// another build.
-    pub fn needs_operator(self) -> bool {
-        matches!(self, Phase::Outdated | Phase::Diverged)
-    }
-}
-
-impl fmt::Display for Phase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&format!("{self:?}").to_lowercase())
     }
 }
 

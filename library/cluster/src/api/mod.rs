@@ -17,6 +17,7 @@ pub(crate) mod dyn_store;
 pub(crate) mod error;
 pub(crate) mod health;
 pub(crate) mod pending;
+pub(crate) mod phase;
 pub(crate) mod progress;
 pub(crate) mod scan;
 pub(crate) mod snapshot_writer;

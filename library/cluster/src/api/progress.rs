@@ -76,7 +76,7 @@ impl Meters {
 }
 
 impl Meter {
-    /// Makes what is [`Metered`] fail with [`Error::TooLarge`] beyond this many bytes.
+    /// Makes what is [`Metered`] fail with [`Error::Invalid`] beyond this many bytes.
     pub(crate) fn up_to(self, max_bytes: u64) -> Meter {
         Meter { max_bytes, ..self }
     }
@@ -108,7 +108,7 @@ impl<T> Metered<T> {
         let result = if self.meter.is_cancelled.load(Relaxed) {
             Err(io::Error::other(Error::Stopped))
         } else if self.meter.reading.bytes.load(Relaxed) > self.meter.max_bytes {
-            Err(io::Error::other(Error::TooLarge))
+            Err(io::Error::other(Error::Invalid("it is larger than its limit".into())))
         } else {
             call(&mut self.inner)
         };

@@ -9,7 +9,7 @@
 
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::error::Error;
+use crate::api::error::{AddressError, Error};
 use crate::api::pending::{Pending, Promise, Wakers, promise};
 use crate::protocol::discovery::{DiscoveryRequest, Newcomer};
 use crate::protocol::message::{Change, ChangeError, ChangeID, Leadership, Output, PeerMessage};
@@ -188,15 +188,12 @@ impl Changes {
                 true
             }
             // The nomination stands, so this refusal is not the last word.
-            (Err(ChangeError::NoQuorum), Goal::Change(Change::Promote(_))) => true,
-            (Err(ChangeError::NotReady(phase)), _) if !phase.needs_operator() => {
+            (Err(ChangeError::NotReady(None)), Goal::Change(Change::Promote(_))) => true,
+            (Err(ChangeError::NotReady(Some(phase))), _) if !phase.needs_operator() => {
                 call.refused_at = None;
                 call.deadline.saturating_duration_since(now) > self.reserve
             }
-            (
-                Err(ChangeError::NoQuorum | ChangeError::NotReady(_) | ChangeError::NotPromoted(_)),
-                _,
-            ) => {
+            (Err(ChangeError::NotReady(_) | ChangeError::NotPromoted(_)), _) => {
                 let refused_at = *call.refused_at.get_or_insert(now);
                 now - refused_at < self.patience
             }
@@ -208,18 +205,13 @@ impl Changes {
             return;
         }
         let result = result.map_err(|error| match error {
-            ChangeError::NoQuorum
-            | ChangeError::NotReady(_)
-            | ChangeError::Removed
-            | ChangeError::UnknownAddress
+            ChangeError::NotReady(_)
+            | ChangeError::WrongAddress(AddressError::Removed | AddressError::Unknown)
                 if call.has_asked_earlier_leader =>
             {
                 Error::OutcomeUnknown
             }
-            ChangeError::NoQuorum => Error::NoQuorum,
-            ChangeError::Removed => Error::Removed,
-            ChangeError::UnknownAddress => Error::UnknownAddress,
-            ChangeError::NotVoter => Error::NotVoter,
+            ChangeError::WrongAddress(reason) => Error::WrongAddress(reason),
             ChangeError::TransferFailed => Error::TransferFailed,
             ChangeError::NotReady(phase) => Error::NotReady(phase),
             ChangeError::NotPromoted(phase) => Error::NotPromoted(phase),
@@ -231,7 +223,14 @@ impl Changes {
     pub(crate) fn expire(&mut self, now: Instant, timeout: &Error, wakers: &mut Wakers) {
         for call in self.waiting.extract_if(.., |call| call.deadline <= now) {
             let is_unanswered = matches!(call.goal, Goal::Find { asked_at: Some(_), .. });
-            call.give_up(if is_unanswered { Error::NoAnswer } else { timeout.clone() }, wakers);
+            call.give_up(
+                if is_unanswered {
+                    Error::WrongAddress(AddressError::NoAnswer)
+                } else {
+                    timeout.clone()
+                },
+                wakers,
+            );
         }
     }
 

@@ -2,7 +2,8 @@
 //! status with what the caller wants, and take one step towards that. All this lasts for one term.
 
 use crate::api::address::Address;
-use crate::api::health::Phase;
+use crate::api::error::AddressError;
+use crate::api::phase::Phase;
 use crate::protocol::discovery::Newcomer;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Change, ChangeError, ChangeID, Output, PeerMessage};
@@ -164,7 +165,7 @@ impl Reconfigurer {
                 self.request = Some((Some(id), Request::ChangeMembers { voters, learners }));
             }
             // The nominee may have had its vote for a while, without this caller noticing.
-            Step::Finish(Err(ChangeError::Removed)) if matches!(&change, Change::Promote(new) if self.promoted.contains(&new.id)) =>
+            Step::Finish(Err(ChangeError::WrongAddress(AddressError::Removed))) if matches!(&change, Change::Promote(new) if self.promoted.contains(&new.id)) =>
             {
                 self.finish(id, Err(ChangeError::OutcomeUnknown), output);
             }
@@ -205,7 +206,7 @@ impl Reconfigurer {
         match (result, request) {
             (Ok(()), Request::ChangeMembers { .. }) => record.stage = ChangeStage::Appended,
             (Err(RejectionReason::NoQuorum), _) => {
-                self.finish(id, Err(ChangeError::NoQuorum), output);
+                self.finish(id, Err(ChangeError::NotReady(None)), output);
             }
             // The other rejections pass by themselves, and the caller will ask again.
             _ => {}
@@ -268,7 +269,7 @@ fn next_step(
         Change::Add(new) | Change::AddLearner(new) | Change::Promote(new)
             if new.is_blocked_by(current.members(), addresses) =>
         {
-            return Step::Finish(Err(ChangeError::Removed));
+            return Step::Finish(Err(ChangeError::WrongAddress(AddressError::Removed)));
         }
         Change::Add(new) | Change::AddLearner(new) if !new.is_initialized => {
             wanted.learners.retain(|id| !new.replaces(*id, addresses));
@@ -277,11 +278,11 @@ fn next_step(
         Change::Add(new) | Change::AddLearner(new) | Change::Promote(new)
             if !current.learners.contains(&new.id) =>
         {
-            return Step::Finish(Err(ChangeError::Removed));
+            return Step::Finish(Err(ChangeError::WrongAddress(AddressError::Removed)));
         }
         Change::Add(_) | Change::AddLearner(_) => {}
         Change::Promote(new) if !nominees.contains_key(&new.id) => {
-            return Step::Finish(Err(ChangeError::Removed));
+            return Step::Finish(Err(ChangeError::WrongAddress(AddressError::Removed)));
         }
         Change::Promote(new) => {
             wanted.learners.remove(&new.id);
@@ -289,7 +290,7 @@ fn next_step(
             wanted.voters.insert(new.id);
         }
         Change::Remove(address) if !addresses.values().any(|known| known == address) => {
-            return Step::Finish(Err(ChangeError::UnknownAddress));
+            return Step::Finish(Err(ChangeError::WrongAddress(AddressError::Unknown)));
         }
         Change::Remove(address) => {
             wanted.voters.retain(|id| addresses.get(id) != Some(address));
@@ -299,7 +300,7 @@ fn next_step(
             let voters = members_at(voters, current, addresses);
             let Some((voters, learners)) = voters.zip(members_at(learners, current, addresses))
             else {
-                return Step::Finish(Err(ChangeError::UnknownAddress));
+                return Step::Finish(Err(ChangeError::WrongAddress(AddressError::Unknown)));
             };
             wanted.learners = &learners - &voters;
             wanted.voters = voters;
@@ -314,7 +315,7 @@ fn next_step(
             return Step::Finish(Err(ChangeError::NotPromoted(member.phase)));
         }
         if !is_nominee && !member.is_ready() {
-            return Step::Finish(Err(ChangeError::NotReady(member.phase)));
+            return Step::Finish(Err(ChangeError::NotReady(Some(member.phase))));
         }
         if !member.is_ready() || member.applied.min(member.stored) < record.first_commit {
             return Step::Wait;
@@ -364,8 +365,8 @@ fn unready_in_quorum(
 ) -> Option<Phase> {
     // After an election or a restart, a healthy voter needs a moment to get back to `Serving`.
     let is_healthy = |id: &&ReplicaID| {
-        use Phase::{Leaderless, Loading, Serving, Verifying};
-        matches!(group_health.phase_of(**id), Serving | Loading | Leaderless | Verifying)
+        use Phase::{Leaderless, Loading, Serving};
+        matches!(group_health.phase_of(**id), Serving | Loading | Leaderless)
     };
     let lost = current.voters.difference(&wanted.voters).filter(is_healthy).count();
     let gained = wanted.voters.difference(&current.voters).count();
@@ -404,13 +405,15 @@ fn members_at(
 fn step_to_leader(
     voter: Option<ReplicaID>, stage: ChangeStage, status: &Status, group_health: &GroupHealth,
 ) -> Step {
-    let Some(wanted) = voter else { return Step::Finish(Err(ChangeError::NotVoter)) };
+    let Some(wanted) = voter else {
+        return Step::Finish(Err(ChangeError::WrongAddress(AddressError::NotVoter)));
+    };
     if status.leader == Some(wanted) {
         Step::Finish(Ok(()))
     } else if stage == ChangeStage::TriedTransfer {
         Step::Finish(Err(ChangeError::TransferFailed))
     } else if !group_health.is_ready(wanted) {
-        Step::Finish(Err(ChangeError::NotReady(group_health.phase_of(wanted))))
+        Step::Finish(Err(ChangeError::NotReady(Some(group_health.phase_of(wanted)))))
     } else {
         Step::Transfer(wanted)
     }
@@ -429,10 +432,10 @@ fn step_to_members(
         !awaits_snapshot && group_health.phase_of(id) != Phase::Unreachable
     };
     if !wanted.reached_by_quorum(is_available) {
-        return Step::Finish(Err(ChangeError::NoQuorum));
+        return Step::Finish(Err(ChangeError::NotReady(None)));
     }
     if let Some(phase) = unready_in_quorum(&status.membership, &wanted, group_health) {
-        return Step::Finish(Err(ChangeError::NotReady(phase)));
+        return Step::Finish(Err(ChangeError::NotReady(Some(phase))));
     }
     // In an idle group, a voter whose disk has hung still answers heartbeats. If the new quorum
     // needed it, we could neither commit the change nor take it back. So the new voters first have

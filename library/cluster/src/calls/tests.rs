@@ -8,7 +8,7 @@ use super::reconfigure::{ChangeRequest, Reconfigurer};
 use super::writes::Writes;
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::error::Error;
+use crate::api::error::{AddressError, Error};
 use crate::api::pending::{Pending, Wakers};
 use crate::api::store::AnyOutcome;
 use crate::protocol::discovery::Newcomer;
@@ -280,7 +280,7 @@ fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
     let mut output = Output::default();
     changes.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
     changes.send(Leadership { leader: LEADER, term: 2 }, now + TIMEOUT, &mut output);
-    let results = [Err(ChangeError::NotVoter), Ok(())];
+    let results = [Err(ChangeError::WrongAddress(AddressError::NotVoter)), Ok(())];
     for ((_, message), result) in output.messages.into_iter().zip(results) {
         let PeerMessage::Change { id, .. } = message else { panic!("it only asks for changes") };
         changes.on_result(id, result, now + TIMEOUT, &mut Wakers::default());
@@ -290,7 +290,9 @@ fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
 
 #[test]
 fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
-    for (terms, expected) in [([1, 1], Error::Removed), ([1, 2], Error::OutcomeUnknown)] {
+    for (terms, expected) in
+        [([1, 1], Error::WrongAddress(AddressError::Removed)), ([1, 2], Error::OutcomeUnknown)]
+    {
         let mut now = Instant::now();
         let mut changes = Changes::new(&config());
         let mut pending = changes.begin(Change::Promote(newcomer(4)), now + 3 * TIMEOUT).unwrap();
@@ -302,7 +304,12 @@ fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
         let Some((_, PeerMessage::Change { id, .. })) = output.messages.pop() else {
             panic!("it asks for the change")
         };
-        changes.on_result(id, Err(ChangeError::Removed), now, &mut Wakers::default());
+        changes.on_result(
+            id,
+            Err(ChangeError::WrongAddress(AddressError::Removed)),
+            now,
+            &mut Wakers::default(),
+        );
         assert_eq!(result_of(&mut pending), Some(Err(expected)));
     }
 }

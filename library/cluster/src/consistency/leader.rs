@@ -13,7 +13,8 @@
 use super::REST_FACTOR;
 use super::finding::finding_of;
 use crate::api::config::Config;
-use crate::api::health::{MemberHealth, Phase, SnapshotTask};
+use crate::api::health::{MemberHealth, SnapshotTask};
+use crate::api::phase::Phase;
 use crate::protocol::check::{CheckResult, DigestReport, Finding, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
@@ -30,7 +31,7 @@ pub(crate) struct ConsistencyCheck {
     retry_interval: Duration,
     /// Until then, a member may only seem unreachable because we have just been elected.
     knows_members_at: Instant,
-    stage: Stage,
+    stage: RoundStage,
     request: Option<Urgency>,
     /// Since when the next routine round has been due.
     due_since: Option<Instant>,
@@ -42,7 +43,7 @@ pub(crate) struct ConsistencyCheck {
     survived: Index,
 }
 
-enum Stage {
+enum RoundStage {
     Idle,
     /// We only learn the index of our `ComputeHash` when it is committed.
     Proposed,
@@ -74,7 +75,7 @@ impl ConsistencyCheck {
             interval: config.consistency_check_interval,
             retry_interval: config.retry_interval(),
             knows_members_at: now + config.shortest_election_timeout(),
-            stage: Stage::Idle,
+            stage: RoundStage::Idle,
             request: None,
             due_since: None,
             was_due_at: None,
@@ -92,7 +93,7 @@ impl ConsistencyCheck {
     /// Our `ComputeHash` has been committed at this index.
     pub(crate) fn on_compute_hash(&mut self, index: Index, now: Instant) {
         let ask_at = now + self.retry_interval;
-        self.stage = Stage::Collecting(Round { index, reports: BTreeMap::new(), ask_at });
+        self.stage = RoundStage::Collecting(Round { index, reports: BTreeMap::new(), ask_at });
     }
 
     pub(crate) fn on_own_cost(&mut self, cost: Duration) {
@@ -100,7 +101,7 @@ impl ConsistencyCheck {
     }
 
     pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport) {
-        if let Stage::Collecting(round) = &mut self.stage
+        if let RoundStage::Collecting(round) = &mut self.stage
             && round.index == report.round
         {
             round.reports.entry(from).or_insert(report);
@@ -109,8 +110,8 @@ impl ConsistencyCheck {
 
     /// A result has been committed.
     pub(crate) fn on_result(&mut self, round: Index, now: Instant) {
-        if matches!(self.stage, Stage::Concluded(own) if own == round) {
-            self.stage = Stage::Idle;
+        if matches!(self.stage, RoundStage::Concluded(own) if own == round) {
+            self.stage = RoundStage::Idle;
             self.survived = round;
             self.ended_at = Some(now);
         }
@@ -121,19 +122,18 @@ impl ConsistencyCheck {
     ) -> bool {
         let could_outvote_us = |id| {
             id != self.own_id
-                && (self.is_awaited(health.phase_of(id), now) || is_replaying(id, status, health))
+                && (self.is_awaited(id, health, now) || is_replaying(id, status, health))
         };
         snapshot <= self.survived
             || self.interval.is_none()
             || !status.membership.reached_by_quorum(could_outvote_us)
     }
 
-    /// Whether a member in this phase is going to answer soon.
-    fn is_awaited(&self, phase: Phase, now: Instant) -> bool {
-        match phase {
-            Phase::Serving | Phase::Verifying => true,
+    /// Whether a member is going to answer soon.
+    fn is_awaited(&self, id: ReplicaID, health: &GroupHealth, now: Instant) -> bool {
+        match health.phase_of(id) {
             Phase::Unknown | Phase::Unreachable | Phase::Leaderless => now < self.knows_members_at,
-            _ => false,
+            _ => health.keeps_up(id),
         }
     }
 
@@ -143,22 +143,22 @@ impl ConsistencyCheck {
         &mut self, group: &Group<'_>, holds_snapshot: bool, now: Instant, output: &mut Output,
     ) -> Option<Transition> {
         match &self.stage {
-            Stage::Idle => {
+            RoundStage::Idle => {
                 if !self.should_begin(group, holds_snapshot, now) {
                     return None;
                 }
-                self.stage = Stage::Proposed;
+                self.stage = RoundStage::Proposed;
                 self.was_due_at = self.due_since.take().or(Some(now));
                 Some(Transition::ComputeHash {
                     is_requested: self.request.take() == Some(Urgency::Requested),
                 })
             }
-            Stage::Collecting(round) => {
+            RoundStage::Collecting(round) => {
                 let Some(result) = self.conclude(round, group, now) else {
                     self.ask_again(group, now, output);
                     return None;
                 };
-                self.stage = Stage::Concluded(result.round);
+                self.stage = RoundStage::Concluded(result.round);
                 Some(Transition::VerifyHash(result))
             }
             _ => None,
@@ -186,7 +186,8 @@ impl ConsistencyCheck {
             return None;
         }
         let finding = finding_of(&round.reports, &group.status.membership);
-        let is_missing = |it: &MemberHealth| !has_answered(it.id) && self.is_awaited(it.phase, now);
+        let is_missing =
+            |it: &MemberHealth| !has_answered(it.id) && self.is_awaited(it.id, group.health, now);
         // A dispute lets our snapshot out, so first we hear every voter that could settle it.
         let could_settle_it =
             |id: &ReplicaID| !has_answered(*id) && is_replaying(*id, group.status, group.health);
@@ -201,7 +202,7 @@ impl ConsistencyCheck {
     }
 
     fn ask_again(&mut self, group: &Group<'_>, now: Instant, output: &mut Output) {
-        if let Stage::Collecting(round) = &mut self.stage
+        if let RoundStage::Collecting(round) = &mut self.stage
             && now >= round.ask_at
         {
             round.ask_at = now + self.retry_interval;
@@ -236,7 +237,7 @@ fn is_behind_the_log(id: ReplicaID, status: &Status) -> bool {
 
 /// Whether a member is behind, but needs nothing but our log. Right after an election, they all are.
 fn is_replaying(id: ReplicaID, status: &Status, health: &GroupHealth) -> bool {
-    let is_loading = |it: &MemberHealth| it.phase == Phase::Loading && it.progress.is_none();
+    let is_loading = |it: &MemberHealth| health.is_behind(id) && it.progress.is_none();
     health.member(id).is_some_and(is_loading) && !is_behind_the_log(id, status)
 }
 
@@ -253,7 +254,7 @@ mod tests {
         member.progress = meters.read().pop();
         let group = Group {
             status: &Status::default(),
-            health: &GroupHealth { members: vec![member], can_spare_a_voter: false },
+            health: &GroupHealth { members: vec![member], ..GroupHealth::default() },
             is_displaced: &|_| false,
             needs_repair: &|_| false,
         };
@@ -265,7 +266,7 @@ mod tests {
             check.on_request(Urgency::Routine);
             while check.poll(&group, false, now, &mut Output::default()).is_some() {
                 rounds.push(second);
-                check.stage = Stage::Idle;
+                check.stage = RoundStage::Idle;
                 check.on_request(Urgency::Routine);
             }
         }

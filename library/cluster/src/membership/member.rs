@@ -16,7 +16,6 @@ use super::succession::QuorumTracker;
 use crate::api::address::Address;
 use crate::api::config::{Config, Joining};
 use crate::api::error::FenceReason;
-use crate::api::health::Phase;
 use crate::protocol::check::CheckMeta;
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
 use crate::protocol::message::Change;
@@ -439,13 +438,13 @@ impl LocalMember {
     }
 
     /// If we are a learner that is to get a vote, returns what we have to ask the leader for.
-    pub(crate) fn step_to_vote(&self, phase: Phase) -> Option<Change> {
+    pub(crate) fn step_to_vote(&self, is_serving: bool) -> Option<Change> {
         if !self.membership.learners.contains(&self.member_meta.id) {
             return None;
         }
         let nomination = self.nominations().nominees.get(&self.member_meta.id);
         let step = match nomination {
-            Some(_) if phase == Phase::Serving => Change::Promote,
+            Some(_) if is_serving => Change::Promote,
             None if self.joining != Joining::Never => Change::Nominate,
             _ => return None,
         };

@@ -2,7 +2,8 @@
 //! report, and sends that to each of them, so that an operator can ask any replica.
 
 use super::readiness::{ApplyHistory, ApplyProgress};
-use crate::api::health::{MemberHealth, Phase, Promotion};
+use crate::api::health::{MemberHealth, Promotion};
+use crate::api::phase::Phase;
 use crate::protocol::meta::Addresses;
 use crate::protocol::nomination::Nominees;
 use crate::protocol::stats::{GroupHealth, PeerStats};
@@ -51,12 +52,18 @@ impl HealthTracker {
         let members = status.membership.members();
         // A store that does not serve may be skipping the entries.
         let stats = members.iter().filter_map(|id| stats_of(*id));
-        let fastest = stats.filter(|it| it.phase == Phase::Serving).map(|it| it.applied).max();
+        let fastest = stats.filter(PeerStats::is_serving).map(|it| it.applied).max();
         self.history.record(fastest.unwrap_or(status.commit), election_timeout, now);
         let mut group_health = GroupHealth::default();
         for id in members {
             let address = addresses.get(&id).map(ToString::to_string).unwrap_or_default();
-            group_health.members.push(self.describe(id, address, stats_of(id), status, now));
+            let stats = stats_of(id);
+            let mut member = self.describe(id, address, stats, status, now);
+            if member.is_ready() && stats.is_some_and(|stats| stats.is_verifying) {
+                member.phase = Phase::Loading;
+                group_health.verifying.insert(id);
+            }
+            group_health.members.push(member);
         }
         self.describe_promotions(&mut group_health, nominees, status, now);
         group_health.members.sort_by(|a, b| a.address.cmp(&b.address));
@@ -87,14 +94,10 @@ impl HealthTracker {
             return MemberHealth { phase: Phase::Unreachable, stored, ..unknown };
         };
         let store = self.stores.entry(id).or_insert(ApplyProgress::new(status.commit, now));
-        let keeps_up = store.update(applied, self.group_health.phase_of(id), &self.history, now);
+        let keeps_up = store.update(applied, self.group_health.keeps_up(id), &self.history, now);
         let is_behind = !keeps_up
             || peer.is_some_and(|peer| peer.snapshot_sent_at.is_some() || peer.matched == 0);
-        let phase = if is_behind && matches!(phase, Phase::Serving | Phase::Verifying) {
-            Phase::Loading
-        } else {
-            phase
-        };
+        let phase = if is_behind && phase == Phase::Serving { Phase::Loading } else { phase };
         MemberHealth {
             id,
             address,
@@ -123,11 +126,8 @@ impl HealthTracker {
             let has_moved = previous.member(member.id).is_some_and(|before| {
                 member.applied > before.applied || bytes_of(member) > bytes_of(before)
             });
-            let has_advanced = match member.phase {
-                Phase::Joining => has_moved || is_exporting,
-                Phase::Loading => has_moved,
-                _ => false,
-            };
+            let awaits_export = member.applied == 0 && is_exporting;
+            let has_advanced = member.phase == Phase::Loading && (has_moved || awaits_export);
             let advanced_at = self.advanced_at.entry(member.id).or_insert(now);
             if has_advanced {
                 *advanced_at = now;

@@ -17,7 +17,7 @@
 
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::health::Phase;
+use crate::api::phase::Phase;
 use crate::protocol::stats::PeerStats;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;

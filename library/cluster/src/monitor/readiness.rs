@@ -1,4 +1,4 @@
-//! Decides who is *ready*, which is the same as [`Phase::Serving`] in the leader's health report.
+//! Decides who is *ready*, which is the same as `Phase::Serving` in the leader's health report.
 //! Every planned step that relies on a member goes by this, but votes and elections never do.
 //!
 //! A member is ready if it is in touch with the leader, its store is in working order, and that
@@ -13,7 +13,6 @@
 //! On a slow link, the leader's report waits behind the very entries that a follower lacks. So a
 //! follower does not take silence for good news, and keeps a [`Contact`].
 
-use crate::api::health::Phase;
 use little_raft::{Index, Term};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -72,20 +71,20 @@ impl ApplyProgress {
         ApplyProgress { missed: commit, applied: 0, applied_at: now }
     }
 
-    /// Takes note of how far the store has got, and returns whether it keeps up. `previous` is the
-    /// member's phase in the previous report.
+    /// Takes note of how far the store has got, and returns whether it keeps up. `kept_up` says
+    /// whether it did in the previous report.
     pub(super) fn update(
-        &mut self, applied: Index, previous: Phase, history: &ApplyHistory, now: Instant,
+        &mut self, applied: Index, kept_up: bool, history: &ApplyHistory, now: Instant,
     ) -> bool {
         if applied != self.applied {
             self.applied = applied;
             self.applied_at = now;
         }
         let stands_still = now - self.applied_at > history.election_timeout * LAG_AT_STANDSTILL;
-        let allowed = match previous {
-            Phase::Serving | Phase::Verifying if stands_still => LAG_AT_STANDSTILL,
-            Phase::Serving | Phase::Verifying => MAX_LAG,
-            _ => LAG_TO_BECOME_READY,
+        let allowed = match (kept_up, stands_still) {
+            (false, _) => LAG_TO_BECOME_READY,
+            (true, true) => LAG_AT_STANDSTILL,
+            (true, false) => MAX_LAG,
         };
         applied >= self.missed && history.lag(applied, now) <= history.election_timeout * allowed
     }
@@ -109,15 +108,16 @@ mod tests {
         let mut now = Instant::now();
         let mut history = ApplyHistory::default();
         let mut store = ApplyProgress::new(0, now);
-        let mut phases = vec![Phase::Unknown];
+        let mut results = vec![false];
         let lags = [0, 1, 2, 3, 1, 2, 3, 3, 4, 5, 5, 6, 7, 5, 3, 4, 3, 1, 2, 3];
         for (fastest, lag) in (1..).zip(lags) {
             now += second;
             history.record(10 * fastest, second, now);
-            let keeps_up = store.update(10 * fastest - 9 * lag, phases[fastest - 1], &history, now);
-            phases.push(if keeps_up { Phase::Serving } else { Phase::Loading });
+            let keeps_up =
+                store.update(10 * fastest - 9 * lag, results[fastest - 1], &history, now);
+            results.push(keeps_up);
         }
-        phases.dedup();
-        assert_eq!(phases[1..], [Phase::Serving, Phase::Loading, Phase::Serving]);
+        results.dedup();
+        assert_eq!(results[1..], [true, false, true]);
     }
 }

@@ -10,8 +10,9 @@ use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
 use crate::api::address::Address;
-use crate::api::health::Phase;
+use crate::api::error::AddressError;
 use crate::api::pending::Wakers;
+use crate::api::phase::Phase;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
 use little_raft_system::simulator::{Action, RequestID};
@@ -146,12 +147,9 @@ impl Change {
 /// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ChangeError {
-    NoQuorum,
-    Removed,
-    UnknownAddress,
-    NotVoter,
+    WrongAddress(AddressError),
     TransferFailed,
-    NotReady(Phase),
+    NotReady(Option<Phase>),
     NotPromoted(Phase),
     OutcomeUnknown,
 }

@@ -1,13 +1,18 @@
 //! What replicas tell each other about how they are doing.
 
-use crate::api::health::{LastCheck, MemberHealth, Phase, SnapshotProgress};
+use crate::api::health::{LastCheck, MemberHealth, SnapshotProgress};
+use crate::api::phase::Phase;
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PeerStats {
     pub(crate) phase: Phase,
+    /// Whether it holds its calls back until it has compared its state with an agreed digest. Its
+    /// `phase` does not show that.
+    pub(crate) is_verifying: bool,
     pub(crate) applied: Index,
     /// The core only tells a follower of commits for which that has the entries.
     pub(crate) commit: Index,
@@ -29,6 +34,12 @@ pub(crate) struct PeerStats {
     pub(crate) files_checked: Index,
 }
 
+impl PeerStats {
+    pub(crate) fn is_serving(&self) -> bool {
+        self.phase == Phase::Serving && !self.is_verifying
+    }
+}
+
 /// How long something took, and how long ago that was. An idle replica cannot see its disk recover,
 /// nor a follower its links, so whoever uses this has to forget it after a while.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -42,6 +53,8 @@ pub(crate) struct GroupHealth {
     /// These two are as in `Health`.
     pub(crate) members: Vec<MemberHealth>,
     pub(crate) can_spare_a_voter: bool,
+    /// The members that keep up, and are only `Loading` because they are verifying their state.
+    pub(crate) verifying: BTreeSet<ReplicaID>,
 }
 
 impl GroupHealth {
@@ -57,6 +70,15 @@ impl GroupHealth {
         self.member(id).is_some_and(MemberHealth::is_ready)
     }
 
+    /// Whether a member is ready, or will be once it has verified its state.
+    pub(crate) fn keeps_up(&self, id: ReplicaID) -> bool {
+        self.is_ready(id) || self.verifying.contains(&id)
+    }
+
+    pub(crate) fn is_behind(&self, id: ReplicaID) -> bool {
+        self.phase_of(id) == Phase::Loading && !self.keeps_up(id)
+    }
+
     /// Whether `other`, which is later, only differs in how far the members have got. Passing a check
     /// counts as progress, whereas a restart or a difference is news.
     pub(crate) fn resembles(&self, other: &GroupHealth) -> bool {
@@ -67,6 +89,7 @@ impl GroupHealth {
             before.has_passed_check() && !after.has_passed_check()
         };
         self.can_spare_a_voter == other.can_spare_a_voter
+            && self.verifying == other.verifying
             && !self.members.iter().zip(&other.members).any(has_lost_check)
             && self.members.iter().map(outline).eq(other.members.iter().map(outline))
     }

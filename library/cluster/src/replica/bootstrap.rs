@@ -8,7 +8,7 @@
 //! An offer is only in memory, so we make it before we touch the store. If a later step fails, an
 //! [`Undo`] gives the store its initial state back.
 
-use super::lifecycle::Stage;
+use super::lifecycle::ReplicaStage;
 use super::shared::Shared;
 use crate::api::config::Bootstrap;
 use crate::api::dyn_store::DynStore;
@@ -54,7 +54,7 @@ fn admit(shared: &Shared, calls: &Calls, is_restore: bool) -> Result<(), Error> 
     if calls.bootstrap.is_in_progress() {
         return refuse(BootstrapRefusal::InProgress);
     }
-    let Stage::NotMember(reason) = lifecycle.stage() else {
+    let ReplicaStage::NotMember(reason) = lifecycle.stage() else {
         return refuse(BootstrapRefusal::AlreadyMember);
     };
     if shared.config.bootstrap == Bootstrap::Restore {

@@ -8,38 +8,35 @@ use super::apply::applier::{Applier, Event};
 use super::apply::batch::QueuedEntry;
 use super::apply::snapshot_policy::{SnapshotPolicy, Taken};
 use super::apply::worker::{ApplyWorker, Work};
-use super::leader::Leader;
-use super::lifecycle::{Lifecycle, Stage};
-use super::router::Router;
+use super::lifecycle::{Lifecycle, ReplicaStage};
+use super::router::{ForDriver, Router};
 use super::scrubber::Scrubber;
 use super::shared::Shared;
 use crate::api::error::Error;
 use crate::api::health::{SnapshotProgress, SnapshotTask};
 use crate::api::store::{Owner, Position};
 use crate::calls::decisions::Decision;
-use crate::consistency::replica::{Purpose, Standing};
+use crate::consistency::replica::{DigestVerifier, Purpose, Standing};
 use crate::protocol::check::{CheckResult, DigestOutcome, Finding, Urgency};
 use crate::protocol::entry::{ENTRY_BYTES, Transition, contains, entry_size};
-use crate::protocol::message::{Leadership, Output, PeerMessage, RaftMessage};
+use crate::protocol::message::{PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::nomination::Nominations;
 use crate::protocol::snapshot::SnapshotData;
-use crate::snapshot::sender::{OfferedSnapshot, SnapshotSender};
+use crate::snapshot::sender::OfferedSnapshot;
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
 use crate::storage::files::is_missing;
+use crate::storage::log::WalHandle;
 use crate::storage::snapshot_files::SnapshotFiles;
-use crate::storage::space::check_room;
-use crate::storage::wal::index::{Keep, Retention};
 use crossbeam_channel::{Receiver, unbounded};
-use little_raft::TransitionAbandonedReason::NotLeader;
 use little_raft::{Cluster, Hint, Index, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
 use little_raft::{Request, Snapshot, StateMachine, Status, TransitionState};
 use little_raft_system as system;
 use little_raft_system::simulator::{Action, Observation, observe, simulator};
 use little_raft_system::thread;
-use std::collections::BTreeSet;
 use std::io;
+use std::mem::replace;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
@@ -64,27 +61,39 @@ pub(super) struct Driver {
     installing: Option<Index>,
     applied_file: Option<AppliedFile>,
     router: Router,
+    verifier: DigestVerifier,
+    /// What we have last told the lifecycle about the verifier's conclusion.
+    published: Standing,
+    /// A snapshot that has arrived to repair our store, until the worker has got far enough.
+    repair: Option<Snapshot<SnapshotData>>,
     scrubber: Scrubber,
-    has_known_a_leader: bool,
     /// The ID with which the current core was started.
     core_id: ReplicaID,
 }
 
+/// The files that the driver's parts work on. A replica in memory has none.
+pub(super) struct Files {
+    pub(super) snapshots: Option<SnapshotFiles>,
+    pub(super) wal: WalHandle,
+    pub(super) applied_file: Option<AppliedFile>,
+    pub(super) crash_marker: Option<CrashMarker>,
+}
+
 impl Driver {
-    /// `last` is the last entry that readers may have seen before our start. Only a replica on disk
-    /// has `files`, an `applied_file` and a `crash_marker`.
+    /// `last` is the last entry that readers may have seen before our start.
     pub(super) fn new(
-        shared: Arc<Shared>, mut router: Router, owner: Owner, last: LogId,
-        files: Option<SnapshotFiles>, applied_file: Option<AppliedFile>,
-        crash_marker: Option<CrashMarker>,
+        shared: Arc<Shared>, router: Router, verifier: DigestVerifier, owner: Owner, last: LogId,
+        files: Files,
     ) -> io::Result<Driver> {
-        router.follow_verifier();
+        let Files { snapshots, wal, applied_file, crash_marker } = files;
+        // A new applier has to know whether it may trust the digest that the store has kept.
+        shared.is_suspect.store(verifier.is_suspect(), SeqCst);
         let (send_event, events) = unbounded();
         shared.status.edit(|status| status.group_id = Some(owner.group));
         let applier =
-            Applier::new(shared.clone(), files.clone(), owner, last, crash_marker, send_event);
+            Applier::new(shared.clone(), snapshots.clone(), owner, last, crash_marker, send_event);
 
-        Ok(Driver {
+        let mut driver = Driver {
             worker: ApplyWorker::start(&shared, applier)?,
             events,
             queued: LogId::default(),
@@ -94,12 +103,16 @@ impl Driver {
             round: None,
             installing: None,
             applied_file,
-            scrubber: Scrubber::new(shared.clone(), files, router.wal.clone()),
-            has_known_a_leader: false,
+            scrubber: Scrubber::new(shared.clone(), snapshots, wal),
+            verifier,
+            published: Standing::default(),
+            repair: None,
             core_id: shared.mailbox.id(),
             router,
             shared,
-        })
+        };
+        driver.follow_verifier();
+        Ok(driver)
     }
 
     /// Before the core starts, applies the log up to `committed`. It begins after `resumed` if the
@@ -121,9 +134,9 @@ impl Driver {
         let can_compare = stage.is_applying() && !is_in_entry;
         let agreed =
             if can_compare { self.shared.log.lock().agreed_for(self.queued.index) } else { None };
-        let needs_digest = self.router.verifier.on_start(self.queued.index, agreed);
-        if stage == Stage::Missing {
-            self.router.verifier.on_missing(self.queued.index);
+        let needs_digest = self.verifier.on_start(self.queued.index, agreed);
+        if stage == ReplicaStage::Missing {
+            self.verifier.on_missing(self.queued.index);
         }
         self.look_ahead();
         match resumed {
@@ -168,17 +181,14 @@ impl Driver {
     fn end_iteration(&mut self, mut status: Status, now: Instant) {
         // First we find out who we are. We may have been removed, and a fenced replica follows no
         // leader. All later steps depend on who leads.
-        self.router.bus.on_status(&status, self.queued.term, now);
-        self.track_leader(&status, now);
-        if let Some(leader) = &self.router.leader {
-            leader.mark_paused(&mut status);
-        }
+        self.router.on_status(&mut status, self.queued.term, now);
 
         // These are every replica's duties. The applier may report a digest that shows us to have
         // diverged, and we have to know that before we send anybody our snapshot.
-        self.router.hints.extend(self.router.monitor.adapt_timeouts(&status, now));
-        self.fetch_snapshot(&status, now);
-        self.send_note(&status, now);
+        self.router.adapt_timeouts(&status, now);
+        let known_up_to = self.wanted_snapshot().map_or(status.commit, |index| index - 1);
+        self.router.fetch_snapshot(status.term, known_up_to, now);
+        self.router.send_note(&status, now);
         self.handle_events(now);
         self.carry_out_decisions();
         self.request_consistency_check(&status, now);
@@ -187,15 +197,16 @@ impl Driver {
         // depends on the members' health, and a snapshot that waits to be sent makes a consistency
         // check urgent.
         self.check_health(&status, now);
-        self.announce_commit(&status);
+        self.router.announce_commit(&status);
         self.catch_up_followers(&status, now);
-        let answers = self.advance_changes_and_checks(&status, now);
+        let answers = self.router.advance_changes_and_checks(&status, now);
 
         // Now our callers get their results. We publish the status before we answer a change, so
         // that its caller sees the new members there.
         self.worker.settle_calls();
         self.publish(status, now);
         self.router.flush(answers);
+        self.handle_arrivals();
 
         // Any step above may have left work for the core, so only now do we ask it to come back.
         self.router.schedule_hints_and_request();
@@ -203,137 +214,41 @@ impl Driver {
         self.update_applied_file(now, self.shared.config.heartbeat_interval);
     }
 
-    /// Takes note of who leads, and begins or ends our own part as the leader.
-    fn track_leader(&mut self, status: &Status, now: Instant) {
-        let term = status.term;
-        if let Some(leader) = &mut self.router.leader {
-            leader.proposals.assert_appended_in_term(term);
-        }
-        let leader = if self.router.bus.is_fenced() { None } else { status.leader };
-        self.has_known_a_leader |= leader.is_some();
-        let leadership = leader.map(|leader| Leadership { leader, term });
-        if leadership == self.router.leadership {
-            return;
-        }
-        self.forget_leader();
-        self.router.leadership = leadership;
-        if leader == Some(self.shared.mailbox.id()) {
-            self.router.leader =
-                Some(Leader::new(&self.shared, status, self.router.wal.clone(), now));
-        }
-    }
-
-    /// Forgets the leader, even if that is us.
-    fn forget_leader(&mut self) {
-        self.router.leadership = None;
-        self.router.monitor.on_new_leadership();
-        self.router.leader = None;
-    }
-
-    fn fetch_snapshot(&mut self, status: &Status, now: Instant) {
-        let mut output = Output::default();
-        let known_up_to = self.router.wanted_snapshot().map_or(status.commit, |index| index - 1);
-        self.router.snapshot_receiver.on_status(status.term, known_up_to, now, &mut output);
-        self.router.flush(output);
-    }
-
-    fn send_note(&mut self, status: &Status, now: Instant) {
-        let interval = self.shared.config.shortest_election_timeout();
-        let Some(update) = self.shared.notes.lock().take_due(now, interval) else { return };
-        let mut output = Output::default();
-        for member in status.membership.members() {
-            output.send(member, PeerMessage::Note(update.clone()));
-        }
-        self.router.flush(output);
-    }
-
     /// Updates our statistics, and looks after our files. If we lead, also tells the
     /// members how the group is doing, and hands over if another voter would do better.
     fn check_health(&mut self, status: &Status, now: Instant) {
-        let is_due = self.router.monitor.check(status, now);
-        if is_due {
-            self.warn_of_stalls();
-            self.check_files(status, now).unwrap_or_else(|error| self.shared.fail(error));
-        }
-        let Router { bus, monitor, leader, verifier, .. } = &mut self.router;
-        bus.stats = monitor.own;
-        if !is_due {
+        if !self.router.update_stats(status, now) {
             return;
         }
-        let Some(leader) = leader else { return };
-        let addresses = bus.local_member.addresses();
-        let mut output = Output::default();
-        leader.report_health(status, &bus.local_member, monitor, now, &mut output);
+        self.warn_of_stalls();
+        self.check_files(status, now).unwrap_or_else(|error| self.shared.fail(error));
         let snapshots_fail =
-            self.snapshot_policy.cannot_serve_followers() || !verifier.trusts_state();
-        let handover = leader.hand_over_if_due(status, monitor, snapshots_fail, now);
-        if let Some((successor, reason)) = handover
-            && let Some(address) = addresses.get(&successor)
-        {
-            reason.log(self.shared.mailbox.logger.name(), address);
-        }
-        self.router.flush(output);
-    }
-
-    fn announce_commit(&mut self, status: &Status) {
-        let Some(leader) = &mut self.router.leader else { return };
-        for heartbeat in leader.take_commit_heartbeats(status.commit) {
-            self.router.bus.send_message(heartbeat);
-        }
+            self.snapshot_policy.cannot_serve_followers() || !self.verifier.trusts_state();
+        self.router.report_health(status, snapshots_fail, now);
     }
 
     /// If we lead, sends old entries or a snapshot to the followers that are far behind.
     fn catch_up_followers(&mut self, status: &Status, now: Instant) {
-        let Some(leader) = &mut self.router.leader else { return };
-        let monitor = &self.router.monitor;
-        let sender = &mut leader.snapshot_sender;
-        sender.on_marks(self.router.bus.local_member.marks());
-        let supply = self.snapshot_policy.supply(&self.router.verifier, sender.has_followers());
-        if sender.needs_snapshot()
-            && matches!(self.router.verifier.standing(), Standing::Diverged { .. })
-        {
+        let supply = |is_in_use| self.snapshot_policy.supply(&self.verifier, is_in_use);
+        self.router.catch_up_followers(status, supply, now);
+        let has_diverged = matches!(self.verifier.standing(), Standing::Diverged { .. });
+        if has_diverged && self.router.needed_snapshot_bytes().is_some() {
             self.shared.mailbox.logger.warn(
                 "leads although it has diverged, so a member that needs a snapshot has to wait: \
                  start a healthy voter, or see `status` here",
             );
         }
-        let base = self.shared.log.lock().base().index;
-        match leader.catch_up(status, base, monitor, supply, now) {
-            Ok(messages) => messages.into_iter().for_each(|it| self.router.bus.send_message(it)),
-            Err(error) => self.shared.mailbox.logger.warn(&format!(
-                "cannot read old entries, so a follower that is behind needs a snapshot: {error}"
-            )),
-        }
     }
 
     /// Frees the compacted entries that no member needs, and lets the scrubber do its work.
-    /// Followers keep as much as the leader, or each election would make a laggard start over.
     fn check_files(&mut self, status: &Status, now: Instant) -> io::Result<()> {
-        let Router { bus, monitor, leader, wal, .. } = &mut self.router;
-        let stored_at = |id| bus.local_member.marks().get(&id).map_or(0, |mark| mark.index);
-        let mut others = status.membership.members();
-        others.remove(&self.shared.mailbox.id());
-        // Up to the size of a snapshot that is on its way, entries are cheaper than starting over.
-        let offered = leader.as_ref().map_or(0, |leader| leader.snapshot_sender.offered_bytes());
-        let keep = |members: &BTreeSet<ReplicaID>, bytes: usize| Keep {
-            after: members.iter().copied().map(stored_at).min().unwrap_or(status.commit),
-            max_bytes: offered.max(bytes as u64),
-        };
-        let mut retention = Retention {
-            for_all: keep(&others, self.snapshot_policy.bytes_for_absent_members()),
-            for_reachable: keep(&(&others - &monitor.absent), self.shared.config.catch_up_bytes),
-        };
-        let is_keeping = retention.for_all.after < self.shared.log.lock().base().index;
-        if is_keeping && self.shared.dir.as_ref().is_some_and(|dir| check_room(dir).is_err()) {
-            retention = Retention::default();
-        }
-        wal.with(|wal| wal.retain(retention)).transpose()?;
+        self.router.trim_log(status, self.snapshot_policy.bytes_for_absent_members())?;
 
         // The core may have yet to store the snapshot that replaces a lost one.
         if self.snapshot_policy.latest() <= self.shared.log.lock().snapshot {
-            self.scrubber.poll(bus, status.commit, now)?;
+            self.scrubber.poll(|| self.router.repair_small_files(), status.commit, now)?;
         }
-        monitor.own.files_checked = self.scrubber.files_checked;
+        self.router.on_files_checked(self.scrubber.files_checked());
         Ok(())
     }
 
@@ -348,7 +263,7 @@ impl Driver {
                 "has made no progress with {task} for over {patience:?}: check the disk, the network and the store's code"
             ));
         }
-        self.snapshot_policy.is_stalled = stalled.iter().any(|it| it.task == SnapshotTask::Writing);
+        self.snapshot_policy.set_stalled(stalled.iter().any(|it| it.task == SnapshotTask::Writing));
         if let Some(bytes) = self.snapshot_policy.excess_bytes() {
             mailbox.logger.warn(&format!(
                 "has over {} MiB of log in memory and on disk, because it has finished no snapshot: see its other warnings",
@@ -357,14 +272,44 @@ impl Driver {
         }
     }
 
-    /// Returns the answers to the changes that are done.
-    fn advance_changes_and_checks(&mut self, status: &Status, now: Instant) -> Output {
-        let mut answers = Output::default();
-        if let Some(leader) = &mut self.router.leader {
-            let member = &self.router.bus.local_member;
-            leader.on_status(status, member, &self.router.monitor, now, &mut answers);
+    /// Acts on the messages that the router has put aside for our own parts.
+    fn handle_arrivals(&mut self) {
+        for arrival in self.router.take_arrivals() {
+            match arrival {
+                ForDriver::DigestRequest { from, round } => {
+                    if let Some(report) = self.verifier.report(round) {
+                        self.router.send(from, PeerMessage::DigestReport(report));
+                    }
+                }
+                ForDriver::SnapshotAnnounced(index) => self.verifier.on_receiving_snapshot(index),
+                // The core ignores a snapshot that its log has no need for.
+                ForDriver::SnapshotComplete(snapshot) => {
+                    if self
+                        .wanted_snapshot()
+                        .is_some_and(|index| snapshot.last_included_index >= index)
+                    {
+                        self.repair = Some(snapshot);
+                    }
+                }
+            }
         }
-        answers
+    }
+
+    /// Stores what the verifier has concluded, and tells our peers and our callers. Returns false if
+    /// the disk has failed.
+    fn follow_verifier(&mut self) -> bool {
+        let is_stored = self.router.store_check(&self.verifier, self.wanted_snapshot());
+        self.shared.is_suspect.store(self.verifier.is_suspect(), SeqCst);
+        let standing = self.verifier.standing();
+        if replace(&mut self.published, standing) != standing {
+            self.shared.set_standing(standing);
+        }
+        is_stored
+    }
+
+    /// If our store needs a snapshot although our log does not, the least index that will do.
+    fn wanted_snapshot(&self) -> Option<Index> {
+        if self.repair.is_some() { None } else { self.verifier.wanted_snapshot() }
     }
 
     /// Acts on what the applier has finished. Like `begin_work`, this also runs after each entry.
@@ -373,7 +318,7 @@ impl Driver {
             match event {
                 Event::Durable(files) => {
                     self.snapshot_policy.set_durable(!files.iter().any(|file| is_missing(file)));
-                    self.scrubber.store_files = Some(files);
+                    self.scrubber.watch_store(Some(files));
                 }
                 Event::Snapshot(taken) => {
                     if matches!(taken, Taken::Done(_)) {
@@ -384,15 +329,11 @@ impl Driver {
                     }
                 }
                 Event::SnapshotForFollower(taken, membership) => {
-                    if matches!(taken, Taken::TooLarge)
-                        && let Some(leader) = &mut self.router.leader
-                    {
-                        leader.snapshot_sender.on_too_large();
+                    if matches!(taken, Taken::TooLarge) {
+                        self.router.on_snapshot_too_large();
                     }
-                    if let Some(snapshot) = self.snapshot_policy.on_taken_for_follower(taken, now)
-                        && let Some(leader) = &mut self.router.leader
-                    {
-                        leader.snapshot_sender.on_snapshot_for_follower(
+                    if let Some(snapshot) = self.snapshot_policy.on_taken_for_follower(taken, now) {
+                        self.router.on_snapshot_for_follower(
                             OfferedSnapshot { snapshot, membership },
                             now,
                         );
@@ -410,12 +351,12 @@ impl Driver {
                     }
                 }
                 Event::Restored(index) if self.installing == Some(index) => {
-                    self.router.verifier.on_installed();
+                    self.verifier.on_installed();
                     // Until that has been compared, the group is less able to outvote anybody.
                     if self.shared.config.consistency_check_interval.is_some() {
                         self.router.send_to_leader(PeerMessage::CheckRequest(Urgency::Now));
                     }
-                    self.router.follow_verifier();
+                    self.follow_verifier();
                 }
                 Event::Restored(_) => {}
             }
@@ -423,38 +364,31 @@ impl Driver {
     }
 
     fn on_snapshot(&mut self, snapshot: Snapshot<SnapshotData>) {
-        if let Some(leader) = &mut self.router.leader {
-            let membership = self.shared.log.lock().membership_at(snapshot.last_included_index);
-            leader
-                .snapshot_sender
-                .on_snapshot(OfferedSnapshot { snapshot: snapshot.clone(), membership });
-        }
+        self.router.on_snapshot(&snapshot);
         self.finished = Some(snapshot);
         // The core needs another iteration to persist it, and somebody may be waiting for that.
         self.shared.mailbox.wake();
     }
 
     fn on_digest(&mut self, index: Index, outcome: DigestOutcome, cost: Duration, now: Instant) {
-        self.snapshot_policy.is_digesting = false;
+        self.snapshot_policy.set_digesting(false);
         // A stop cancels a scan, which must not pass for a comparison.
         if self.shared.mailbox.should_halt() && outcome == DigestOutcome::Skipped {
             return;
         }
         if let Some(digest) = outcome.digest() {
             Action::Digests { round: index, state: digest }.observe();
-            if let Some(check) = self.router.consistency_check() {
-                check.on_own_cost(cost);
-            }
+            self.router.on_digest_cost(cost);
         }
-        self.router.verifier.on_own_digest(index, outcome, now);
-        self.router.follow_verifier();
-        if let Some(report) = self.router.verifier.report(index) {
+        self.verifier.on_own_digest(index, outcome, now);
+        self.follow_verifier();
+        if let Some(report) = self.verifier.report(index) {
             self.router.send_to_leader(PeerMessage::DigestReport(report));
         }
     }
 
     fn on_digest_checked(&mut self, matches: bool, now: Instant) {
-        self.router.verifier.on_stored_digest_checked(matches, now);
+        self.verifier.on_stored_digest_checked(matches, now);
         if !matches {
             self.shared.mailbox.logger.warn(
                 "has data that does not match its digest: run `replace-data` here. If all members \
@@ -464,13 +398,11 @@ impl Driver {
     }
 
     fn on_check_result(&mut self, result: CheckResult, now: Instant) {
-        self.router.verifier.on_result(result, now);
-        self.router.follow_verifier();
-        if let Some(check) = self.router.consistency_check() {
-            check.on_result(result.round, now);
-        }
+        self.verifier.on_result(result, now);
+        self.follow_verifier();
+        self.router.on_check_result(result.round, now);
         // What we find in the log that we replay may be long over.
-        if self.has_known_a_leader && result.finding == Finding::Disputed {
+        if self.router.has_known_a_leader() && result.finding == Finding::Disputed {
             self.shared.mailbox.logger.warn(
                 "sees that the replicas' states differ, and no quorum agrees. All carry on: if you \
                  are upgrading, go back. Check that all writes are deterministic, and run \
@@ -481,14 +413,14 @@ impl Driver {
 
     /// While we are starting, holds our calls back if the log has a digest that we have yet to match.
     fn look_ahead(&mut self) {
-        if self.router.verifier.is_starting() {
-            self.router.verifier.look_ahead(self.shared.log.lock().rounds());
-            self.router.follow_verifier();
+        if self.verifier.is_starting() {
+            self.verifier.look_ahead(self.shared.log.lock().rounds());
+            self.follow_verifier();
         }
     }
 
     fn queue_digest(&mut self, purpose: Purpose) {
-        self.snapshot_policy.is_digesting = true;
+        self.snapshot_policy.set_digesting(true);
         self.worker.push(Work::Digest(purpose));
     }
 
@@ -496,29 +428,29 @@ impl Driver {
         let calls = self.shared.calls.lock().decisions.take();
         for call in calls {
             match (call.decision, self.shared.status.stage()) {
-                (Decision::ReplaceData, _) => self.router.verifier.replace_data(),
+                (Decision::ReplaceData, _) => self.verifier.replace_data(),
                 // We cannot apply the log to this state, so it is of no use to anybody.
-                (Decision::KeepState, Stage::Outdated(reason)) => {
+                (Decision::KeepState, ReplicaStage::Outdated(reason)) => {
                     let result = Err(Error::Outdated(reason));
                     self.shared.update_calls(|_, wakers| call.promise.resolve(result, wakers));
                     continue;
                 }
                 (Decision::KeepState, _) => {
-                    if self.router.verifier.keep_state() {
+                    if self.verifier.keep_state() {
                         self.snapshot_policy.hurry();
                     }
                 }
             }
-            let is_stored = self.router.follow_verifier();
+            let is_stored = self.follow_verifier();
             let result = if is_stored { Ok(()) } else { Err(Error::OutcomeUnknown) };
             self.shared.update_calls(|_, wakers| call.promise.resolve(result, wakers));
         }
     }
 
     fn queue_restore(&mut self, snapshot: Snapshot<SnapshotData>) {
-        self.router.verifier.on_restoring(snapshot.last_included_index);
+        self.verifier.on_restoring(snapshot.last_included_index);
         // A restore may move the store to other files.
-        self.scrubber.store_files = None;
+        self.scrubber.watch_store(None);
         self.snapshot_policy.on_restored(&snapshot);
         self.worker.push(Work::Restore(snapshot));
     }
@@ -535,7 +467,7 @@ impl Driver {
                 LogId { term: entry.term, index },
                 &entry.transitions,
             )));
-            if self.router.verifier.on_replaying(index, rounds) {
+            if self.verifier.on_replaying(index, rounds) {
                 self.queue_digest(Purpose::Start);
             }
         }
@@ -544,9 +476,9 @@ impl Driver {
 
     /// Saves the state at a clean stop, and says whether that has worked.
     fn save_state(&mut self) {
-        let verifier = &self.router.verifier;
+        let verifier = &self.verifier;
         let snapshot = self.shared.log.lock().snapshot_file();
-        let has_snapshot = !self.scrubber.needs_snapshot
+        let has_snapshot = !self.scrubber.needs_snapshot()
             && snapshot.is_some_and(|last| verifier.is_covered_by(last.index));
         let result = match verifier.standing() {
             _ if self.queued.index == 0 => return,
@@ -564,31 +496,29 @@ impl Driver {
 
     /// Sends the calls that are due, and begins a snapshot if one is needed.
     fn begin_work(&mut self, now: Instant) {
-        self.router.send_calls(now);
+        self.router.send_calls(self.verifier.trusts_state(), now);
         self.router.schedule_work(now, self.worker.is_full());
         if self.is_in_entry || self.finished.is_some() {
             return;
         }
-        if let Some(snapshot) = self.router.repair.take_if(|it| it.last() <= self.queued) {
+        if let Some(snapshot) = self.repair.take_if(|it| it.last() <= self.queued) {
             return self.repair(snapshot);
         }
-        if !self.router.verifier.trusts_state() {
+        if !self.verifier.trusts_state() {
             return;
         }
-        let snapshot_sender = self.router.leader.as_ref().map(|leader| &leader.snapshot_sender);
-        if let Some(sender) = snapshot_sender
-            && sender.needs_snapshot()
+        if let Some(max_bytes) = self.router.needed_snapshot_bytes()
             && self.snapshot_policy.begin_for_follower(now)
         {
             let membership = self.shared.log.lock().membership_at(self.queued.index);
-            self.worker.push(Work::SnapshotForFollower(membership, sender.useful_size()));
+            self.worker.push(Work::SnapshotForFollower(membership, max_bytes));
         }
-        if self.scrubber.needs_snapshot {
+        if self.scrubber.needs_snapshot() {
             self.snapshot_policy.on_lost(now);
         }
-        let is_catching_up = snapshot_sender.is_some_and(SnapshotSender::has_followers);
+        let is_catching_up = self.router.is_catching_up_followers();
         if let Some(encoder) =
-            self.snapshot_policy.begin_snapshot(self.queued, &self.router.verifier, is_catching_up)
+            self.snapshot_policy.begin_snapshot(self.queued, &self.verifier, is_catching_up)
         {
             self.worker.push(Work::Snapshot(encoder));
         }
@@ -596,16 +526,16 @@ impl Driver {
 
     /// Asks for a round if one is due. Even a sole member needs those, for its next build.
     fn request_consistency_check(&mut self, status: &Status, now: Instant) {
-        let Router { verifier, monitor, .. } = &mut self.router;
+        let Driver { verifier, router, .. } = self;
         // A new leader only knows all that is committed once it has committed an entry of its own.
         if verifier.is_starting()
             && self.queued.term == status.term
-            && monitor.required_index(status, now).is_some_and(|index| self.queued.index >= index)
+            && router.required_index(status, now).is_some_and(|index| self.queued.index >= index)
         {
             verifier.on_caught_up(now);
         }
-        if let Some(urgency) = verifier.take_request(now, monitor.timeouts.factor()) {
-            self.router.send_to_leader(PeerMessage::CheckRequest(urgency));
+        if let Some(urgency) = verifier.take_request(now, router.timeout_factor()) {
+            router.send_to_leader(PeerMessage::CheckRequest(urgency));
         }
     }
 
@@ -613,19 +543,13 @@ impl Driver {
     fn update_applied_file(&mut self, now: Instant, interval: Duration) {
         if let Some(applied_file) = &mut self.applied_file {
             let survived = self.shared.status.read(|status| status.survived);
-            applied_file.update(
-                self.queued,
-                survived,
-                self.router.bus.local_member.marks(),
-                now,
-                interval,
-            );
+            applied_file.update(self.queued, survived, self.router.marks(), now, interval);
         }
     }
 
     fn publish(&mut self, core: Status, now: Instant) {
-        let timeout = self.router.monitor.timeouts.shortest();
-        let required = self.router.monitor.required_index(&core, now);
+        let timeout = self.router.shortest_election_timeout();
+        let required = self.router.required_index(&core, now);
         self.shared.status.edit(|status| {
             status.required = required;
             status.set_core(core, now, timeout);
@@ -640,7 +564,12 @@ impl Cluster<Transition, SnapshotData> for Driver {
 
     fn receive_messages(&mut self) -> Vec<RaftMessage> {
         let is_full = self.worker.is_full();
-        let messages = self.router.receive(is_full.then_some(self.queued));
+        let mut messages = self.router.receive(is_full.then_some(self.queued));
+        self.handle_arrivals();
+        // The core must not install a snapshot before the disk says that our state is a copy.
+        if !self.follow_verifier() {
+            messages.clear();
+        }
         self.router.schedule_work(system::now(), is_full);
         messages.iter().for_each(|message| observe(Observation::Delivering(message)));
         messages
@@ -664,18 +593,11 @@ impl Cluster<Transition, SnapshotData> for Driver {
     }
 
     fn get_pending_requests(&mut self) -> Vec<Request> {
-        // The log must not get a new member before its address is durable.
-        if !self.router.bus.store_meta() {
-            return Vec::new();
-        }
-        Vec::from_iter(self.router.leader.as_ref().and_then(|leader| leader.reconfigurer.request()))
+        self.router.request()
     }
 
     fn register_request_result(&mut self, result: Result<(), RejectionReason>) {
-        let Some(leader) = &mut self.router.leader else { return };
-        let mut answers = Output::default();
-        leader.reconfigurer.on_request_result(result, &mut answers);
-        self.router.flush(answers);
+        self.router.on_request_result(result);
     }
 }
 
@@ -683,25 +605,12 @@ impl StateMachine<Transition, SnapshotData> for Driver {
     fn get_pending_transitions(&mut self) -> Vec<Transition> {
         let now = system::now();
         // If we lead, this turns our own writes into proposals.
-        self.router.send_calls(now);
-        match &mut self.router.leader {
-            Some(leader) if !self.worker.is_full() => leader.offer(&self.shared, now),
-            _ => Vec::new(),
-        }
+        self.router.send_calls(self.verifier.trusts_state(), now);
+        if self.worker.is_full() { Vec::new() } else { self.router.offer_proposals(now) }
     }
 
     fn register_transition_state(&mut self, _id: (), state: TransitionState) {
-        let Some(leader) = &mut self.router.leader else { return };
-        match state {
-            TransitionState::Queued => leader.batcher.on_appended(leader.proposals.pop()),
-            TransitionState::Abandoned(NotLeader) => {
-                let retry_at = system::now() + self.shared.config.retry_interval() / 4;
-                leader.batcher.on_turned_down(retry_at);
-            }
-            TransitionState::Applied => leader.batcher.on_applied(),
-            // Callers learn the fate of their commands from what their own replica applies.
-            TransitionState::Committed | TransitionState::Abandoned(_) => {}
-        }
+        self.router.on_transition_state(state);
     }
 
     fn apply_transition(&mut self, transition: Transition) {
@@ -714,10 +623,10 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         match transition {
             Transition::Commands { .. } => {
                 self.look_ahead();
-                self.router.verifier.on_command();
+                self.verifier.on_command();
             }
             Transition::Noop => {
-                self.router.verifier.on_noop();
+                self.verifier.on_noop();
                 self.scrubber.on_probe();
             }
             Transition::ComputeHash { is_requested: false } => self.round = Some(Purpose::Round),
@@ -726,8 +635,7 @@ impl StateMachine<Transition, SnapshotData> for Driver {
             Transition::Nominate(nominees) => {
                 let nominations =
                     Nominations { index: self.queued.index + 1, nominees: nominees.clone() };
-                self.router.bus.local_member.learn_nominations(&nominations);
-                self.router.bus.store_meta();
+                self.router.store_nominations(&nominations);
             }
         }
         self.worker.add_transition(transition);
@@ -737,16 +645,13 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         self.queued = LogId { term, index };
         self.is_in_entry = false;
         self.snapshot_policy.count_entry();
-        self.router.verifier.on_entry(index);
+        self.verifier.on_entry(index);
         let now = system::now();
         let mut purpose = None;
         if let Some(round) = self.round.take() {
-            if let Some(leader) = self.router.leader.as_mut().filter(|leader| leader.term() == term)
-            {
-                leader.consistency_check.on_compute_hash(index, now);
-            }
-            purpose = self.router.verifier.on_round(round, self.shared.log.lock().rounds());
-            self.router.follow_verifier();
+            self.router.on_round(self.queued, now);
+            purpose = self.verifier.on_round(round, self.shared.log.lock().rounds());
+            self.follow_verifier();
         }
         self.worker.finish_entry(self.queued);
         if let Some(purpose) = purpose {
@@ -773,11 +678,11 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         // If the snapshot overtakes half an entry, we never reach the state that its round is about.
         self.round = None;
         self.finished = None;
-        self.router.repair = None;
+        self.repair = None;
         self.scrubber.on_snapshot();
         // The snapshot may have taken the place of a probe.
         self.scrubber.on_probe();
-        self.router.monitor.own.has_new_snapshot = true;
+        self.router.on_snapshot_installed();
         // All initial members have had the same initial state anyway.
         if self.queued > ORIGIN {
             self.installing = Some(self.queued.index);

@@ -1,11 +1,12 @@
 //! Works out a replica's [`Health`] on the caller's thread, so that it also works while the replica
 //! is stuck.
 
-use super::lifecycle::{IS_MISSING, Lifecycle, Stage};
+use super::lifecycle::{IS_MISSING, Lifecycle, ReplicaStage};
 use super::shared::Shared;
 use super::status::ReplicaStatus;
-use crate::api::error::{Error, FenceReason, NotMemberReason};
-use crate::api::health::{Health, MemberHealth, Phase, Promotion, SnapshotProgress, SnapshotTask};
+use crate::api::error::{Error, NotMemberReason};
+use crate::api::health::{Health, MemberHealth, Promotion, SnapshotProgress, SnapshotTask};
+use crate::api::phase::Phase;
 use crate::consistency::replica::Standing;
 use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
@@ -29,25 +30,23 @@ fn is_loading(progress: &SnapshotProgress) -> bool {
 }
 
 impl Shared {
-    /// What we can tell about ourselves, provided that the replica's thread is running.
+    /// What we can tell about ourselves, provided that the replica's thread is running. The result may
+    /// be `Serving` although we are behind or still verifying, which the callers have to add.
     pub(super) fn phase(
         &self, lifecycle: &Lifecycle, status: &Status, progress: &[SnapshotProgress], now: Instant,
     ) -> Phase {
         match lifecycle.stage() {
-            Stage::NotMember(NotMemberReason::Joining) => Phase::Joining,
-            Stage::NotMember(_) => Phase::Waiting,
-            Stage::Fenced(FenceReason::Removed) => Phase::Removed,
-            Stage::Fenced(_) | Stage::Broken => Phase::Stopped,
-            _ if lifecycle.is_obsolete => Phase::Obsolete,
+            ReplicaStage::NotMember(NotMemberReason::Joining) => Phase::Loading,
+            ReplicaStage::NotMember(_) => Phase::Waiting,
+            ReplicaStage::Fenced(_) | ReplicaStage::Broken => Phase::Stopped,
+            _ if lifecycle.is_obsolete => Phase::Waiting,
             _ if lifecycle.has_diverged() && !progress.iter().any(is_loading) => Phase::Diverged,
-            Stage::Outdated(_) => Phase::Outdated,
+            ReplicaStage::Outdated(_) => Phase::Outdated,
             _ if self.is_store_stuck(now) => Phase::Stuck,
-            _ if status.commit == 0 => Phase::Joining,
-            _ if progress.iter().any(is_loading) => Phase::Loading,
+            _ if status.commit == 0 || progress.iter().any(is_loading) => Phase::Loading,
             _ if status.leader.is_none() => Phase::Leaderless,
-            Stage::CatchingUp | Stage::Missing => Phase::Loading,
-            Stage::Current if lifecycle.standing == Standing::Verifying => Phase::Verifying,
-            Stage::Current => Phase::Serving,
+            ReplicaStage::CatchingUp | ReplicaStage::Missing => Phase::Loading,
+            ReplicaStage::Current => Phase::Serving,
         }
     }
 
@@ -68,34 +67,37 @@ impl Shared {
             .unwrap_or_else(|| group_health_without_leader(&published.members, status.as_ref()));
         // The replica's own thread loads a backup, writes the initial snapshot, and usually
         // restores a `State`.
-        let is_bootstrapping = status.as_ref().is_some_and(|status| status.commit == 0);
+        let has_no_data = status.as_ref().is_some_and(|status| status.commit == 0);
         let is_excused = progress.iter().any(|progress| match progress.task {
             SnapshotTask::Verifying | SnapshotTask::Restoring | SnapshotTask::Writing
-                if is_bootstrapping =>
+                if has_no_data =>
             {
                 true
             }
             task => self.apply_mode.blocks_replica(task),
         });
+        let is_verifying = published.lifecycle.standing == Standing::Verifying;
         let is_behind = published.required.is_none_or(|required| published.applied < required)
-            || group_health.phase_of(self.mailbox.id()) == Phase::Loading;
+            || group_health.is_behind(self.mailbox.id());
         let phase = match status
             .as_ref()
             .map(|status| self.phase(&published.lifecycle, status, &progress, now))
         {
-            None if *stage == Stage::Fenced(FenceReason::Removed) => Phase::Removed,
             None => Phase::Stopped,
             Some(_) if self.has_given_up() => Phase::Stopped,
             Some(_) if published.is_stuck(now) && !is_excused => Phase::Stuck,
-            Some(Phase::Serving) if is_behind => Phase::Loading,
+            Some(Phase::Serving) if is_behind || is_verifying => Phase::Loading,
             Some(phase) => phase,
         };
         let space = self.dir.as_ref().and_then(|dir| system::files().space(dir));
         Health {
             address: self.mailbox.address.to_string(),
             phase,
-            reason: self.reason_for(&published, phase, now),
-            warnings: self.warnings(&published, phase, space),
+            reason: self.reason_for(&published, phase, has_no_data, now),
+            fenced: if let ReplicaStage::Fenced(reason) = stage { Some(*reason) } else { None },
+            is_obsolete: published.lifecycle.is_obsolete,
+            // If we are stuck or have no data yet, the log mostly repeats the reason.
+            warnings: self.warnings(&published, phase != Phase::Stuck && !has_no_data, space),
             snapshot_error: published.snapshot_error.clone(),
             leader: published.leader(now),
             term: status.as_ref().map_or(0, |status| status.term),
@@ -110,7 +112,9 @@ impl Shared {
         }
     }
 
-    fn reason_for(&self, published: &ReplicaStatus, phase: Phase, now: Instant) -> String {
+    fn reason_for(
+        &self, published: &ReplicaStatus, phase: Phase, has_no_data: bool, now: Instant,
+    ) -> String {
         if let (Phase::Diverged, Standing::Diverged { index }) =
             (phase, published.lifecycle.standing)
         {
@@ -118,22 +122,26 @@ impl Shared {
         }
         let text = match (phase, published.lifecycle.stage().clone()) {
             (Phase::Serving, _) => "",
-            (_, Stage::Fenced(reason)) => return reason.to_string(),
+            (_, ReplicaStage::Fenced(reason)) => return reason.to_string(),
             (Phase::Stopped, _) => match self.exit.get() {
                 Some(Err(error)) => return error.to_string(),
                 Some(Ok(())) => "the program has stopped it",
                 None => "it is stopping",
             },
-            (Phase::Obsolete, _) => return Error::Obsolete.to_string(),
+            _ if published.lifecycle.is_obsolete => return Error::Obsolete.to_string(),
             (Phase::Stuck, _) => return self.why_stuck(published.applied, now),
-            (_, Stage::NotMember(reason)) => return reason.to_string(),
-            (_, Stage::Outdated(reason)) => return Error::Outdated(reason).to_string(),
-            (_, Stage::Missing) => IS_MISSING,
-            (Phase::Joining, _) => "it has been admitted, and waits for the leader's snapshot",
+            (_, ReplicaStage::NotMember(reason)) => return reason.to_string(),
+            (_, ReplicaStage::Outdated(reason)) => return Error::Outdated(reason).to_string(),
+            (_, ReplicaStage::Missing) => IS_MISSING,
+            (Phase::Loading, _) if has_no_data => {
+                "it has been admitted, and waits for the leader's snapshot"
+            }
             (Phase::Leaderless, _) => {
                 "it hears from no leader: check that a quorum is running and connected"
             }
-            (Phase::Verifying, _) => {
+            (Phase::Loading, ReplicaStage::Current)
+                if published.lifecycle.standing == Standing::Verifying =>
+            {
                 "it has just started, and is comparing its state with the one that a quorum agreed on"
             }
             _ => "it is catching up with the leader",
@@ -177,11 +185,9 @@ impl Shared {
     }
 
     fn warnings(
-        &self, published: &ReplicaStatus, phase: Phase, space: Option<Space>,
+        &self, published: &ReplicaStatus, shows_log: bool, space: Option<Space>,
     ) -> Vec<String> {
-        // In these phases, the log mostly repeats the reason.
-        let is_explained = matches!(phase, Phase::Stuck | Phase::Joining | Phase::Waiting);
-        let mut warnings = if is_explained { Vec::new() } else { self.mailbox.logger.recent() };
+        let mut warnings = if shows_log { self.mailbox.logger.recent() } else { Vec::new() };
         warnings.extend(published.snapshot_error.clone());
         if published.has_lost_snapshot {
             warnings
@@ -216,5 +222,5 @@ fn group_health_without_leader(addresses: &Addresses, status: Option<&Status>) -
         members.push(MemberHealth::unknown(*id, address.to_string(), is_voter));
     }
     members.sort_by(|a, b| a.address.cmp(&b.address));
-    GroupHealth { members, can_spare_a_voter: false }
+    GroupHealth { members, ..GroupHealth::default() }
 }

@@ -7,7 +7,7 @@
 
 use super::apply::applier::write_snapshot;
 use super::bootstrap::{self, Undo};
-use super::lifecycle::Stage;
+use super::lifecycle::ReplicaStage;
 use super::shared::Shared;
 use crate::api::address::Address;
 use crate::api::config::Bootstrap;
@@ -269,7 +269,7 @@ impl Join<'_> {
     }
 
     fn open_log(&mut self, member_meta: &MemberMeta) -> io::Result<OpenLog> {
-        self.shared.enter(Stage::CatchingUp);
+        self.shared.enter(ReplicaStage::CatchingUp);
         if self.previous.is_none() {
             self.storage.create_log(member_meta)?;
         }
@@ -309,7 +309,7 @@ impl Join<'_> {
     fn publish(&self, reason: NotMemberReason, now: Instant) {
         let shared = self.shared;
         shared.mailbox.logger.warn_of_waiting(&format!("is not a member yet: {reason}"));
-        shared.enter(Stage::NotMember(reason));
+        shared.enter(ReplicaStage::NotMember(reason));
         let timeout = shared.config.shortest_election_timeout();
         shared.status.edit(|status| status.set_core(Status::default(), now, timeout));
     }

@@ -2,7 +2,7 @@
 
 use super::monitor::Monitor;
 use super::shared::Shared;
-use crate::api::health::Phase;
+use crate::api::phase::Phase;
 use crate::calls::batcher::Batcher;
 use crate::calls::commit_notifier::CommitNotifier;
 use crate::calls::proposals::Proposals;

@@ -20,7 +20,7 @@ pub(super) const IS_MISSING: &str = "its store is empty, so it waits for a snaps
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {
-    stage: Stage,
+    stage: ReplicaStage,
     /// This is no stage of its own, because a stopped replica still allows stale reads if it was
     /// `Current`.
     is_stopped: bool,
@@ -31,7 +31,7 @@ pub(crate) struct Lifecycle {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum ReplicaStage {
     NotMember(NotMemberReason),
     /// We have no state yet, are restoring one, or may have shown a later one before our restart.
     #[default]
@@ -49,27 +49,27 @@ pub(crate) enum Stage {
     Fenced(FenceReason),
 }
 
-impl Stage {
+impl ReplicaStage {
     /// The stage that follows an error of the store.
-    pub(super) fn after(error: &io::Error) -> Stage {
+    pub(super) fn after(error: &io::Error) -> ReplicaStage {
         match Error::inside(error) {
-            Some(Error::Outdated(reason)) => Stage::Outdated(reason.clone()),
-            _ => Stage::Broken,
+            Some(Error::Outdated(reason)) => ReplicaStage::Outdated(reason.clone()),
+            _ => ReplicaStage::Broken,
         }
     }
 
     pub(super) fn is_applying(&self) -> bool {
-        matches!(self, Stage::CatchingUp | Stage::Current)
+        matches!(self, ReplicaStage::CatchingUp | ReplicaStage::Current)
     }
 }
 
 impl Lifecycle {
-    pub(super) fn stage(&self) -> &Stage {
+    pub(super) fn stage(&self) -> &ReplicaStage {
         &self.stage
     }
 
-    pub(super) fn enter(&mut self, stage: Stage) {
-        if !matches!(self.stage, Stage::Fenced(_)) {
+    pub(super) fn enter(&mut self, stage: ReplicaStage) {
+        if !matches!(self.stage, ReplicaStage::Fenced(_)) {
             self.stage = stage;
         }
     }
@@ -85,7 +85,7 @@ impl Lifecycle {
     /// Fails once the replica is fenced or stopped.
     pub(crate) fn check_running(&self) -> Result<(), Error> {
         match self.stage {
-            Stage::Fenced(reason) => Err(Error::Fenced(reason)),
+            ReplicaStage::Fenced(reason) => Err(Error::Fenced(reason)),
             _ if self.is_stopped => Err(Error::Stopped),
             _ => Ok(()),
         }
@@ -96,8 +96,10 @@ impl Lifecycle {
     pub(crate) fn admit_change(&self) -> Result<(), Error> {
         self.check_running()?;
         match &self.stage {
-            Stage::NotMember(why) if why.needs_operator() => Err(Error::NotMember(why.clone())),
-            Stage::Broken => Err(Error::Stopped),
+            ReplicaStage::NotMember(why) if why.needs_operator() => {
+                Err(Error::NotMember(why.clone()))
+            }
+            ReplicaStage::Broken => Err(Error::Stopped),
             _ if self.is_obsolete => Err(Error::Obsolete),
             _ => Ok(()),
         }
@@ -108,8 +110,8 @@ impl Lifecycle {
         self.admit_change()?;
         match (&self.stage, self.standing) {
             (_, Standing::Diverged { index }) => Err(Error::Diverged { index }),
-            (Stage::Outdated(reason), _) => Err(Error::Outdated(reason.clone())),
-            (Stage::Missing, _) => Err(Error::NotCurrent),
+            (ReplicaStage::Outdated(reason), _) => Err(Error::Outdated(reason.clone())),
+            (ReplicaStage::Missing, _) => Err(Error::NotCurrent),
             _ => Ok(()),
         }
     }
@@ -127,7 +129,7 @@ impl Lifecycle {
     }
 
     pub(super) fn is_readable(&self) -> bool {
-        self.stage == Stage::Current && self.standing == Standing::Good && !self.is_obsolete
+        self.stage == ReplicaStage::Current && self.standing == Standing::Good && !self.is_obsolete
     }
 
     /// Fails the queued calls that we would no longer accept.
@@ -140,7 +142,7 @@ impl Lifecycle {
             calls.bootstrap.fail(error, wakers);
         }
         // A replica that has asked for its own removal may be fenced before it gets the answer.
-        let awaits_answers = matches!(self.stage, Stage::Fenced(_)) && !self.is_stopped;
+        let awaits_answers = matches!(self.stage, ReplicaStage::Fenced(_)) && !self.is_stopped;
         // An obsolete one may have asked to keep its group.
         if !awaits_answers
             && let Err(error) = self.admit_change()
@@ -153,20 +155,22 @@ impl Lifecycle {
     /// Fails unless users may look at the store right now.
     pub(super) fn check_readable(&self) -> Result<(), Error> {
         match &self.stage {
-            Stage::NotMember(reason) => Err(Error::NotMember(reason.clone())),
+            ReplicaStage::NotMember(reason) => Err(Error::NotMember(reason.clone())),
             stage if self.is_obsolete && stage.is_applying() => Err(Error::Obsolete),
-            Stage::CatchingUp | Stage::Missing => self.check_standing().and(Err(Error::NotCurrent)),
-            Stage::Current => self.check_standing(),
-            Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
-            Stage::Broken => Err(Error::Stopped),
-            Stage::Fenced(reason) => Err(Error::Fenced(*reason)),
+            ReplicaStage::CatchingUp | ReplicaStage::Missing => {
+                self.check_standing().and(Err(Error::NotCurrent))
+            }
+            ReplicaStage::Current => self.check_standing(),
+            ReplicaStage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
+            ReplicaStage::Broken => Err(Error::Stopped),
+            ReplicaStage::Fenced(reason) => Err(Error::Fenced(*reason)),
         }
     }
 
     /// The error for a call that times out without any effect.
     pub(super) fn timeout_error(&self) -> Error {
         match &self.stage {
-            Stage::NotMember(reason) => Error::NotMember(reason.clone()),
+            ReplicaStage::NotMember(reason) => Error::NotMember(reason.clone()),
             _ => Error::Timeout,
         }
     }

@@ -4,7 +4,7 @@
 
 use super::shared::Shared;
 use crate::api::address::Address;
-use crate::api::error::{Error, FenceReason};
+use crate::api::error::{AddressError, Error, FenceReason};
 use crate::membership::member::{LocalMember, Origin};
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
 use crate::protocol::entry::entry_size;
@@ -272,7 +272,7 @@ impl MessageBus {
             .local_member
             .could_admit(source.group_id)
             .then_some(newcomer)
-            .ok_or(Error::OtherGroup);
+            .ok_or(Error::WrongAddress(AddressError::OtherGroup));
         self.shared
             .update_calls(|calls, wakers| calls.changes.on_found(response.nonce, found, wakers));
     }
@@ -320,7 +320,7 @@ impl MessageBus {
         if now >= self.discover_at {
             self.discover_peers(status.leader.is_some() && !self.is_fenced(), now);
         }
-        if let Some(change) = self.local_member.step_to_vote(self.stats.phase) {
+        if let Some(change) = self.local_member.step_to_vote(self.stats.is_serving()) {
             self.change_unattended(change);
         }
         let has_changes = || self.shared.calls.lock().changes.has_waiting();

@@ -7,10 +7,10 @@
 //!         │   └── Applier           calls the user's store
 //!         ├── SnapshotPolicy        decides when to take a snapshot
 //!         ├── Scrubber              looks after the files that the next start needs
-//!         └── Router                gives each message to the part that it is for
+//!         ├── DigestVerifier        compares our digests with those that a quorum agreed on
+//!         └── Router                does all that involves our peers, and routes their messages
 //!             ├── MessageBus        decides which packets we may act on, and whether we are fenced
 //!             ├── SnapshotReceiver  fetches a snapshot from the leader
-//!             ├── DigestVerifier    compares our digests with those that a quorum agreed on
 //!             ├── Monitor           knows how we and our peers are doing, and adapts the timeouts
 //!             └── Leader            the leader's side of each feature, while we lead
 //! ```

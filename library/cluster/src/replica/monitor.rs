@@ -3,7 +3,8 @@
 
 use super::io_timers::LogWrite;
 use super::shared::Shared;
-use crate::api::health::Phase;
+use crate::api::phase::Phase;
+use crate::consistency::replica::Standing;
 use crate::monitor::peer_stats::StatsByPeer;
 use crate::monitor::readiness::Contact;
 use crate::monitor::timeouts::Timeouts;
@@ -92,9 +93,11 @@ impl Monitor {
 
     /// Publishes a health report from the current leader, which may be us.
     pub(super) fn on_group_health(&mut self, group_health: GroupHealth, now: Instant) {
-        let phase = group_health.phase_of(self.shared.mailbox.id());
+        let id = self.shared.mailbox.id();
+        let phase = group_health.phase_of(id);
         if let Some(contact) = &mut self.contact
-            && !matches!(phase, Phase::Unreachable | Phase::Loading)
+            && phase != Phase::Unreachable
+            && !group_health.is_behind(id)
         {
             contact.confirmed_at = now;
         }
@@ -184,7 +187,9 @@ impl Monitor {
         // In the other order, a store that has just become outdated could seem to be serving with
         // the entries that it has skipped.
         self.own.applied = self.shared.status.read(|status| status.applied);
-        self.own.phase = self.shared.phase(&self.shared.lifecycle(), status, &progress, now);
+        let lifecycle = self.shared.lifecycle();
+        self.own.phase = self.shared.phase(&lifecycle, status, &progress, now);
+        self.own.is_verifying = lifecycle.standing == Standing::Verifying;
         self.own.progress = progress.first().copied();
         self.own.groups_led = self.shared.host.groups_led();
         self.own.max_rtt = self.max_rtt.map(|(time, at)| Measurement { time, age: now - at });

@@ -1,4 +1,5 @@
-//! Carries each message to the part of the replica that it is for, or to the network.
+//! Everything that a replica does with its peers. The router carries each message to the part that
+//! it is for, or to the network, and runs the leader's duties while we lead.
 
 use super::leader::Leader;
 use super::message_bus::{Delivery, MessageBus, Source};
@@ -7,24 +8,30 @@ use super::shared::Shared;
 use crate::calls::commit_notifier::ResponseFilter;
 use crate::calls::reconfigure::ChangeRequest;
 use crate::consistency::leader::ConsistencyCheck;
-use crate::consistency::replica::{DigestVerifier, Standing};
+use crate::consistency::replica::DigestVerifier;
+use crate::protocol::entry::Transition;
 use crate::protocol::message::ReadRequestID;
 use crate::protocol::message::{Change, Forward, Leadership, Output, PeerMessage, RaftMessage};
-use crate::protocol::meta::ORIGIN;
+use crate::protocol::meta::{HighWaterMarks, ORIGIN};
+use crate::protocol::nomination::Nominations;
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData};
 use crate::snapshot::receiver::{Arrival, SnapshotReceiver};
+use crate::snapshot::sender::{OfferedSnapshot, Supply};
 use crate::storage::log::WalHandle;
 use crate::storage::snapshot_files::SnapshotFiles;
+use crate::storage::space::check_room;
+use crate::storage::wal::index::{Keep, Retention};
+use little_raft::TransitionAbandonedReason::NotLeader;
 use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Snapshot, Term};
+use little_raft::{RejectionReason, Request, Status, TransitionState};
 use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::simulator::Action;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
-use std::mem::{replace, take};
+use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Limits the memory of a leader that hears from no quorum. Beyond it, we drop reads and
 /// changes, which their senders repeat. The value is arbitrary.
@@ -32,30 +39,38 @@ const MAX_UNCONFIRMED: Limit = Limit::new("unconfirmed reads", 1 << 16, 4);
 
 pub(super) struct Router {
     shared: Arc<Shared>,
-    pub(super) bus: MessageBus,
+    bus: MessageBus,
     /// The leader as of the core's latest status, if we hear from one.
-    pub(super) leadership: Option<Leadership>,
+    leadership: Option<Leadership>,
     /// Set if the core's latest status says that we lead. The core may have stepped down since, but
-    /// it never appends our proposals in a later term, which the driver asserts.
-    pub(super) leader: Option<Leader>,
+    /// it never appends our proposals in a later term, which `track_leader` asserts.
+    leader: Option<Leader>,
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,
     confirming: VecDeque<Unconfirmed>,
     responses: ResponseFilter,
-    pub(super) snapshot_receiver: SnapshotReceiver,
-    pub(super) wal: WalHandle,
-    pub(super) monitor: Monitor,
-    pub(super) verifier: DigestVerifier,
-    /// What we have last told the lifecycle.
-    published: Standing,
-    /// The snapshot that has arrived to repair our store, until the driver takes it.
-    pub(super) repair: Option<Snapshot<SnapshotData>>,
+    snapshot_receiver: SnapshotReceiver,
+    wal: WalHandle,
+    monitor: Monitor,
+    has_known_a_leader: bool,
+    for_driver: Vec<ForDriver>,
     /// Our own hints, for the core to take along with those of the network.
-    pub(super) hints: Vec<Hint>,
+    hints: Vec<Hint>,
     /// The messages for the core that `receive` has collected so far.
     for_core: Vec<RaftMessage>,
     /// While the apply queue is full, the last entry in it.
     full_at: Option<LogId>,
+}
+
+/// A message that concerns our state, which the router knows nothing about.
+pub(super) enum ForDriver {
+    DigestRequest {
+        from: ReplicaID,
+        round: Index,
+    },
+    /// The leader is about to send us its state as of this index.
+    SnapshotAnnounced(Index),
+    SnapshotComplete(Snapshot<SnapshotData>),
 }
 
 /// What we may only act on once a quorum has confirmed that we still lead. The core does that for
@@ -67,16 +82,14 @@ enum Unconfirmed {
 
 impl Router {
     pub(super) fn new(
-        shared: Arc<Shared>, bus: MessageBus, verifier: DigestVerifier,
-        files: Option<SnapshotFiles>, wal: WalHandle,
+        shared: Arc<Shared>, bus: MessageBus, files: Option<SnapshotFiles>, wal: WalHandle,
     ) -> Router {
         let meters = shared.mailbox.meters.clone();
         Router {
             snapshot_receiver: SnapshotReceiver::new(files, meters, shared.config.retry_interval()),
             wal,
-            verifier,
-            published: Standing::default(),
-            repair: None,
+            has_known_a_leader: false,
+            for_driver: Vec::new(),
             for_core: Vec::new(),
             full_at: None,
             monitor: Monitor::new(shared.clone()),
@@ -111,9 +124,14 @@ impl Router {
 
     /// Sends a message to the leader, if we know one. It may get lost.
     pub(super) fn send_to_leader(&mut self, message: PeerMessage) {
-        let Some(Leadership { leader, .. }) = self.leadership else { return };
+        if let Some(Leadership { leader, .. }) = self.leadership {
+            self.send(leader, message);
+        }
+    }
+
+    pub(super) fn send(&mut self, to: ReplicaID, message: PeerMessage) {
         let mut output = Output::default();
-        output.send(leader, message);
+        output.send(to, message);
         self.flush(output);
     }
 
@@ -148,31 +166,12 @@ impl Router {
             }
             self.route(&source, message, &mut output);
         }
-        if !self.follow_verifier() {
-            self.for_core.clear();
-        }
         self.flush(output);
         take(&mut self.for_core)
     }
 
-    /// Stores what the verifier has concluded, and tells our peers and our callers. Returns false if
-    /// the disk has failed.
-    pub(super) fn follow_verifier(&mut self) -> bool {
-        self.bus.local_member.set_check(self.verifier.meta());
-        let is_stored = self.bus.store_meta();
-        self.monitor.own.last_check = self.verifier.last_check();
-        self.monitor.own.wanted_snapshot = self.wanted_snapshot();
-        self.bus.stats = self.monitor.own;
-        self.shared.is_suspect.store(self.verifier.is_suspect(), SeqCst);
-        let standing = self.verifier.standing();
-        if replace(&mut self.published, standing) != standing {
-            self.shared.set_standing(standing);
-        }
-        is_stored
-    }
-
-    pub(super) fn wanted_snapshot(&self) -> Option<Index> {
-        if self.repair.is_some() { None } else { self.verifier.wanted_snapshot() }
+    pub(super) fn take_arrivals(&mut self) -> Vec<ForDriver> {
+        take(&mut self.for_driver)
     }
 
     /// Returns what the core gets in the place of a message.
@@ -211,7 +210,8 @@ impl Router {
             }
             (Body::InstallSnapshot { snapshot, .. }, None) => {
                 if snapshot.last() > ORIGIN && self.snapshot_receiver.has_use_for(snapshot) {
-                    self.verifier.on_receiving_snapshot(snapshot.last_included_index);
+                    self.for_driver
+                        .push(ForDriver::SnapshotAnnounced(snapshot.last_included_index));
                 }
                 let arrival =
                     self.snapshot_receiver.on_announcement(message, system::now(), output);
@@ -224,14 +224,10 @@ impl Router {
     fn on_arrival(&mut self, arrival: io::Result<Arrival>) -> Option<RaftMessage> {
         match arrival {
             Ok(Arrival::Complete(message)) => {
-                // The core ignores a snapshot that its log has no need for.
                 if let Body::InstallSnapshot { snapshot, .. } = &message.body
                     && snapshot.data.has_bytes()
-                    && self
-                        .wanted_snapshot()
-                        .is_some_and(|index| snapshot.last_included_index >= index)
                 {
-                    self.repair = Some(snapshot.clone());
+                    self.for_driver.push(ForDriver::SnapshotComplete(snapshot.clone()));
                 }
                 return Some(message);
             }
@@ -244,15 +240,15 @@ impl Router {
         None
     }
 
-    /// Sends our own calls to the leader, as far as that is due.
-    pub(super) fn send_calls(&mut self, now: Instant) {
+    /// Sends our own calls to the leader, as far as that is due. Writes wait unless we `may_write`.
+    pub(super) fn send_calls(&mut self, may_write: bool, now: Instant) {
         let is_holding = self.leader.as_ref().is_some_and(|leader| leader.is_holding(now));
         let mut output = Output::default();
         let mut calls = self.shared.calls.lock();
         if let Some(leadership) = self.leadership {
             // Only a write that finds the queue empty wakes this thread. So while we could not
             // propose them anyway, it is cheaper to leave them there.
-            if !is_holding && self.verifier.trusts_state() {
+            if !is_holding && may_write {
                 calls.writes.send(leadership, now, &mut output);
             }
             calls.reads.send(leadership, now, &mut output);
@@ -339,9 +335,7 @@ impl Router {
                 }
             }
             PeerMessage::DigestRequest(round) => {
-                if let Some(report) = self.verifier.report(round) {
-                    output.send(from, PeerMessage::DigestReport(report));
-                }
+                self.for_driver.push(ForDriver::DigestRequest { from, round });
             }
             PeerMessage::DigestReport(report) => {
                 if let Some(check) = self.consistency_check() {
@@ -408,7 +402,7 @@ impl Router {
         }
     }
 
-    pub(super) fn consistency_check(&mut self) -> Option<&mut ConsistencyCheck> {
+    fn consistency_check(&mut self) -> Option<&mut ConsistencyCheck> {
         Some(&mut self.leader.as_mut()?.consistency_check)
     }
 
@@ -442,9 +436,7 @@ impl Router {
         match oldest {
             Unconfirmed::Read { from, request } => {
                 Action::GrantsRead { request: request.sent_by(from), index: applied }.observe();
-                let mut output = Output::default();
-                output.send(from, PeerMessage::ReadIndex { request, index: applied });
-                self.flush(output);
+                self.send(from, PeerMessage::ReadIndex { request, index: applied });
             }
             Unconfirmed::Change { term, asked } => {
                 if let Some(leader) = &mut self.leader
@@ -473,6 +465,288 @@ impl Router {
         }
         if !self.to_confirm.is_empty() {
             self.shared.wake_for_calls();
+        }
+    }
+}
+
+/// What every replica does at the end of an iteration.
+impl Router {
+    pub(super) fn on_bootstrap(&mut self) {
+        self.monitor.on_bootstrap();
+    }
+
+    /// Finds out whether we are still a member, and who leads. If we do, this adds to `status` which
+    /// followers we have paused.
+    pub(super) fn on_status(&mut self, status: &mut Status, applied_term: Term, now: Instant) {
+        self.bus.on_status(status, applied_term, now);
+        self.track_leader(status, now);
+        if let Some(leader) = &self.leader {
+            leader.mark_paused(status);
+        }
+    }
+
+    /// Takes note of who leads, and begins or ends our own part as the leader.
+    fn track_leader(&mut self, status: &Status, now: Instant) {
+        let term = status.term;
+        if let Some(leader) = &mut self.leader {
+            leader.proposals.assert_appended_in_term(term);
+        }
+        let leader = if self.bus.is_fenced() { None } else { status.leader };
+        self.has_known_a_leader |= leader.is_some();
+        let leadership = leader.map(|leader| Leadership { leader, term });
+        if leadership == self.leadership {
+            return;
+        }
+        self.monitor.on_new_leadership();
+        self.leader = None;
+        self.leadership = leadership;
+        if leader == Some(self.shared.mailbox.id()) {
+            self.leader = Some(Leader::new(&self.shared, status, self.wal.clone(), now));
+        }
+    }
+
+    pub(super) fn has_known_a_leader(&self) -> bool {
+        self.has_known_a_leader
+    }
+
+    pub(super) fn adapt_timeouts(&mut self, status: &Status, now: Instant) {
+        self.hints.extend(self.monitor.adapt_timeouts(status, now));
+    }
+
+    pub(super) fn shortest_election_timeout(&self) -> Duration {
+        self.monitor.timeouts.shortest()
+    }
+
+    /// By how much a slow disk has stretched the election timeout.
+    pub(super) fn timeout_factor(&self) -> u32 {
+        self.monitor.timeouts.factor()
+    }
+
+    /// What our store must have applied to be ready. `None` without recent news from a leader.
+    pub(super) fn required_index(&mut self, status: &Status, now: Instant) -> Option<Index> {
+        self.monitor.required_index(status, now)
+    }
+
+    /// Goes on with the snapshot that we are receiving, unless it ends at or before `known_up_to`.
+    pub(super) fn fetch_snapshot(&mut self, term: Term, known_up_to: Index, now: Instant) {
+        let mut output = Output::default();
+        self.snapshot_receiver.on_status(term, known_up_to, now, &mut output);
+        self.flush(output);
+    }
+
+    pub(super) fn on_snapshot_installed(&mut self) {
+        self.monitor.own.has_new_snapshot = true;
+    }
+
+    pub(super) fn send_note(&mut self, status: &Status, now: Instant) {
+        let interval = self.shared.config.shortest_election_timeout();
+        let Some(update) = self.shared.notes.lock().take_due(now, interval) else { return };
+        let mut output = Output::default();
+        for member in status.membership.members() {
+            output.send(member, PeerMessage::Note(update.clone()));
+        }
+        self.flush(output);
+    }
+
+    /// Updates what our packets say about us. Returns whether a check of our health is due.
+    pub(super) fn update_stats(&mut self, status: &Status, now: Instant) -> bool {
+        let is_due = self.monitor.check(status, now);
+        self.bus.stats = self.monitor.own;
+        is_due
+    }
+
+    pub(super) fn on_files_checked(&mut self, index: Index) {
+        self.monitor.own.files_checked = index;
+        self.bus.stats = self.monitor.own;
+    }
+
+    /// Makes the verifier's conclusions durable, and puts them into our packets. Returns false if the
+    /// disk has failed.
+    pub(super) fn store_check(
+        &mut self, verifier: &DigestVerifier, wanted_snapshot: Option<Index>,
+    ) -> bool {
+        self.bus.local_member.set_check(verifier.meta());
+        let is_stored = self.bus.store_meta();
+        self.monitor.own.last_check = verifier.last_check();
+        self.monitor.own.wanted_snapshot = wanted_snapshot;
+        self.bus.stats = self.monitor.own;
+        is_stored
+    }
+
+    pub(super) fn store_nominations(&mut self, nominations: &Nominations) {
+        self.bus.local_member.learn_nominations(nominations);
+        self.bus.store_meta();
+    }
+
+    pub(super) fn repair_small_files(&self) -> io::Result<()> {
+        self.bus.repair_small_files()
+    }
+
+    pub(super) fn marks(&self) -> &HighWaterMarks {
+        self.bus.local_member.marks()
+    }
+
+    /// Frees the compacted entries that no member needs, and keeps `bytes_for_absent` at most for those
+    /// that are down. Followers keep as much as the leader, or each election would make a laggard
+    /// start over.
+    pub(super) fn trim_log(&mut self, status: &Status, bytes_for_absent: usize) -> io::Result<()> {
+        let Router { bus, monitor, leader, wal, shared, .. } = self;
+        let stored_at = |id| bus.local_member.marks().get(&id).map_or(0, |mark| mark.index);
+        let mut others = status.membership.members();
+        others.remove(&shared.mailbox.id());
+        // Up to the size of a snapshot that is on its way, entries are cheaper than starting over.
+        let offered = leader.as_ref().map_or(0, |leader| leader.snapshot_sender.offered_bytes());
+        let keep = |members: &BTreeSet<ReplicaID>, bytes: usize| Keep {
+            after: members.iter().copied().map(stored_at).min().unwrap_or(status.commit),
+            max_bytes: offered.max(bytes as u64),
+        };
+        let mut retention = Retention {
+            for_all: keep(&others, bytes_for_absent),
+            for_reachable: keep(&(&others - &monitor.absent), shared.config.catch_up_bytes),
+        };
+        let is_keeping = retention.for_all.after < shared.log.lock().base().index;
+        if is_keeping && shared.dir.as_ref().is_some_and(|dir| check_room(dir).is_err()) {
+            retention = Retention::default();
+        }
+        wal.with(|wal| wal.retain(retention)).transpose()?;
+        Ok(())
+    }
+}
+
+/// The leader's duties. Unless we lead, these do nothing.
+impl Router {
+    /// The proposals that the core should append now.
+    pub(super) fn offer_proposals(&mut self, now: Instant) -> Vec<Transition> {
+        self.leader.as_mut().map_or(Vec::new(), |leader| leader.offer(&self.shared, now))
+    }
+
+    pub(super) fn on_transition_state(&mut self, state: TransitionState) {
+        let Some(leader) = &mut self.leader else { return };
+        match state {
+            TransitionState::Queued => leader.batcher.on_appended(leader.proposals.pop()),
+            TransitionState::Abandoned(NotLeader) => {
+                let retry_at = system::now() + self.shared.config.retry_interval() / 4;
+                leader.batcher.on_turned_down(retry_at);
+            }
+            TransitionState::Applied => leader.batcher.on_applied(),
+            // Callers learn the fate of their commands from what their own replica applies.
+            TransitionState::Committed | TransitionState::Abandoned(_) => {}
+        }
+    }
+
+    /// The change of members or of the leader that the core should begin.
+    pub(super) fn request(&mut self) -> Vec<Request> {
+        // The log must not get a new member before its address is durable.
+        if !self.bus.store_meta() {
+            return Vec::new();
+        }
+        Vec::from_iter(self.leader.as_ref().and_then(|leader| leader.reconfigurer.request()))
+    }
+
+    pub(super) fn on_request_result(&mut self, result: Result<(), RejectionReason>) {
+        let Some(leader) = &mut self.leader else { return };
+        let mut answers = Output::default();
+        leader.reconfigurer.on_request_result(result, &mut answers);
+        self.flush(answers);
+    }
+
+    /// Returns the answers to the changes that are done.
+    pub(super) fn advance_changes_and_checks(&mut self, status: &Status, now: Instant) -> Output {
+        let mut answers = Output::default();
+        if let Some(leader) = &mut self.leader {
+            let member = &self.bus.local_member;
+            leader.on_status(status, member, &self.monitor, now, &mut answers);
+        }
+        answers
+    }
+
+    pub(super) fn announce_commit(&mut self, status: &Status) {
+        let Some(leader) = &mut self.leader else { return };
+        for heartbeat in leader.take_commit_heartbeats(status.commit) {
+            self.bus.send_message(heartbeat);
+        }
+    }
+
+    /// Tells the members how the group is doing, and hands over if another voter would do better.
+    pub(super) fn report_health(&mut self, status: &Status, snapshots_fail: bool, now: Instant) {
+        let Router { bus, monitor, leader: Some(leader), shared, .. } = self else { return };
+        let mut output = Output::default();
+        leader.report_health(status, &bus.local_member, monitor, now, &mut output);
+        let handover = leader.hand_over_if_due(status, monitor, snapshots_fail, now);
+        if let Some((successor, reason)) = handover
+            && let Some(address) = bus.local_member.addresses().get(&successor)
+        {
+            reason.log(shared.mailbox.logger.name(), address);
+        }
+        self.flush(output);
+    }
+
+    /// Sends old entries or a snapshot to the followers that are far behind. `supply` is told whether
+    /// a transfer may be under way.
+    pub(super) fn catch_up_followers(
+        &mut self, status: &Status, supply: impl FnOnce(bool) -> Supply, now: Instant,
+    ) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.snapshot_sender.on_marks(self.bus.local_member.marks());
+        let supply = supply(leader.snapshot_sender.has_followers());
+        let base = self.shared.log.lock().base().index;
+        match leader.catch_up(status, base, &self.monitor, supply, now) {
+            Ok(messages) => messages.into_iter().for_each(|it| self.bus.send_message(it)),
+            Err(error) => self.shared.mailbox.logger.warn(&format!(
+                "cannot read old entries, so a follower that is behind needs a snapshot: {error}"
+            )),
+        }
+    }
+
+    pub(super) fn is_catching_up_followers(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.snapshot_sender.has_followers())
+    }
+
+    /// If a follower is waiting for a new snapshot, the size up to which that is of use to it.
+    pub(super) fn needed_snapshot_bytes(&self) -> Option<u64> {
+        let sender = &self.leader.as_ref()?.snapshot_sender;
+        sender.needs_snapshot().then(|| sender.useful_size())
+    }
+
+    /// Offers our own latest snapshot to the followers that need one.
+    pub(super) fn on_snapshot(&mut self, snapshot: &Snapshot<SnapshotData>) {
+        let Some(leader) = &mut self.leader else { return };
+        let membership = self.shared.log.lock().membership_at(snapshot.last_included_index);
+        leader
+            .snapshot_sender
+            .on_snapshot(OfferedSnapshot { snapshot: snapshot.clone(), membership });
+    }
+
+    pub(super) fn on_snapshot_for_follower(&mut self, snapshot: OfferedSnapshot, now: Instant) {
+        if let Some(leader) = &mut self.leader {
+            leader.snapshot_sender.on_snapshot_for_follower(snapshot, now);
+        }
+    }
+
+    pub(super) fn on_snapshot_too_large(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            leader.snapshot_sender.on_too_large();
+        }
+    }
+
+    /// The entry that begins a round of the consistency check is committed.
+    pub(super) fn on_round(&mut self, entry: LogId, now: Instant) {
+        if let Some(leader) = &mut self.leader
+            && leader.term() == entry.term
+        {
+            leader.consistency_check.on_compute_hash(entry.index, now);
+        }
+    }
+
+    pub(super) fn on_digest_cost(&mut self, cost: Duration) {
+        if let Some(check) = self.consistency_check() {
+            check.on_own_cost(cost);
+        }
+    }
+
+    pub(super) fn on_check_result(&mut self, round: Index, now: Instant) {
+        if let Some(check) = self.consistency_check() {
+            check.on_result(round, now);
         }
     }
 }

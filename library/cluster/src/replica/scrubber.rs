@@ -4,7 +4,6 @@
 //! if they went bad. But it still has all that was in them, and can write them again. So we often
 //! check that they exist. Now and then, and for each probe, we also verify their checksums.
 
-use super::message_bus::MessageBus;
 use super::shared::Shared;
 use crate::consistency::REST_FACTOR;
 use crate::storage::files::is_missing;
@@ -32,16 +31,16 @@ pub(super) struct Scrubber {
     files: Option<SnapshotFiles>,
     wal: WalHandle,
     /// Set if the store keeps its position.
-    pub(super) store_files: Option<Vec<PathBuf>>,
+    store_files: Option<Vec<PathBuf>>,
     look_at: Instant,
     verify_at: Instant,
     is_slow: bool,
     is_probed: bool,
     verification: Option<Verification>,
     /// Whether our snapshot is missing or corrupt, and we have written no other yet.
-    pub(super) needs_snapshot: bool,
+    needs_snapshot: bool,
     /// As in `PeerStats`.
-    pub(super) files_checked: Index,
+    files_checked: Index,
 }
 
 /// Another thread is reading the files.
@@ -79,6 +78,19 @@ impl Scrubber {
         }
     }
 
+    /// `files` is `None` while we don't know them, or if the store keeps no position.
+    pub(super) fn watch_store(&mut self, files: Option<Vec<PathBuf>>) {
+        self.store_files = files;
+    }
+
+    pub(super) fn needs_snapshot(&self) -> bool {
+        self.needs_snapshot
+    }
+
+    pub(super) fn files_checked(&self) -> Index {
+        self.files_checked
+    }
+
     pub(super) fn on_probe(&mut self) {
         self.is_probed = true;
     }
@@ -93,7 +105,9 @@ impl Scrubber {
     }
 
     /// Does what is due. We have got as far as the entry `index`.
-    pub(super) fn poll(&mut self, bus: &MessageBus, index: Index, now: Instant) -> io::Result<()> {
+    pub(super) fn poll(
+        &mut self, repair_small_files: impl FnOnce() -> io::Result<()>, index: Index, now: Instant,
+    ) -> io::Result<()> {
         let Some(files) = self.files.clone() else {
             self.files_checked = index;
             return Ok(());
@@ -109,7 +123,7 @@ impl Scrubber {
         if has_lost_a_segment.transpose()? == Some(true) {
             rewrite_log(&self.shared, &self.wal)?;
         }
-        bus.repair_small_files()?;
+        repair_small_files()?;
 
         let has_store = self.look_for_store();
         let mut snapshot = self.shared.log.lock().snapshot_file();

@@ -2,7 +2,7 @@
 
 use super::apply::mode::ApplyMode;
 use super::io_timers::IoTimers;
-use super::lifecycle::{Lifecycle, Stage};
+use super::lifecycle::{Lifecycle, ReplicaStage};
 use super::state_lock::StateLock;
 use super::status::StatusWatch;
 use crate::api::address::Address;
@@ -118,7 +118,7 @@ impl Shared {
             FenceReason::RolledBack | FenceReason::Superseded => log::Level::Error,
         };
         log::log!(level, "{} is fenced: {reason}", self.mailbox.logger.name());
-        self.enter(Stage::Fenced(reason));
+        self.enter(ReplicaStage::Fenced(reason));
     }
 
     /// Publishes what the consistency check has concluded.
@@ -157,7 +157,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn enter(&self, stage: Stage) {
+    pub(super) fn enter(&self, stage: ReplicaStage) {
         self.update_lifecycle(|lifecycle| lifecycle.enter(stage));
     }
 
@@ -215,7 +215,7 @@ impl Shared {
     pub(crate) fn wait_until_stopped(&self) -> io::Result<()> {
         match (self.exit.wait(), self.status.stage()) {
             (Err(error), _) => Err(io::Error::new(error.kind(), error.to_string())),
-            (Ok(()), Stage::Fenced(reason)) => Err(io::Error::other(Error::Fenced(reason))),
+            (Ok(()), ReplicaStage::Fenced(reason)) => Err(io::Error::other(Error::Fenced(reason))),
             (Ok(()), _) => Ok(()),
         }
     }

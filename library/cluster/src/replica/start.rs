@@ -1,9 +1,9 @@
 //! Starts a replica's thread.
 
 use super::apply::mode::ApplyMode;
-use super::driver::Driver;
+use super::driver::{Driver, Files};
 use super::join::{Joined, join_group};
-use super::lifecycle::{IS_MISSING, Lifecycle, Stage};
+use super::lifecycle::{IS_MISSING, Lifecycle, ReplicaStage};
 use super::message_bus::MessageBus;
 use super::router::Router;
 use super::scrubber::rewrite_log;
@@ -132,12 +132,12 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     let crash_marker = dir.and_then(|dir| {
         open_crash_marker(shared, dir, applied_record.survived.saturating_add(1)..=shown.index)
     });
-    let mut router = Router::new(shared.clone(), bus, verifier, files.clone(), wal.clone());
+    let mut router = Router::new(shared.clone(), bus, files.clone(), wal.clone());
     if has_bootstrapped {
-        router.monitor.on_bootstrap();
+        router.on_bootstrap();
     }
-    let mut driver =
-        Driver::new(shared.clone(), router, owner, shown, files, applied_file, crash_marker)?;
+    let files = Files { snapshots: files, wal: wal.clone(), applied_file, crash_marker };
+    let mut driver = Driver::new(shared.clone(), router, verifier, owner, shown, files)?;
     shared.update_calls(|calls, wakers| calls.bootstrap.on_member(wakers));
     if let Some(stored) = &stored {
         driver.replay(stored, resumed, applied_record.applied);
@@ -162,7 +162,7 @@ fn open_crash_marker(
 }
 
 /// Returns the position from which the store can go on without restoring a snapshot. If it needs one from a
-/// peer, we enter [`Stage::Missing`], and if it cannot use its data, [`Stage::Outdated`].
+/// peer, we enter [`ReplicaStage::Missing`], and if it cannot use its data, [`ReplicaStage::Outdated`].
 fn resume_point(
     shared: &Shared, member_meta: &MemberMeta, stored: Option<&Stored>,
 ) -> io::Result<Option<Position>> {
@@ -170,9 +170,9 @@ fn resume_point(
     let refuse =
         |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.mailbox.logger.name())));
     let position = match shared.state.inspect(|store| store.position()) {
-        Err(error) if matches!(Stage::after(&error), Stage::Outdated(_)) => {
+        Err(error) if matches!(ReplicaStage::after(&error), ReplicaStage::Outdated(_)) => {
             log::error!("{} refuses calls: {error}", shared.mailbox.logger.name());
-            shared.enter(Stage::after(&error));
+            shared.enter(ReplicaStage::after(&error));
             return Ok(None);
         }
         result => result?,
@@ -200,7 +200,7 @@ fn resume_point(
         _ if snapshot.data.has_bytes() => Ok(None),
         _ if is_empty && shared.apply_mode == ApplyMode::Background => {
             log::warn!("{} refuses calls: {IS_MISSING}", shared.mailbox.logger.name());
-            shared.enter(Stage::Missing);
+            shared.enter(ReplicaStage::Missing);
             Ok(None)
         }
         _ => refuse(ErrorKind::InvalidData, shared.apply_mode.missing_state_error()),

@@ -4,7 +4,7 @@
 //! A replica that publishes nothing for an election timeout is *stuck*, for example on its disk. If
 //! it was the leader, it may have been replaced, so we show it as a follower without a leader.
 
-use super::lifecycle::{Lifecycle, Stage};
+use super::lifecycle::{Lifecycle, ReplicaStage};
 use crate::api::health::Update;
 use crate::api::pending::Wakers;
 use crate::protocol::meta::Addresses;
@@ -134,7 +134,7 @@ impl StatusWatch {
         read(&self.watched.lock().status)
     }
 
-    pub(super) fn stage(&self) -> Stage {
+    pub(super) fn stage(&self) -> ReplicaStage {
         self.read(|status| status.lifecycle.stage().clone())
     }
 

@@ -18,7 +18,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 const MAX_REPLICAS: usize = 7;
 
 type HostMessage = Message<Transition, SnapshotData>;
-type Verdict<T = ()> = Result<T, String>;
+type Conformance<T = ()> = Result<T, String>;
 type Counts = BTreeMap<&'static str, usize>;
 
 struct Validator<'a> {
@@ -39,7 +39,7 @@ fn log_id(id: LogId) -> model::LogId {
     model::LogId { term: id.term, index: index(id.index) }
 }
 
-fn check(is_allowed: bool, what: impl Debug) -> Verdict {
+fn check(is_allowed: bool, what: impl Debug) -> Conformance {
     if is_allowed { Ok(()) } else { Err(format!("{what:?} is not allowed")) }
 }
 
@@ -63,7 +63,7 @@ fn number_replicas(records: &[Record]) -> (&[Record], BTreeMap<ReplicaID, Replic
     (records, numbers)
 }
 
-fn validate(records: &[Record], counts: &mut Counts) -> Verdict {
+fn validate(records: &[Record], counts: &mut Counts) -> Conformance {
     let (records, numbers) = number_replicas(records);
     // The first write of the replica with the initial state names all initial members.
     let initial_members = records.iter().find_map(|record| match &record.event {
@@ -98,11 +98,11 @@ impl Validator<'_> {
         is_allowed
     }
 
-    fn step(&mut self, id: Replica, step: Step) -> Verdict {
+    fn step(&mut self, id: Replica, step: Step) -> Conformance {
         check(self.try_step(id, step.clone()), step)
     }
 
-    fn explain(&mut self, record: &Record) -> Verdict {
+    fn explain(&mut self, record: &Record) -> Conformance {
         let id = self.numbers[&record.id];
         match &record.event {
             Event::Loaded => self.restart(id, record)?,
@@ -116,7 +116,7 @@ impl Validator<'_> {
         self.compare(id, record)
     }
 
-    fn restart(&mut self, id: Replica, record: &Record) -> Verdict {
+    fn restart(&mut self, id: Replica, record: &Record) -> Conformance {
         // Whoever bootstraps the group has written its initial term along with the initial state.
         if self.state.node(id).term == 0 && record.last.index == 1 {
             self.step(id, Step::EnterTerm { term: record.term })?;
@@ -136,7 +136,7 @@ impl Validator<'_> {
         self.step(id, Step::Restart { commit })
     }
 
-    fn receive(&mut self, id: Replica, message: &HostMessage, record: &Record) -> Verdict {
+    fn receive(&mut self, id: Replica, message: &HostMessage, record: &Record) -> Conformance {
         self.enter_term(id, record.term, record.voted_for);
         if let Some(received) = self.translate(message)? {
             let is_append = matches!(received.body, model::Body::Append { .. });
@@ -163,7 +163,7 @@ impl Validator<'_> {
     /// Responds to any append of this leader with an entry that is durable, and appends nothing.
     fn respond_early(
         &mut self, id: Replica, received: &model::Message, record: &Record,
-    ) -> Verdict {
+    ) -> Conformance {
         let model::Body::Append { prev, .. } = received.body else { return Ok(()) };
         if received.term < record.term {
             return Ok(());
@@ -204,7 +204,7 @@ impl Validator<'_> {
     }
 
     /// If we lead, appends those of these entries that are new. The first has the index `first`.
-    fn propose(&mut self, id: Replica, first: Index, entries: &[Entry<Transition>]) -> Verdict {
+    fn propose(&mut self, id: Replica, first: Index, entries: &[Entry<Transition>]) -> Conformance {
         for (position, entry) in (index(first)..).zip(entries) {
             if position == self.state.node(id).log.last().index + 1 {
                 let step = match self.entry(entry) {
@@ -224,7 +224,7 @@ impl Validator<'_> {
 
     fn begin_write(
         &mut self, id: Replica, update: &LogUpdate<Transition, SnapshotData>,
-    ) -> Verdict {
+    ) -> Conformance {
         self.enter_term(id, update.term, update.voted_for);
         self.propose(id, update.first, &update.entries)?;
         let entries = Vec::from_iter(update.entries.iter().map(|entry| self.entry(entry)));
@@ -234,7 +234,7 @@ impl Validator<'_> {
         self.step(id, Step::BeginWrite)
     }
 
-    fn send(&mut self, id: Replica, message: &HostMessage, record: &Record) -> Verdict {
+    fn send(&mut self, id: Replica, message: &HostMessage, record: &Record) -> Conformance {
         match &message.body {
             Body::Append { prev, entries, commit, .. } => {
                 self.try_step(id, Step::Commit { index: index(*commit) });
@@ -271,7 +271,7 @@ impl Validator<'_> {
         check(self.state.net.contains(&sent), &sent)
     }
 
-    fn compare(&self, id: Replica, record: &Record) -> Verdict {
+    fn compare(&self, id: Replica, record: &Record) -> Conformance {
         let node = self.state.node(id);
         let vote = record.voted_for.map(|vote| self.numbers[&vote]);
         let is_same = (node.term, node.vote) == (record.term, vote)
@@ -283,7 +283,7 @@ impl Validator<'_> {
     }
 
     /// The message in the specification's terms, or `None` if it only affects when things happen.
-    fn translate(&self, message: &HostMessage) -> Verdict<Option<model::Message>> {
+    fn translate(&self, message: &HostMessage) -> Conformance<Option<model::Message>> {
         let body = match &message.body {
             Body::RequestVote { last, pre_vote: false, .. } => {
                 model::Body::RequestVote { last: log_id(*last) }

@@ -1,5 +1,5 @@
 //! Calls the user's store: it applies the log, takes and restores snapshots, and computes digests.
-//! It also keeps track of the store's [`Stage`], and gives callers their results.
+//! It also keeps track of the store's [`ReplicaStage`], and gives callers their results.
 //!
 //! Each snapshot is written on a thread of its own, so that a large or stuck group does not keep
 //! the others from compacting their logs. For a `State`, that thread also makes the clone, which we
@@ -22,7 +22,7 @@ use crate::protocol::commands::Commands;
 use crate::protocol::entry::{StreamID, snapshot_at};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
-use crate::replica::lifecycle::Stage;
+use crate::replica::lifecycle::ReplicaStage;
 use crate::replica::shared::{Shared, message_of};
 use crate::storage::crash_marker::CrashMarker;
 use crate::storage::files::is_missing;
@@ -211,7 +211,7 @@ impl Applier {
     fn check_applied(&mut self, result: io::Result<()>) {
         self.check(result, "apply the log");
         if let Some(crash_marker) = &mut self.crash_marker
-            && self.shared.status.stage() != Stage::Broken
+            && self.shared.status.stage() != ReplicaStage::Broken
         {
             crash_marker.end();
         }
@@ -240,16 +240,16 @@ impl Applier {
                 Err(panic) if is_suspect => give_up(&message_of(&*panic)),
                 Ok(result) => result,
                 Err(panic) => {
-                    self.stop_applying(Stage::Broken);
+                    self.stop_applying(ReplicaStage::Broken);
                     resume_unwind(panic)
                 }
             };
-            result.inspect_err(|error| self.stop_applying(Stage::after(error)))
+            result.inspect_err(|error| self.stop_applying(ReplicaStage::after(error)))
         })
     }
 
     /// The commands that a `State` has applied before the trouble still get their outcomes.
-    fn stop_applying(&mut self, stage: Stage) {
+    fn stop_applying(&mut self, stage: ReplicaStage) {
         let outcomes = take(&mut self.outcomes);
         self.shared.update_calls(|calls, wakers| calls.writes.on_outcomes(outcomes, wakers));
         self.shared.enter(stage);
@@ -270,7 +270,7 @@ impl Applier {
                 self.apply_entry(QueuedEntry::new(id, &entry.transitions));
             }
         }
-        if self.shared.status.stage() != Stage::Current {
+        if self.shared.status.stage() != ReplicaStage::Current {
             return Err(io::Error::other("its store is not up to date with its own log"));
         }
         let is_durable =
@@ -354,8 +354,8 @@ impl Applier {
                 status.survived = id.index;
             }
         });
-        if stage == Stage::CatchingUp && id >= self.last_at_start {
-            self.shared.enter(Stage::Current);
+        if stage == ReplicaStage::CatchingUp && id >= self.last_at_start {
+            self.shared.enter(ReplicaStage::Current);
         }
         self.settle_calls();
     }
@@ -380,12 +380,12 @@ impl Applier {
         let shared = self.shared.clone();
         shared.update_calls(|calls, wakers| calls.writes.on_skipped(last.term, [], wakers));
         let stage = shared.status.stage();
-        if matches!(stage, Stage::Broken | Stage::Fenced(_)) {
+        if matches!(stage, ReplicaStage::Broken | ReplicaStage::Fenced(_)) {
             return;
         }
         // This may take minutes, and readers should hear why rather than run into their timeout.
-        if self.shared.apply_mode == ApplyMode::Background && stage == Stage::Current {
-            shared.enter(Stage::CatchingUp);
+        if self.shared.apply_mode == ApplyMode::Background && stage == ReplicaStage::Current {
+            shared.enter(ReplicaStage::CatchingUp);
         }
         shared.state.begin(last.index);
         let result = if self.has_restored(snapshot) {
@@ -400,7 +400,7 @@ impl Applier {
         if self.check(result, "restore a snapshot").is_some() {
             self.send(Event::Restored(last.index));
             if !stage.is_applying() {
-                shared.enter(Stage::CatchingUp);
+                shared.enter(ReplicaStage::CatchingUp);
             }
         }
         self.finish_entry(last);
@@ -496,7 +496,7 @@ impl Applier {
                 };
                 Ok(match written {
                     Ok((data, _)) => Taken::Done(snapshot_at(last, data)),
-                    Err(error) if Error::inside(&error) == Some(&Error::TooLarge) => {
+                    Err(error) if matches!(Error::inside(&error), Some(Error::Invalid(_))) => {
                         Taken::TooLarge
                     }
                     Err(error) => failure(shared, error),
@@ -631,7 +631,7 @@ impl Applier {
             Ok(value) => return Some(value),
             Err(error) => error,
         };
-        self.stop_applying(Stage::after(&error));
+        self.stop_applying(ReplicaStage::after(&error));
         let index = self.applied.index;
         match Error::inside(&error) {
             Some(Error::Stopped) if self.shared.mailbox.should_halt() => {}

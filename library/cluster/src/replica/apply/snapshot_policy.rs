@@ -16,7 +16,7 @@ use crate::api::snapshot_writer::Encoder;
 use crate::consistency::replica::DigestVerifier;
 use crate::protocol::entry::ENTRY_BYTES;
 use crate::protocol::snapshot::SnapshotData;
-use crate::replica::lifecycle::Stage;
+use crate::replica::lifecycle::ReplicaStage;
 use crate::replica::shared::Shared;
 use crate::snapshot::sender::Supply;
 use little_raft::{Index, LogId, Snapshot};
@@ -60,9 +60,9 @@ pub(crate) struct SnapshotPolicy {
     is_urgent: bool,
     urgent_again_at: Option<Instant>,
     /// Whether a snapshot has not made any progress for a long time.
-    pub(crate) is_stalled: bool,
+    is_stalled: bool,
     /// Whether we are waiting for a digest.
-    pub(crate) is_digesting: bool,
+    is_digesting: bool,
     is_durable: bool,
     /// The index of the last snapshot that we have begun, whatever has become of it.
     begun_at: Index,
@@ -121,6 +121,14 @@ impl SnapshotPolicy {
         self.count_bytes(ENTRY_BYTES);
     }
 
+    pub(crate) fn set_stalled(&mut self, is_stalled: bool) {
+        self.is_stalled = is_stalled;
+    }
+
+    pub(crate) fn set_digesting(&mut self, is_digesting: bool) {
+        self.is_digesting = is_digesting;
+    }
+
     pub(crate) fn set_durable(&mut self, is_durable: bool) {
         self.is_durable = is_durable;
     }
@@ -172,7 +180,7 @@ impl SnapshotPolicy {
         }
         let is_wanted = self.shared.update_calls(|calls, wakers| {
             // After a restart, a caller may have seen commands that we have yet to apply again.
-            if stage == Stage::Current {
+            if stage == ReplicaStage::Current {
                 calls.snapshots.set_goals(queued.index, wakers);
             }
             calls.snapshots.has_goal_after(self.latest.index)

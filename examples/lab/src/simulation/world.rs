@@ -1,0 +1,436 @@
+//! The simulated clock and network around the replicas.
+//!
+//! No two things ever happen at the same time. A time therefore identifies exactly one state of the
+//! world, and everything that happens follows from the [`Setup`] and the times of the actions.
+
+use super::action::{Action, CrashPoint, LinkState, Setup, Time};
+use super::node::{Effects, Input, Letter, Node, Text};
+use super::{warnings, why};
+use little_raft::{LogId, Membership, Message, ReplicaID, Request, Role};
+use little_raft_simulator::initial_membership;
+use little_raft_simulator::invariants::{Invariants, Monitor};
+use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The shortest and the longest time that a message takes.
+const LATENCY: (Time, Time) = (28_000, 34_000);
+/// The shortest and the longest time that a message takes over a slow link.
+const SLOW_LATENCY: (Time, Time) = (100_000, 130_000);
+/// The maximum number of machines.
+pub const MAX_MACHINES: usize = 7;
+/// How many notes we keep.
+const NOTES: usize = 60;
+
+/// A message in flight.
+#[derive(Clone, Debug)]
+pub struct Packet {
+    /// Messages are numbered from 1, in the order in which they were sent.
+    pub number: u64,
+
+    /// The message itself.
+    pub message: Message<Letter, Text>,
+
+    /// When it was sent.
+    pub sent: Time,
+    /// When it arrives, or is lost.
+    pub arrives: Time,
+    /// Whether it is lost in flight.
+    pub is_lost: bool,
+}
+
+/// An event that we tell the visitor about.
+#[derive(Clone, Debug)]
+pub struct Note {
+    /// When it happened.
+    pub at: Time,
+    /// What happened, as a sentence.
+    pub text: String,
+}
+
+/// One step of a lesson.
+#[derive(Debug)]
+pub struct Step {
+    /// The text that the visitor reads when the step begins.
+    pub text: &'static str,
+    /// What we do to the cluster when the step begins.
+    pub actions: fn(&World) -> Vec<Action>,
+    /// The condition for moving on to the next step. The last step never ends.
+    pub until: fn(&World) -> bool,
+}
+
+/// A lesson.
+#[derive(Debug)]
+pub struct Lesson {
+    /// Its name in links.
+    pub name: &'static str,
+    /// Its title.
+    pub title: &'static str,
+    /// The sections of the paper or the thesis that it shows.
+    pub section: &'static str,
+    /// The number of replicas at the beginning.
+    pub replicas: usize,
+    /// The replicas whose timers expire first.
+    pub first_candidates: &'static [ReplicaID],
+    /// The `max_batch` and the `max_inflight` of every replica.
+    pub limit: usize,
+    /// Its steps.
+    pub steps: &'static [Step],
+}
+
+/// The progress of a lesson.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    /// The lesson.
+    pub lesson: &'static Lesson,
+    /// The step whose text is shown.
+    pub step: usize,
+    /// When that step began.
+    pub since: Time,
+}
+
+/// The whole cluster at one moment.
+#[derive(Clone, Debug)]
+pub struct World {
+    /// The current time.
+    pub now: Time,
+    /// The machines, starting with replica 1.
+    pub nodes: Vec<Node>,
+    /// The messages in flight, in the order in which they were sent.
+    pub packets: Vec<Packet>,
+    /// The links that are slow or cut, by sender and receiver.
+    pub links: BTreeMap<(ReplicaID, ReplicaID), LinkState>,
+    /// The most recent notes.
+    pub notes: VecDeque<Note>,
+    /// The lesson, if there is one.
+    pub progress: Option<Progress>,
+    /// When something last happened.
+    pub changed: Time,
+    /// Checks each event against the invariants of Raft.
+    pub monitor: Monitor,
+    seed: u64,
+    random: Xoshiro256PlusPlus,
+    sent: u64,
+    written: usize,
+}
+
+impl World {
+    /// Creates a world, and starts all its replicas. `lesson` is the one that `setup` names.
+    pub fn new(setup: &Setup, lesson: Option<&'static Lesson>) -> World {
+        warnings::install();
+        let voters: BTreeSet<ReplicaID> = (1..=setup.replicas).collect();
+        let membership = initial_membership(voters.clone());
+        let invariants = Invariants::new(MAX_MACHINES + 1, membership, LogId::default());
+        let mut world = World {
+            now: 0,
+            nodes: Vec::new(),
+            packets: Vec::new(),
+            links: BTreeMap::new(),
+            notes: VecDeque::new(),
+            progress: None,
+            changed: 0,
+            monitor: Monitor::new(invariants),
+            seed: setup.seed,
+            random: Xoshiro256PlusPlus::seed_from_u64(setup.seed),
+            sent: 0,
+            written: 0,
+        };
+        for id in &voters {
+            let mut node = Node::new(*id, voters.clone(), setup.seed);
+            node.start(0, &mut world.monitor);
+            world.nodes.push(node);
+        }
+        let Some(lesson) = lesson else {
+            // The first election is easier to follow if a single replica stands for it.
+            let first = 1 + setup.seed as usize % setup.replicas;
+            world.prepare(&[first], 100);
+            return world;
+        };
+        world.prepare(lesson.first_candidates, lesson.limit);
+        world.progress = Some(Progress { lesson, step: 0, since: 0 });
+        world.begin_step();
+        world
+    }
+
+    fn prepare(&mut self, first_candidates: &[ReplicaID], limit: usize) {
+        for node in &mut self.nodes {
+            node.prepare(first_candidates, limit);
+        }
+    }
+
+    /// The machine with this id.
+    pub fn node(&self, id: ReplicaID) -> Option<&Node> {
+        self.nodes.get(id.checked_sub(1)?)
+    }
+
+    fn node_mut(&mut self, id: ReplicaID) -> Option<&mut Node> {
+        self.nodes.get_mut(id.checked_sub(1)?)
+    }
+
+    /// The replica that leads the latest term, if one does.
+    pub fn leader(&self) -> Option<&Node> {
+        let mut leader: Option<(usize, &Node)> = None;
+        for node in &self.nodes {
+            if let Some(raft) = &node.raft
+                && let Role::Leader { .. } = raft.role
+                && leader.is_none_or(|(term, _)| raft.term > term)
+            {
+                leader = Some((raft.term, node));
+            }
+        }
+        leader.map(|(_, node)| node)
+    }
+
+    /// When the next event happens, if the visitor does nothing.
+    pub fn next_event(&self) -> Time {
+        let arrival = self.packets.iter().map(|packet| packet.arrives).min();
+        let iteration = self.nodes.iter().filter_map(Node::due).min();
+        let next = arrival.into_iter().chain(iteration).min().unwrap_or(Time::MAX);
+        next.max(self.now + 1)
+    }
+
+    /// Runs the next event.
+    pub fn take_event(&mut self) {
+        let at = self.next_event();
+        let is_due = |time: Time| time <= at;
+        self.begin_change(at);
+        if let Some(index) = self.packets.iter().position(|packet| is_due(packet.arrives)) {
+            self.arrive(index);
+        } else if let Some(node) = self.nodes.iter().find(|node| node.due().is_some_and(is_due)) {
+            self.iterate(node.id);
+        }
+        self.follow_lesson();
+    }
+
+    fn begin_change(&mut self, at: Time) {
+        self.now = at;
+        self.changed = at;
+    }
+
+    /// Performs a visitor's action, one microsecond from now.
+    pub fn act(&mut self, action: &Action) {
+        self.begin_change(self.now + 1);
+        self.perform(action);
+        self.follow_lesson();
+    }
+
+    fn arrive(&mut self, index: usize) {
+        let packet = self.packets.remove(index);
+        if !packet.is_lost {
+            self.give(packet.message.to_id, Input::Message(packet.message));
+        }
+    }
+
+    /// Gives an input to a replica, which runs an iteration immediately if it can.
+    fn give(&mut self, id: ReplicaID, input: Input) {
+        let Some(node) = self.node_mut(id) else { return };
+        if node.raft.is_some() {
+            node.inbox.push(input);
+            if node.persisting.is_none() {
+                self.iterate(id);
+            }
+        }
+    }
+
+    fn iterate(&mut self, id: ReplicaID) {
+        let was_violated = self.monitor.violation.is_some();
+        let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) else { return };
+        let Effects { sent, notes, .. } = node.iterate(self.now, &mut self.monitor);
+        for text in notes {
+            self.note(text);
+        }
+        if !was_violated && let Some(violation) = &self.monitor.violation {
+            self.note(format!("This violates {violation}. That is a bug: please report the link."));
+        }
+        for message in sent {
+            self.send(message);
+        }
+    }
+
+    fn send(&mut self, message: Message<Letter, Text>) {
+        let state = self.link(message.from_id, message.to_id);
+        let (least, greatest) = if state == LinkState::Slow { SLOW_LATENCY } else { LATENCY };
+        let latency = self.random.random_range(least..=greatest);
+        let is_lost = state == LinkState::Cut;
+        // The page shows a lost message disappearing halfway.
+        let arrives = self.now + if is_lost { latency / 2 } else { latency };
+        self.sent += 1;
+        let number = self.sent;
+        let sent = self.now;
+        self.packets.push(Packet { number, message, sent, arrives, is_lost });
+    }
+
+    /// What happens to messages from one replica to another.
+    pub fn link(&self, from: ReplicaID, to: ReplicaID) -> LinkState {
+        self.links.get(&(from, to)).copied().unwrap_or(LinkState::Works)
+    }
+
+    pub(crate) fn note(&mut self, text: String) {
+        if self.notes.len() == NOTES {
+            self.notes.pop_front();
+        }
+        self.notes.push_back(Note { at: self.now, text });
+    }
+
+    /// Performs an action. If that is impossible, adds a note that says why.
+    pub(crate) fn perform(&mut self, action: &Action) {
+        match action {
+            Action::Write(id) => {
+                let letter = self.next_letter();
+                self.ask(*id, Input::Write(letter));
+            }
+            Action::Read(id) => self.ask(*id, Input::Read),
+            Action::TransferLeadership(id) => {
+                self.ask_leader(Request::TransferLeadership(*id));
+            }
+            Action::Members { voters, learners } => {
+                let mut ids = voters | learners;
+                ids.retain(|id| self.node(*id).is_none());
+                if !ids.is_empty() {
+                    return self.note(format!("These replicas do not exist: {}.", why::list(&ids)));
+                }
+                let voters = voters.clone();
+                let learners = learners - &voters;
+                self.ask_leader(Request::ChangeMembers { voters, learners });
+            }
+            Action::AddMachine => self.add_machine(),
+            Action::Link(from, to, state) => self.set_link(*from, *to, *state),
+            Action::Heal => {
+                self.links.clear();
+                self.note("All links work again.".into());
+            }
+            Action::Lose(number) => {
+                self.packets.retain(|packet| packet.number != *number);
+            }
+            Action::Deliver(number) => {
+                let index = self.packets.iter().position(|packet| packet.number == *number);
+                if let Some(index) = index {
+                    self.arrive(index);
+                }
+            }
+            Action::Crash(id, _)
+            | Action::Restart(id)
+            | Action::Pause(id)
+            | Action::Resume(id)
+            | Action::Timeout(id) => self.control(*id, action),
+        }
+    }
+
+    fn next_letter(&mut self) -> Letter {
+        let letter = char::from(b'A' + (self.written % 26) as u8);
+        self.written += 1;
+        letter.to_string()
+    }
+
+    fn ask(&mut self, id: ReplicaID, input: Input) {
+        match self.node(id) {
+            Some(node) if node.raft.is_some() => self.give(id, input),
+            _ => self.note(format!("Replica {id} is down, so it cannot be asked.")),
+        }
+    }
+
+    fn ask_leader(&mut self, request: Request) {
+        match self.leader() {
+            Some(leader) => {
+                let id = leader.id;
+                self.give(id, Input::Request(request));
+            }
+            None => self.note("There is no leader to ask.".into()),
+        }
+    }
+
+    fn add_machine(&mut self) {
+        let id = self.nodes.len() + 1;
+        if id > MAX_MACHINES {
+            return self.note(format!("There cannot be more than {MAX_MACHINES} replicas."));
+        }
+        let mut node = Node::new(id, BTreeSet::new(), self.seed);
+        node.start(self.now, &mut self.monitor);
+        self.nodes.push(node);
+        self.note(format!("Replica {id} starts. It is empty, and waits to be added."));
+        // A new replica starts as a learner, so that it can catch up before its vote counts.
+        let Some(raft) = self.leader().and_then(|node| node.raft.as_ref()) else { return };
+        let Membership { voters, learners, .. } = &**raft.log.membership();
+        let mut learners = learners.clone();
+        learners.insert(id);
+        let voters = voters.clone();
+        self.ask_leader(Request::ChangeMembers { voters, learners });
+    }
+
+    fn set_link(&mut self, from: ReplicaID, to: ReplicaID, state: LinkState) {
+        if from == to || self.node(from).is_none() || self.node(to).is_none() {
+            return;
+        }
+        self.links.insert((from, to), state);
+        if state == LinkState::Works {
+            self.links.remove(&(from, to));
+        }
+        for packet in &mut self.packets {
+            let is_on_link = packet.message.from_id == from && packet.message.to_id == to;
+            if is_on_link && state == LinkState::Cut && !packet.is_lost {
+                packet.is_lost = true;
+                // It disappears at once.
+                packet.arrives = self.now + 1;
+            }
+        }
+        let what = match state {
+            LinkState::Works => "arrive again",
+            LinkState::Slow => "arrive late",
+            LinkState::Cut => "are lost",
+        };
+        self.note(format!("Messages from replica {from} to replica {to} {what}."));
+    }
+
+    /// Starts, stops, pauses or resumes a replica, or makes its timer expire.
+    fn control(&mut self, id: ReplicaID, action: &Action) {
+        let now = self.now;
+        let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) else { return };
+        let is_up = node.raft.is_some();
+        let text = match action {
+            Action::Restart(_) if !is_up => {
+                node.start(now, &mut self.monitor);
+                "starts from what it has persisted"
+            }
+            _ if !is_up => return,
+            Action::Crash(_, CrashPoint::Now) => {
+                node.stop();
+                "crashes. What it has not persisted is lost"
+            }
+            Action::Crash(_, point) => {
+                node.crash = Some(*point);
+                "will crash at its next fsync"
+            }
+            Action::Pause(_) => {
+                node.is_paused = true;
+                "is paused, and does nothing until it resumes"
+            }
+            Action::Resume(_) => {
+                node.is_paused = false;
+                "resumes"
+            }
+            Action::Timeout(_) => {
+                node.end_timer(now);
+                "behaves as if its timer had ended"
+            }
+            _ => return,
+        };
+        self.note(format!("Replica {id} {text}."));
+    }
+
+    /// Moves on to the lesson's next step if the current one is complete.
+    fn follow_lesson(&mut self) {
+        let Some(Progress { lesson, step, since }) = self.progress else { return };
+        let is_last = step + 1 == lesson.steps.len();
+        if !is_last && self.now > since && (lesson.steps[step].until)(self) {
+            self.progress = Some(Progress { lesson, step: step + 1, since: self.now });
+            self.begin_step();
+        }
+    }
+
+    fn begin_step(&mut self) {
+        let Some(Progress { lesson, step, .. }) = self.progress else { return };
+        for action in (lesson.steps[step].actions)(self) {
+            self.now += 1;
+            self.perform(&action);
+        }
+    }
+}

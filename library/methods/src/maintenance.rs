@@ -1,0 +1,296 @@
+//! The thread that each node has beside its replica. It exchanges notes with the other nodes, keeps
+//! the clock, and submits what the cluster does by itself: ticks for timers, and the steps of an
+//! upgrade. It never waits for the store, so it carries on during a long migration.
+
+use crate::clock::TOLERANCE;
+use crate::command::{Action, Command, Outcome, Stamp};
+use crate::context::microseconds;
+use crate::header::{Header, Program, encode};
+use crate::health;
+use crate::service::Service;
+use crate::service_store::ServiceStore;
+use crate::shared::Shared;
+use crate::state::Kind;
+use crate::upgrade::{Member, Situation};
+use little_raft_cluster::health::Status;
+use little_raft_cluster::{Error, Handle, Pending, ReplicaID};
+use little_raft_system as system;
+use little_raft_system::sync::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::mem::replace;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant, SystemTime};
+
+/// A timer fires up to this much late, and a call notices this late that its time is up.
+pub(crate) const TICK: Duration = Duration::from_millis(50);
+/// A clock that is set shows within this time.
+const NOTE_INTERVAL: Duration = Duration::from_millis(250);
+/// A member whose latest note is older than this counts as down. A busy one must not.
+const MAX_NOTE_AGE: Duration = Duration::from_secs(5);
+/// A lead of this much takes more than an hour and a half to go away by itself.
+const LARGE_LEAD: Duration = Duration::from_secs(60);
+/// A snapshot that fails may fill the disk each time, so we don't hurry. The value is arbitrary.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// A later release may only add fields, at the end.
+#[derive(Serialize, Deserialize)]
+struct Note {
+    incarnation: u64,
+    /// In microseconds since 1970. In a note that we have received, we add its age.
+    wall_clock: u64,
+    /// A digest of the node's [`Program`].
+    program: u64,
+    engine: Option<String>,
+}
+
+pub(crate) struct Maintenance<S: Service> {
+    handle: Arc<Handle<ServiceStore<S>>>,
+    shared: Arc<Shared>,
+    wall_clock: fn() -> SystemTime,
+    program: Program,
+    own: Note,
+    published_at: Option<Instant>,
+    /// When we first knew of each member. It cannot have sent us a note much earlier.
+    known_since: BTreeMap<ReplicaID, Instant>,
+    tick: Option<Pending<Outcome>>,
+    step: Option<Pending<Outcome>>,
+    snapshot: Option<SnapshotRequest>,
+    /// The summary's number of `enables` that our latest snapshot covers.
+    saved_enables: u64,
+}
+
+struct SnapshotRequest {
+    enables: u64,
+    made_at: Instant,
+    /// `None` once it has ended.
+    pending: Option<Pending<()>>,
+}
+
+impl<S: Service> Maintenance<S> {
+    pub(crate) fn new(
+        handle: Arc<Handle<ServiceStore<S>>>, shared: Arc<Shared>, wall_clock: fn() -> SystemTime,
+    ) -> Maintenance<S> {
+        let program = Program::of::<S>();
+        let own = Note {
+            incarnation: shared.incarnation,
+            wall_clock: 0,
+            program: little_raft_codec::digest(&program).expect("a program is only names"),
+            engine: S::Kind::engine().map(String::from),
+        };
+        let for_stamps = shared.clone();
+        handle.stamp_entries(move || {
+            let clock = for_stamps.clock.lock();
+            Command::new(&Action::Stamp(clock.stamp(system::now())))
+        });
+        Maintenance {
+            handle,
+            shared,
+            wall_clock,
+            program,
+            own,
+            published_at: None,
+            known_since: BTreeMap::new(),
+            tick: None,
+            step: None,
+            snapshot: None,
+            saved_enables: 0,
+        }
+    }
+
+    /// Runs until the replica has stopped.
+    pub(crate) fn run(mut self) {
+        let mut subscription = self.handle.subscribe();
+        let mut has_state = false;
+        let idle = Mutex::new(());
+        let reason = loop {
+            match poll_once(&mut subscription.changed()) {
+                Poll::Ready(Ok(update)) => has_state = update.applied > 0,
+                Poll::Ready(Err(reason)) => break reason,
+                Poll::Pending => {}
+            }
+            if let Some(failure) = self.shared.failure.get() {
+                log::error!("{} stops: {failure}", self.handle.address());
+                let _ = self.handle.stop();
+                break Error::Stopped;
+            }
+            self.do_what_is_due(has_state, system::now());
+            self.shared.announce();
+            self.shared.stopping.wait(&mut idle.lock(), Some(system::now() + TICK));
+        };
+        let _ = self.shared.stop.set(reason);
+        self.shared.announce();
+    }
+
+    fn do_what_is_due(&mut self, has_state: bool, now: Instant) {
+        let header = self.shared.header();
+        let is_note_due = self.published_at.is_none_or(|at| now - at >= NOTE_INTERVAL);
+        if is_note_due {
+            self.published_at = Some(now);
+            self.own.wall_clock = microseconds((self.wall_clock)());
+            let _ = self.handle.publish_note(encode(&self.own));
+        }
+        let Some(status) = self.handle.status() else { return };
+        let notes = self.recent_notes();
+        let clock_of = |id| notes.get(&id).map(|note| note.wall_clock);
+        let quorum = status.membership.reached_by_quorum(clock_of);
+        if let Some(quorum) = quorum {
+            let state = Stamp { time: header.time, era: header.era };
+            self.shared.clock.lock().observe(quorum, state, now);
+        }
+        let members = self.members(&status, &notes, now);
+        if !has_state {
+            return self.publish_warnings(Vec::new());
+        }
+        let is_leader = status.leader == Some(self.handle.id());
+        if is_leader && self.is_tick_due(now) {
+            submit_unless_pending(&self.handle, &mut self.tick, &Action::Tick);
+        }
+        if header.running() != Some(&self.program) {
+            self.advance_upgrade(&header, is_leader, members);
+        }
+        self.snapshot_after_enable(now);
+        if is_note_due {
+            self.publish_warnings(self.warnings(&header, &notes, quorum));
+        }
+    }
+
+    fn advance_upgrade(&mut self, header: &Header, is_leader: bool, members: Vec<Member>) {
+        let situation = Situation {
+            header,
+            program: &self.program,
+            has_migration: S::MIGRATE.is_some(),
+            incarnation: self.shared.incarnation,
+            is_leader,
+            trial_result: self.shared.trial_result_for(header),
+            members,
+        };
+        if let Some(step) = situation.next_step() {
+            let action = Action::Upgrade { after: header.steps, step };
+            submit_unless_pending(&self.handle, &mut self.step, &action);
+        }
+    }
+
+    /// The entries before an `Enable` need the old rules and timers, which the next release may have
+    /// deleted. A clean stop would save the state too, but we may be killed.
+    fn snapshot_after_enable(&mut self, now: Instant) {
+        if let Some(request) = &mut self.snapshot
+            && let Some(Poll::Ready(result)) = request.pending.as_mut().map(poll_once)
+        {
+            request.pending = None;
+            if result.is_ok() {
+                self.saved_enables = request.enables;
+            }
+        }
+        let enables = self.shared.summary.lock().enables;
+        let is_recent =
+            |it: &SnapshotRequest| it.enables == enables && now - it.made_at < SNAPSHOT_RETRY_DELAY;
+        if enables > self.saved_enables && !self.snapshot.as_ref().is_some_and(is_recent) {
+            let pending = Some(self.handle.snapshot());
+            self.snapshot = Some(SnapshotRequest { enables, made_at: now, pending });
+        }
+    }
+
+    fn recent_notes(&self) -> BTreeMap<ReplicaID, Note> {
+        let recent = self.handle.notes().into_iter().filter(|(_, it)| it.age <= MAX_NOTE_AGE);
+        let decoded = recent.filter_map(|(id, it)| {
+            let mut note: Note = postcard::from_bytes(&it.bytes).ok()?;
+            note.wall_clock = note.wall_clock.saturating_add(it.age.as_micros() as u64);
+            Some((id, note))
+        });
+        decoded.collect()
+    }
+
+    fn members(
+        &mut self, status: &Status, notes: &BTreeMap<ReplicaID, Note>, now: Instant,
+    ) -> Vec<Member> {
+        let ids = status.membership.members();
+        // While we are cut off, the silence of the others means nothing.
+        self.known_since.retain(|id, _| ids.contains(id) && status.leader.is_some());
+        let mut members = Vec::new();
+        for id in ids {
+            let known_since = *self.known_since.entry(id).or_insert(now);
+            members.push(match notes.get(&id) {
+                Some(Note { incarnation, program, .. }) => {
+                    let has_our_program = *program == self.own.program;
+                    Member::Heard { incarnation: *incarnation, has_our_program }
+                }
+                None if now - known_since < MAX_NOTE_AGE => Member::Awaited,
+                None => Member::Silent,
+            });
+        }
+        members
+    }
+
+    fn is_tick_due(&self, now: Instant) -> bool {
+        let due = self.shared.summary.lock().next_tick;
+        let stamp = self.shared.clock.lock().stamp(now);
+        due.zip(stamp).is_some_and(|(due, stamp)| due <= stamp.time)
+    }
+
+    fn publish_warnings(&self, warnings: Vec<String>) {
+        let previous = replace(&mut *self.shared.warnings.lock(), warnings.clone());
+        for warning in warnings.iter().filter(|warning| !previous.contains(warning)) {
+            log::warn!("{} {warning}", self.handle.address());
+        }
+    }
+
+    /// We log each new text, so these must not have figures that keep changing.
+    fn warnings(
+        &self, header: &Header, notes: &BTreeMap<ReplicaID, Note>, quorum: Option<u64>,
+    ) -> Vec<String> {
+        let version = header.version;
+        let mut warnings = health::warnings(&self.shared.summary.lock(), &self.program);
+        if self.shared.clock.lock().lead() > LARGE_LEAD {
+            warnings.push(
+                "has a cluster time that is more than a minute ahead of the clocks: if those are \
+                 right, run `reset-time`"
+                    .into(),
+            );
+        }
+        let is_waiting = header.enabled.as_deref() != Some(&self.program);
+        for (id, address) in self.handle.members() {
+            let Some(note) = notes.get(&id) else {
+                let is_silent =
+                    self.known_since.get(&id).is_some_and(|it| system::now() - *it > MAX_NOTE_AGE);
+                if is_waiting && is_silent {
+                    warnings.push(format!(
+                        "is at version {version}, and cannot use all of its release until \
+                         {address} is back or has been removed"
+                    ));
+                }
+                continue;
+            };
+            if is_waiting && note.program != self.own.program {
+                warnings.push(format!(
+                    "is at version {version}, and cannot use all of its release until {address} \
+                     has the same methods and migrations"
+                ));
+            }
+            if let Some((own, other)) = self.own.engine.as_ref().zip(note.engine.as_ref())
+                && own != other
+            {
+                warnings.push(format!("runs {own}, but {address} runs {other}"));
+            }
+            if quorum.is_some_and(|quorum| quorum.abs_diff(note.wall_clock) > 5 * TOLERANCE) {
+                warnings.push(format!("finds the clock of {address} more than 5 s off"));
+            }
+        }
+        warnings
+    }
+}
+
+/// We don't need the outcome. If the action is still due after it, we submit it again.
+fn submit_unless_pending<S: Service>(
+    handle: &Handle<ServiceStore<S>>, latest: &mut Option<Pending<Outcome>>, action: &Action<'_>,
+) {
+    if latest.as_mut().is_none_or(|latest| poll_once(latest).is_ready()) {
+        *latest = Some(handle.submit(Command::new(action)));
+    }
+}
+
+fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
+    Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}

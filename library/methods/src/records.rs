@@ -1,0 +1,113 @@
+//! How we store the header and the idempotency keys beside the user's data.
+//!
+//! The header, the position and each key that is in memory are a record each. A snapshot has the
+//! same records as a checkpoint, but not the position, because each node has its own:
+//!
+//! ```text
+//! length of the records: u64 | the records, in postcard | the snapshot of the user's state
+//! ```
+
+use crate::header::{Header, encode};
+use crate::keys::Keys;
+use crate::state::Records;
+use little_raft_cluster::store::{Bytes, outdated};
+use little_raft_cluster::{Position, StoreResult};
+use std::io::{self, Read, Write};
+
+/// The first byte of a record's key says what kind of record it is.
+const HEADER: u8 = b'h';
+const KEY: u8 = b'k';
+const POSITION: u8 = b'p';
+
+/// The header's record begins with this line, which gives the format version of all the records.
+/// Its key sorts first, so we check the version before we try to decode any of the others.
+const FORMAT: &[u8] = b"little_raft_methods 1\n";
+
+/// All that we add to the user's state.
+#[derive(Clone)]
+pub(crate) struct Own {
+    pub(crate) header: Header,
+    pub(crate) keys: Keys,
+}
+
+impl Own {
+    /// Also returns the position, if the records have one.
+    pub(crate) fn from_records(records: &Records) -> StoreResult<(Own, Option<Position>)> {
+        let mut own = Own { header: Header::new(1), keys: Keys::default() };
+        let mut position = None;
+        for (key, value) in records {
+            match key.split_first() {
+                Some((&HEADER, _)) => {
+                    let unknown = || outdated("a later release of little_raft_methods wrote it");
+                    let header = value.strip_prefix(FORMAT).ok_or_else(unknown)?;
+                    own.header = postcard::from_bytes(header).map_err(corrupt)?;
+                }
+                Some((&KEY, name)) => {
+                    let first = postcard::from_bytes(value).map_err(corrupt)?;
+                    own.keys.insert(Bytes::copy_from_slice(name), first);
+                }
+                Some((&POSITION, _)) => position = Some(Position::from_bytes(value)?),
+                _ => return Err(corrupt("one has an unknown kind").into()),
+            }
+        }
+        Ok((own, position))
+    }
+
+    fn to_records(&self) -> Records {
+        let keys = self.keys.iter().map(|(name, first)| (key_of(name), encode(first)));
+        keys.chain([self.header_record()]).collect()
+    }
+
+    /// What a checkpoint stores. By then, all keys are in the state's table.
+    pub(crate) fn for_checkpoint(&self, position: Option<Position>) -> Records {
+        let mut records = self.to_records();
+        records.extend(position.map(|position| (vec![POSITION], position.to_bytes())));
+        records
+    }
+
+    fn header_record(&self) -> (Vec<u8>, Vec<u8>) {
+        (vec![HEADER], [FORMAT, &encode(&self.header)].concat())
+    }
+
+    /// Writes the beginning of a snapshot.
+    pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        let records = encode(&self.to_records());
+        to.write_all(&(records.len() as u64).to_le_bytes())?;
+        to.write_all(&records)
+    }
+
+    /// Reads the beginning of a snapshot.
+    pub(crate) fn read(from: &mut dyn Read) -> StoreResult<Own> {
+        let mut length = [0; 8];
+        from.read_exact(&mut length)?;
+        let mut bytes = Vec::new();
+        from.take(u64::from_le_bytes(length)).read_to_end(&mut bytes)?;
+        let records = postcard::from_bytes::<Records>(&bytes).ok();
+        let records = records.filter(|records| records.contains_key([HEADER].as_slice()));
+        let (own, _) = Own::from_records(&records.ok_or("this is not a `#[replicated]` state")?)?;
+        Ok(own)
+    }
+}
+
+fn key_of(name: &[u8]) -> Vec<u8> {
+    [&[KEY], name].concat()
+}
+
+fn corrupt(reason: impl std::fmt::Display) -> io::Error {
+    let text = format!("the node's records in the store are corrupt ({reason}): replace this node");
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use little_raft_cluster::Error;
+
+    #[test]
+    fn records_of_a_later_format_make_a_node_outdated() {
+        let header = b"little_raft_methods 2\n".to_vec();
+        let records = Records::from([(vec![HEADER], header), (vec![KEY], Vec::new())]);
+        let error = Own::from_records(&records).err().unwrap();
+        assert!(matches!(error.downcast_ref(), Some(Error::Outdated(_))), "{error}");
+    }
+}

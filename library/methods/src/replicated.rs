@@ -1,0 +1,387 @@
+//! What a program holds of its node.
+
+use crate::call::{Call, Consistency, Node, Query, Source};
+use crate::clock::TOLERANCE;
+use crate::command::{Action, Command, Outcome, Step};
+use crate::console::Table;
+use crate::error::CallError;
+use crate::header::Program;
+use crate::health;
+use crate::keys::Key;
+use crate::maintenance::Maintenance;
+use crate::service::{NoResult, Reply, Service};
+use crate::service_store::ServiceStore;
+use crate::state::Kind;
+use little_raft_cluster::backup::has_data;
+use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Term};
+use little_raft_codec::structure::{mix, mix_bytes};
+use little_raft_codec::{decode, digest_exactly, encode_command};
+use little_raft_system as system;
+use little_raft_system::thread::{self, JoinHandle};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::any::Any;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+use std::{fmt, io};
+
+/// A key is stored, and often comes from a stranger. This is plenty for any ID.
+const MAX_KEY_BYTES: usize = 256;
+
+/// A running replica of a `#[replicated]` state. See the front page for an example.
+///
+/// Clones and clients refer to the same replica, which stops once they are all dropped.
+pub struct Replicated<S: Service> {
+    running: Arc<Running<S>>,
+}
+
+struct Running<S: Service> {
+    node: Arc<Node<S>>,
+    maintenance: Option<JoinHandle>,
+}
+
+/// Where a host with this directory keeps a group's durable state.
+pub(crate) fn state_dir(host_dir: &Path, group: &str) -> PathBuf {
+    host_dir.join("state").join(group)
+}
+
+impl<S: Service> Replicated<S> {
+    /// Starts this process's replica of a group, like [`Host::start`]. A SQLite database
+    /// lives in `state/GROUP` in the host's directory, which [`Host::erase`] leaves for you
+    /// to delete.
+    ///
+    /// # Errors
+    /// As for [`Host::start`] and [`ServiceStore::open`].
+    pub fn start(host: &Host, group: &str, config: Config) -> io::Result<Replicated<S>> {
+        // This refuses a malformed name before we make a path of it.
+        has_data(host.dir(), group)?;
+        let store = ServiceStore::open(state_dir(host.dir(), group))?;
+        Replicated::start_with(config, store, |config, store| host.start(group, config, store))
+    }
+
+    /// Like [`start`](Self::start), but with a store that you have opened, and perhaps restored.
+    /// `start` must pass its arguments on to [`Host::start`], or to `Admin::start` of the package
+    /// `little_raft_admin`.
+    ///
+    /// # Errors
+    /// Those of `start`, or if no thread can be started.
+    pub fn start_with<H: Into<Arc<Handle<ServiceStore<S>>>>>(
+        config: Config, store: ServiceStore<S>,
+        start: impl FnOnce(Config, ServiceStore<S>) -> io::Result<H>,
+    ) -> io::Result<Replicated<S>> {
+        let shared = store.shared.clone();
+        let wall_clock = store.wall_clock;
+        let call_timeout = config.call_timeout;
+        let handle = start(config, store)?.into();
+        let for_health = shared.clone();
+        let program = Program::of::<S>();
+        handle.amend_health(move |health| health::amend(health, &for_health, &program));
+        let maintenance = Maintenance::new(handle.clone(), shared.clone(), wall_clock);
+        let maintenance = thread::spawn("maintenance", || maintenance.run())?;
+        let node = Arc::new(Node { handle, shared, call_timeout });
+        Ok(Replicated { running: Arc::new(Running { node, maintenance: Some(maintenance) }) })
+    }
+
+    fn node(&self) -> &Arc<Node<S>> {
+        &self.running.node
+    }
+
+    /// Returns the type that `#[replicated]` has generated, which has your methods.
+    pub fn client(&self) -> S::Client
+    where
+        S::Client: From<Caller<S>>,
+    {
+        Caller { replica: self.clone(), key: None, consistency: Consistency::default() }.into()
+    }
+
+    /// The library's handle, for members, backups and health. Leave its notes, its stamps and
+    /// `amend_health` to us.
+    pub fn handle(&self) -> &Handle<ServiceStore<S>> {
+        &self.node().handle
+    }
+
+    /// Reads the state with a closure, which may run more than once. Unlike a new method, a closure
+    /// does not wait for an upgrade, so it may have to ask for the [`version`](crate::version).
+    pub fn read<R: Send + 'static>(
+        &self, consistency: Consistency, read: impl Fn(&S) -> R + Send + Sync + 'static,
+    ) -> Call<R> {
+        self.read_when(consistency, move |state| Some(read(state)))
+    }
+
+    /// Like [`read`](Self::read), but runs `find` again after each change, and once a second, until
+    /// it returns `Some`. Only the first run has a timeout.
+    pub fn read_when<R: Send + 'static>(
+        &self, consistency: Consistency, find: impl Fn(&S) -> Option<R> + Send + Sync + 'static,
+    ) -> Call<R> {
+        let run =
+            move |state: &S| find(state).map_or(Poll::Pending, |found| Poll::Ready(Ok(found)));
+        self.node().read(consistency, Query { source: Source::Closure, run: Box::new(run) })
+    }
+
+    /// Runs an operator's query as a linearizable read, which is what the command `sql` does.
+    ///
+    /// # Errors
+    /// [`CallError::Invalid`] if the query fails or would write, or if the state is not a SQLite
+    /// database.
+    pub fn query(&self, statement: &str) -> Call<Table> {
+        let Some(console) = S::Kind::CONSOLE else { return no_console() };
+        let statement = statement.to_string();
+        let run = move |state: &S| {
+            Poll::Ready((console.query)(state, &statement).map_err(CallError::Invalid))
+        };
+        let query = Query { source: Source::Console, run: Box::new(run) };
+        self.node().read(Consistency::Linearizable, query)
+    }
+
+    /// Like [`query`](Self::query), but every node runs the statement, under the rules for a method
+    /// with `&mut self`. This is `sql --write`. Never pass it text from your own users.
+    ///
+    /// It first runs here as a test, on the thread that waits for the call, and is refused if that
+    /// fails, or takes over two seconds. The data may still change between the two runs.
+    pub fn execute(&self, statement: &str) -> Call<Table> {
+        let Some(console) = S::Kind::CONSOLE else { return no_console() };
+        let node = self.node().clone();
+        let statement = statement.to_string();
+        Call::new(async move {
+            let began = system::now();
+            // In an idle cluster, the dry run would see an old time.
+            node.tick(began).await?;
+            let dry_run = node.handle.read(|store| store.dry_run(&console, &statement));
+            let result = node.in_time(began, dry_run).await??;
+            result?;
+            let command = move || Command::new(&Action::Statement(&statement));
+            match node.write_in_time(began, command).await? {
+                Outcome::Returned(table) => Ok(downcast(table)),
+                Outcome::Failed(error) => Err(error),
+                _ => unreachable!("a statement has no key, and this is its last attempt"),
+            }
+        })
+    }
+
+    /// If this node believes that it leads, the [`term`](crate::term) that its writes would see.
+    pub fn leading_term(&self) -> Option<Term> {
+        self.node().leading_term()
+    }
+
+    /// Resolves with the [`leading_term`](Self::leading_term) as soon as there is one. It only
+    /// fails if the replica stops.
+    pub fn elected(&self) -> Call<Term> {
+        let node = self.node().clone();
+        Call::new(async move { Ok(node.shared.wait_for(|| node.leading_term()).await?) })
+    }
+
+    /// The cluster version, as far as this node has applied the log.
+    pub fn version(&self) -> u32 {
+        self.node().shared.header().version
+    }
+
+    /// Why the latest migration has failed, if it has. That is among the [warnings](Handle::health)
+    /// too.
+    pub fn migration_error(&self) -> Option<String> {
+        self.node().shared.header().migration_error
+    }
+
+    /// Lets the cluster try a migration again that has failed, and resolves once it has this
+    /// release's version. There is no timeout, because that needs all members, and may take long.
+    ///
+    /// # Errors
+    /// [`CallError::Invalid`] if the migration fails again.
+    pub fn migrate(&self) -> Call<()> {
+        let node = self.node().clone();
+        Call::new(async move {
+            node.handle.read_barrier().await?;
+            let before = node.shared.header();
+            if before.migration_error.is_some() {
+                let reset = Action::Upgrade { after: before.steps, step: Step::Reset };
+                node.handle.submit(Command::new(&reset)).await?;
+            }
+            let look = || {
+                let header = node.shared.header();
+                let is_done = header.version == S::VERSION && header.enabled.is_some();
+                let failure = header.migration_error.map(|error| Err(CallError::Invalid(error)));
+                is_done.then_some(Ok(())).or(failure)
+            };
+            node.shared.wait_for(look).await?
+        })
+    }
+
+    /// **Sets the cluster time back** to that of the clocks, if it is more than a second ahead of
+    /// them. Use this after a quorum of the clocks has been far ahead. Idempotency keys keep their
+    /// remaining lifetime, but the times that your state has stored stay in the future.
+    pub fn reset_time(&self) -> Call<()> {
+        let node = self.node().clone();
+        Call::new(async move {
+            let began = system::now();
+            // This has the leader's time, and shows whether the clocks are known.
+            node.tick(began).await?;
+            let to = node.shared.clock.lock().without_lead(system::now()).ok_or(Error::Timeout)?;
+            if node.shared.header().time.saturating_sub(to.time) > TOLERANCE {
+                node.write_in_time(began, move || Command::new(&Action::ResetTime(to))).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Stops the replica cleanly, as [`Handle::stop`] does.
+    ///
+    /// # Errors
+    /// As for [`Handle::stop`] and [`wait_until_stopped`](Self::wait_until_stopped).
+    pub fn stop(&self) -> io::Result<Stopped> {
+        let stopped = self.handle().stop()?;
+        self.wait_until_stopped().map(|()| stopped)
+    }
+
+    /// Blocks for as long as the replica runs.
+    ///
+    /// # Errors
+    /// As for [`Handle::wait_until_stopped`], or if a read has called
+    /// [`or_stop`](crate::OrStop::or_stop).
+    pub fn wait_until_stopped(&self) -> io::Result<()> {
+        self.handle().wait_until_stopped()?;
+        self.node().shared.failure.get().map_or(Ok(()), |failure| Err(io::Error::other(&**failure)))
+    }
+}
+
+impl<S: Service> Node<S> {
+    fn leading_term(&self) -> Option<Term> {
+        let status = self.handle.status().filter(|it| it.leader == Some(self.handle.id()))?;
+        // A leader's work has to wait until methods can be called.
+        self.shared.header().enabled.is_some().then_some(status.term)
+    }
+}
+
+impl<S: Service> Clone for Replicated<S> {
+    fn clone(&self) -> Self {
+        Replicated { running: self.running.clone() }
+    }
+}
+
+impl<S: Service> Drop for Running<S> {
+    fn drop(&mut self) {
+        // If the replica has failed, that has been logged already.
+        let _ = self.node.handle.stop();
+        if let Some(maintenance) = self.maintenance.take() {
+            self.node.shared.stopping.notify_one();
+            maintenance.join();
+        }
+    }
+}
+
+impl<S: Service> fmt::Debug for Replicated<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replicated").field("handle", self.handle()).finish()
+    }
+}
+
+/// What is inside a generated client.
+pub struct Caller<S: Service> {
+    replica: Replicated<S>,
+    /// An idempotency key, and how long it is kept.
+    key: Option<(Arc<str>, Duration)>,
+    consistency: Consistency,
+}
+
+// The generated client documents these.
+#[allow(missing_docs)]
+impl<S: Service> Caller<S> {
+    pub fn with_key(&self, key: &str, lifetime: Duration) -> Caller<S> {
+        Caller { key: Some((key.into(), lifetime)), ..self.clone() }
+    }
+
+    pub fn with_consistency(&self, consistency: Consistency) -> Caller<S> {
+        Caller { consistency, ..self.clone() }
+    }
+
+    pub fn command<A, R>(&self, method: &'static str, arguments: &A) -> Call<R>
+    where
+        A: Serialize + DeserializeOwned,
+        R: Serialize + DeserializeOwned + Send + 'static,
+    {
+        let write = encode_arguments(method, arguments).and_then(|encoded| {
+            let digest = self.key.as_ref().and_then(|_| digest_exactly(arguments).ok());
+            let digest = mix(mix_bytes(method.as_bytes()), digest.unwrap_or_default());
+            self.write(method, encoded, digest)
+        });
+        Call::new(async move {
+            match write?.await? {
+                Outcome::Returned(reply) => Ok(downcast(reply)),
+                Outcome::Remembered(result) => decode(&result, S::UNCHECKED_FIELDS)
+                    .map_err(|reason| CallError::Unreadable(reason.to_string())),
+                Outcome::Failed(error) => Err(error),
+                Outcome::NoRoomForKey => Err(CallError::NotDone(
+                    "there is no room for more idempotency keys: see `status` at this node".into(),
+                )),
+                Outcome::Applied | Outcome::TooEarly => {
+                    unreachable!("this is a call's last attempt")
+                }
+            }
+        })
+    }
+
+    fn write(
+        &self, method: &'static str, arguments: Vec<u8>, digest: u64,
+    ) -> Result<impl Future<Output = Result<Outcome, CallError>> + use<S>, CallError> {
+        let key = self.key.clone();
+        if let Some((text, lifetime)) = &key
+            && (!(1..=MAX_KEY_BYTES).contains(&text.len()) || lifetime.is_zero())
+        {
+            let rule = format!("a key needs 1 to {MAX_KEY_BYTES} bytes, and a lifetime above 0");
+            return Err(CallError::Invalid(rule));
+        }
+        let node = self.replica.node();
+        let shared = node.shared.clone();
+        Ok(node.write(move || {
+            let key = key.as_ref().map(|(text, lifetime)| Key {
+                text,
+                lifetime: lifetime.as_micros().try_into().unwrap_or(u64::MAX),
+                arguments: digest,
+                must_be_known: !shared.summary.lock().keys.has_room(),
+            });
+            Command::new(&Action::Call { method, arguments: &arguments, key })
+        }))
+    }
+
+    pub fn query<A, R>(&self, method: &'static str, arguments: &A) -> Call<R>
+    where
+        A: Serialize + DeserializeOwned,
+        R: Send + 'static,
+    {
+        // A query may run several times, and each run consumes its arguments.
+        let arguments = match encode_arguments(method, arguments) {
+            Ok(arguments) => arguments,
+            Err(error) => return Call::new(async { Err(error) }),
+        };
+        let run = move |state: &S| match state.query(method, &arguments) {
+            Ok(reply) => Poll::Ready(Ok(downcast(reply))),
+            Err(NoResult::NotYet) => Poll::Pending,
+            Err(error) => Poll::Ready(Err(CallError::Invalid(format!("`{method}`: {error:?}")))),
+        };
+        let query = Query { source: Source::Method(method), run: Box::new(run) };
+        self.replica.node().read(self.consistency, query)
+    }
+}
+
+impl<S: Service> Clone for Caller<S> {
+    fn clone(&self) -> Self {
+        Caller { replica: self.replica.clone(), key: self.key.clone(), ..*self }
+    }
+}
+
+fn no_console() -> Call<Table> {
+    Call::new(async { Err(CallError::Invalid("this program's state is no SQL database".into())) })
+}
+
+fn encode_arguments<A: Serialize + DeserializeOwned>(
+    method: &str, arguments: &A,
+) -> Result<Vec<u8>, CallError> {
+    encode_command(arguments).map_err(|reason| {
+        CallError::Invalid(format!("the arguments of `{method}` cannot be stored: {reason}"))
+    })
+}
+
+fn downcast<R: 'static>(reply: Box<dyn Reply>) -> R {
+    let reply: Box<dyn Any> = reply;
+    *reply.downcast().expect("a client has the same signatures as its state")
+}

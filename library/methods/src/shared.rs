@@ -1,0 +1,121 @@
+//! What a service store shares with the other threads of its node. They can look at it while the
+//! store is busy, so none of these locks is ever held for long.
+
+use crate::clock::Clock;
+use crate::header::Header;
+use crate::keys::KeyUsage;
+use crate::migration::MigrationResult;
+use crate::views::Views;
+use event_listener::Event;
+use little_raft_cluster::Error;
+use little_raft_system as system;
+use little_raft_system::sync::{Condvar, Mutex};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+pub(crate) struct Shared {
+    /// It is random, and tells this machine from all others, including those before a restart.
+    pub(crate) incarnation: u64,
+    pub(crate) summary: Mutex<Summary>,
+    /// The result of our latest trial, with the header's number of steps during it.
+    pub(crate) trial_result: Mutex<Option<(u64, MigrationResult)>>,
+    /// Set while this node runs a migration, on trial or for real.
+    pub(crate) migrating_since: Mutex<Option<Instant>>,
+    /// How many queries wait for the state to change, and how many for a view.
+    pub(crate) blocked_queries: Count,
+    pub(crate) queued_queries: Count,
+    /// What the maintenance thread has found wrong at its latest look.
+    pub(crate) warnings: Mutex<Vec<String>>,
+    pub(crate) clock: Mutex<Clock>,
+    pub(crate) views: Mutex<Views>,
+    /// Why the state must no longer be used. A read can find that out too, but only the maintenance
+    /// thread can stop the replica for it.
+    pub(crate) failure: OnceLock<String>,
+    /// Why the replica has stopped, once it has.
+    pub(crate) stop: OnceLock<Error>,
+    /// Lets the maintenance thread notice that before its next tick.
+    pub(crate) stopping: Condvar,
+    /// It fires after each log entry, and at each tick of the maintenance thread. The latter lets a
+    /// call notice that its time is up, without an async runtime.
+    pub(crate) changed: Event,
+}
+
+/// The store as of its latest entry.
+#[derive(Clone)]
+pub(crate) struct Summary {
+    pub(crate) header: Header,
+    /// When the store needs another entry, usually for a timer, in microseconds since 1970.
+    pub(crate) next_tick: Option<u64>,
+    pub(crate) keys: KeyUsage,
+    /// It grows whenever the user's state may have changed.
+    pub(crate) changes: u64,
+    /// How many programs this store has enabled since it was opened, which includes a replay.
+    pub(crate) enables: u64,
+}
+
+/// Counts the calls that are in some state, even if they are dropped there.
+#[derive(Default)]
+pub(crate) struct Count {
+    token: Arc<()>,
+}
+
+impl Count {
+    /// Counts one more for as long as the result lives.
+    pub(crate) fn enter(&self) -> Arc<()> {
+        self.token.clone()
+    }
+
+    pub(crate) fn get(&self) -> usize {
+        Arc::strong_count(&self.token) - 1
+    }
+}
+
+impl Shared {
+    pub(crate) fn new(header: Header) -> Shared {
+        let summary =
+            Summary { header, next_tick: None, keys: KeyUsage::default(), changes: 0, enables: 0 };
+        Shared {
+            incarnation: system::random(),
+            summary: Mutex::new(summary),
+            trial_result: Mutex::default(),
+            migrating_since: Mutex::default(),
+            blocked_queries: Count::default(),
+            queued_queries: Count::default(),
+            warnings: Mutex::default(),
+            clock: Mutex::default(),
+            views: Mutex::default(),
+            failure: OnceLock::new(),
+            stop: OnceLock::new(),
+            stopping: Condvar::default(),
+            changed: Event::new(),
+        }
+    }
+
+    pub(crate) fn header(&self) -> Header {
+        self.summary.lock().header.clone()
+    }
+
+    /// The result of our trial, if that is the one in `header`.
+    pub(crate) fn trial_result_for(&self, header: &Header) -> Option<MigrationResult> {
+        let (steps, trial_result) = self.trial_result.lock().clone()?;
+        (steps == header.steps).then_some(trial_result)
+    }
+
+    pub(crate) fn announce(&self) {
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Resolves with the first `Some` that `look` returns. It runs again whenever `changed` fires.
+    pub(crate) async fn wait_for<R>(&self, look: impl Fn() -> Option<R>) -> Result<R, Error> {
+        loop {
+            let changed = self.changed.listen();
+            if let Some(reason) = self.stop.get() {
+                return Err(reason.clone());
+            }
+            if let Some(found) = look() {
+                return Ok(found);
+            }
+            changed.await;
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! The two kinds of state: one that lives in memory, and one that stores its own data on disk.
+
+use crate::console::Console;
+use little_raft_cluster::StoreResult;
+use little_raft_cluster::store::{Scan, outdated};
+use little_raft_codec::{decode, digest_exactly, encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+
+/// The node's own records, which hold its header and its position in the log. Treat the
+/// keys and values as opaque bytes.
+pub type Records = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A function that writes out a view of a [`Durable`] state. It runs on another thread.
+pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
+
+/// What `little_raft_sqlite` implements for the user's struct. It is a trait so that this package
+/// need not depend on SQLite. To replicate another database, implement a `Store`.
+///
+/// The contract is that **only a checkpoint makes changes durable.** After a crash, or after the
+/// state has been dropped, [`open`](Self::open) must return it exactly as of the last checkpoint,
+/// because the node replays its log from there. After a failed fsync, a checkpoint may exist
+/// only in the page cache, so `open` must either discard it or write it again.
+///
+/// If `open`, `records`, `checkpoint` or `restore` fails, this node stops and nothing is lost.
+#[allow(clippy::missing_errors_doc)]
+pub trait Durable: Sized + Send + 'static {
+    /// Implements the command `sql`.
+    const CONSOLE: Option<Console<Self>> = None;
+
+    /// Opens the state in a directory that it has to itself. If the directory is empty, create a
+    /// new state.
+    fn open(dir: &Path) -> StoreResult<Self>;
+
+    /// Returns all of the node's records, as of the last checkpoint.
+    fn records(&self) -> StoreResult<Records>;
+
+    /// Stores the node's records, and makes them durable in one atomic step together with everything
+    /// that the methods have changed. The node calls this once a second while there are writes, and
+    /// other calls wait in the meantime.
+    fn checkpoint(&mut self, records: &Records) -> StoreResult<()>;
+
+    /// Hashes all data, without the node's records and keys. The hash must stay the same in every
+    /// release. A long run should call `is_cancelled` now and then, and give up with an error.
+    fn digest(&self, is_cancelled: &dyn Fn() -> bool) -> StoreResult<u64>;
+
+    /// Takes a consistent view of the state for a peer or a backup. This is called right after a
+    /// checkpoint. The returned function streams the view, without the node's records, while the
+    /// state keeps changing.
+    fn snapshot(&self) -> StoreResult<WriteSnapshot>;
+
+    /// Where the idempotency keys are kept.
+    fn key_table(&self) -> &dyn KeyTable;
+
+    /// As for [`Store::files`](little_raft_cluster::Store::files).
+    fn files(&self) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    /// About how many bytes a snapshot would have, as for
+    /// [`with_size_hint`](little_raft_cluster::SnapshotWriter::with_size_hint). The default is 0.
+    fn size_hint(&self) -> u64 {
+        0
+    }
+
+    /// Reads the output of [`snapshot`](Self::snapshot) into a new state. The node takes a checkpoint
+    /// afterwards.
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
+
+    /// Discards all changes since the last checkpoint, which is how a node undoes the trial run of a
+    /// migration.
+    fn roll_back(&mut self) -> StoreResult<()>;
+
+    /// Returns a frozen view of the current state, for a digest or for a query that
+    /// [yields](crate::should_yield). This is called right after a checkpoint. An error does not stop
+    /// the node.
+    fn view(&self) -> StoreResult<Self>;
+
+    /// Names the software that executes the calls, such as `"SQLite 3.55.0"`, if another version of
+    /// it could return different results. Nodes with different engines warn about that in their
+    /// logs and their status. They keep working, because every upgrade has to pass through such a
+    /// mix.
+    fn engine() -> Option<&'static str> {
+        None
+    }
+
+    /// Turns the output of [`snapshot`](Self::snapshot) into a new `file` that the store's own tools
+    /// can open. This implements the `unpack` command.
+    fn unpack(_snapshot: &mut dyn Read, _file: &Path) -> StoreResult<()> {
+        Err(NO_PLAIN_FILES.into())
+    }
+
+    /// Fills a new state with the data from a `file` that the store's own tools wrote, and returns
+    /// the cluster version that this data belongs to. This implements the `pack` command.
+    fn adopt(&mut self, _file: &Path) -> StoreResult<u32> {
+        Err(NO_PLAIN_FILES.into())
+    }
+}
+
+/// Where a [`Durable`] state keeps idempotency keys that need not fit into memory.
+///
+/// The node changes it right before a checkpoint, which must make that durable along with the rest.
+/// Unlike the records, it has to be in the state's snapshots. It differs a little between nodes, so
+/// the [`digest`](Durable::digest) leaves it out. Any error stops this node.
+#[allow(clippy::missing_errors_doc)]
+pub trait KeyTable {
+    /// The value of a key, even if that has expired.
+    fn get(&self, name: &[u8]) -> StoreResult<Option<Vec<u8>>>;
+
+    /// Adds or replaces a key, and returns whether it is new. Times are in microseconds.
+    fn insert(&self, name: &[u8], expires_at: u64, value: &[u8]) -> StoreResult<bool>;
+
+    /// Deletes up to `limit` keys that expire at `now` or earlier, and returns how many.
+    fn delete_expired(&self, now: u64, limit: u64) -> StoreResult<u64>;
+
+    /// The number of keys. The node asks once after it has opened or restored the state.
+    fn count(&self) -> StoreResult<u64>;
+}
+
+const NO_PLAIN_FILES: &str = "the state of this program has no file format other than its backups";
+
+/// What we need from either kind of state. See [`Durable`] for most of these. A state in memory has
+/// no directory.
+#[diagnostic::on_unimplemented(
+    message = "`{S}` cannot be stored",
+    note = "derive `Clone`, `Default`, `Serialize` and `Deserialize`, or keep the data in SQLite, with \
+            `#[replicated(sqlite = MIGRATIONS)]`"
+)]
+pub trait Kind<S> {
+    const IS_DURABLE: bool;
+    const CONSOLE: Option<Console<S>> = None;
+
+    fn open(dir: &Path) -> StoreResult<S>;
+
+    /// Makes a new state from a snapshot.
+    fn load(dir: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S>;
+
+    fn snapshot(state: &S) -> StoreResult<WriteSnapshot>;
+
+    /// As for [`Durable::files`].
+    fn files(_state: &S) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    /// As for [`Durable::size_hint`].
+    fn size_hint(_state: &S) -> u64 {
+        0
+    }
+
+    fn view(state: &S) -> StoreResult<S>;
+
+    /// What `check` compares.
+    fn digest_for_tests(state: &S) -> Option<u64>;
+
+    /// What nodes compare. It covers the digest of the header too.
+    fn scan(state: &S, header: u64) -> StoreResult<Scan>;
+
+    /// The state as `check` shows it, if it can be shown.
+    #[cfg(feature = "check")]
+    fn describe(_state: &S) -> String {
+        String::new()
+    }
+
+    fn key_table(_state: &S) -> Option<&dyn KeyTable> {
+        None
+    }
+
+    fn records(_state: &S) -> StoreResult<Records> {
+        Ok(Records::new())
+    }
+
+    fn checkpoint(_state: &mut S, _records: &Records) -> StoreResult<()> {
+        Ok(())
+    }
+
+    fn roll_back(_state: &mut S) -> StoreResult<()> {
+        Err("a state in memory has no checkpoints".into())
+    }
+
+    fn engine() -> Option<&'static str> {
+        None
+    }
+
+    fn unpack(_snapshot: &mut dyn Read, _file: &Path) -> StoreResult<()> {
+        Err(NO_PLAIN_FILES.into())
+    }
+
+    fn adopt(_state: &mut S, _file: &Path) -> StoreResult<u32> {
+        Err(NO_PLAIN_FILES.into())
+    }
+}
+
+/// The kind of a plain value.
+#[derive(Debug)]
+pub struct InMemory;
+
+impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S> for InMemory {
+    const IS_DURABLE: bool = false;
+
+    fn open(_: &Path) -> StoreResult<S> {
+        Ok(S::default())
+    }
+
+    fn load(_: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S> {
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        decode(&bytes, unchecked).map_err(outdated)
+    }
+
+    fn snapshot(state: &S) -> StoreResult<WriteSnapshot> {
+        let state = state.clone();
+        Ok(Box::new(move |to| Ok(to.write_all(&encode(&state)?)?)))
+    }
+
+    fn view(state: &S) -> StoreResult<S> {
+        Ok(state.clone())
+    }
+
+    fn digest_for_tests(state: &S) -> Option<u64> {
+        digest_exactly(state).ok()
+    }
+
+    fn scan(state: &S, header: u64) -> StoreResult<Scan> {
+        Ok(Scan::of_value((header, state.clone())))
+    }
+
+    #[cfg(feature = "check")]
+    fn describe(state: &S) -> String {
+        format!("{:?}", serde_fmt::to_debug(state))
+    }
+}
+
+/// The kind of a [`Durable`] state.
+#[derive(Debug)]
+pub struct OnDisk;
+
+impl<S: Durable> Kind<S> for OnDisk {
+    const IS_DURABLE: bool = true;
+    const CONSOLE: Option<Console<S>> = S::CONSOLE;
+
+    fn open(dir: &Path) -> StoreResult<S> {
+        S::open(dir)
+    }
+
+    fn load(dir: &Path, from: &mut dyn Read, _: &[&str]) -> StoreResult<S> {
+        let mut state = S::open(dir)?;
+        state.restore(from)?;
+        Ok(state)
+    }
+
+    fn snapshot(state: &S) -> StoreResult<WriteSnapshot> {
+        state.snapshot()
+    }
+
+    fn size_hint(state: &S) -> u64 {
+        state.size_hint()
+    }
+
+    fn files(state: &S) -> Vec<PathBuf> {
+        state.files()
+    }
+
+    fn view(state: &S) -> StoreResult<S> {
+        state.view()
+    }
+
+    fn digest_for_tests(state: &S) -> Option<u64> {
+        state.digest(&|| false).ok()
+    }
+
+    fn scan(state: &S, header: u64) -> StoreResult<Scan> {
+        let view = state.view()?;
+        Ok(Scan::new(move |is_cancelled| Ok(header ^ view.digest(is_cancelled)?)))
+    }
+
+    fn key_table(state: &S) -> Option<&dyn KeyTable> {
+        Some(state.key_table())
+    }
+
+    fn records(state: &S) -> StoreResult<Records> {
+        state.records()
+    }
+
+    fn checkpoint(state: &mut S, records: &Records) -> StoreResult<()> {
+        state.checkpoint(records)
+    }
+
+    fn roll_back(state: &mut S) -> StoreResult<()> {
+        state.roll_back()
+    }
+
+    fn engine() -> Option<&'static str> {
+        S::engine()
+    }
+
+    fn unpack(snapshot: &mut dyn Read, file: &Path) -> StoreResult<()> {
+        S::unpack(snapshot, file)
+    }
+
+    fn adopt(state: &mut S, file: &Path) -> StoreResult<u32> {
+        state.adopt(file)
+    }
+}

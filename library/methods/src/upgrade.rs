@@ -1,0 +1,200 @@
+//! Rolling upgrades of the user's program, and migrations of its data.
+//!
+//! Once all members name the same [`Program`] in their notes, the leader *enables* it through the
+//! log. That raises the cluster version, allows its new methods and timers, and ends the timers that
+//! it has retired.
+//!
+//! If that needs a migration, we cannot simply log `Enable`. The migration may not fit the data,
+//! and then no release could get past that entry: the new one fails at it, and the old one lacks
+//! the version. So one node, the *runner*, tries it first:
+//!
+//! ```text
+//!                                        ┌─► Enable: every node migrates
+//!   Prepare ──► the runner migrates, ────┼─► Fail:   nothing changes, until an operator says Reset
+//!               and undoes it again      └─► Reset:  a member is down or was rolled back; try later
+//! ```
+//!
+//! From `Prepare` on, the state runs no calls or timers, so the migration at `Enable` gets the same
+//! data and the same time as the trial, and has the same outcome. Only `Enable` runs the user's
+//! code on other nodes, so the old release can replay a failed attempt. The price is that writes
+//! wait for the migration twice.
+//!
+//! The runner is the leader that has proposed `Prepare`. It can submit its result through any
+//! later leader, so a long trial survives elections. But if the runner is gone, the trial may be
+//! what killed it, and repeating it would kill one node after another. So that counts as a failure.
+
+use crate::command::Step;
+use crate::header::{Header, Program};
+use crate::migration::MigrationResult;
+
+/// What one node knows.
+pub(crate) struct Situation<'a> {
+    pub(crate) header: &'a Header,
+    pub(crate) program: &'a Program,
+    pub(crate) has_migration: bool,
+    pub(crate) incarnation: u64,
+    pub(crate) is_leader: bool,
+    /// The outcome of our own trial, if it is the one in `header` and has finished.
+    pub(crate) trial_result: Option<MigrationResult>,
+    /// All members, including us.
+    pub(crate) members: Vec<Member>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Member {
+    Heard {
+        incarnation: u64,
+        has_our_program: bool,
+    },
+    /// We have no note of it, but have only just begun to listen.
+    Awaited,
+    Silent,
+}
+
+impl Situation<'_> {
+    /// The step that this node should propose.
+    pub(crate) fn next_step(&self) -> Option<Step> {
+        let Situation { header, program, .. } = *self;
+        let enable = || Step::Enable(program.clone());
+        match &header.trial {
+            Some(trial) if trial.runner == self.incarnation => match self.trial_result.clone()? {
+                Ok(()) if self.do_all_agree() => Some(enable()),
+                Ok(()) => Some(Step::Reset),
+                Err(error) => Some(Step::Fail(error)),
+            },
+            Some(trial) if self.is_leader && self.is_gone(trial.runner) => {
+                Some(Step::Fail("the node that tried the migration has stopped".into()))
+            }
+            Some(_) => None,
+            None if !self.is_leader || !self.is_upgrade_due() => None,
+            None if program.version == header.version || !self.has_migration => Some(enable()),
+            None if header.migration_error.is_some() => None,
+            None => Some(Step::Prepare { runner: self.incarnation }),
+        }
+    }
+
+    fn is_upgrade_due(&self) -> bool {
+        self.header.enabled.as_deref() != Some(self.program)
+            && self.program.version >= self.header.version
+            && self.do_all_agree()
+    }
+
+    /// A new group serves nothing until a program is enabled, so it does not wait for an initial
+    /// member that has gone down.
+    fn do_all_agree(&self) -> bool {
+        self.members.iter().all(|member| match member {
+            Member::Heard { has_our_program, .. } => *has_our_program,
+            Member::Awaited => false,
+            Member::Silent => self.header.enabled.is_none(),
+        })
+    }
+
+    fn is_gone(&self, runner: u64) -> bool {
+        self.members.iter().all(|member| match member {
+            Member::Heard { incarnation, .. } => *incarnation != runner,
+            Member::Awaited => false,
+            Member::Silent => true,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Member::{Awaited, Silent};
+    use super::*;
+    use crate::header::Trial;
+    use std::collections::BTreeSet;
+    use std::sync::{Arc, LazyLock};
+
+    const US: u64 = 1;
+    const PEER: u64 = 2;
+    const NEW: Member = Member::Heard { incarnation: PEER, has_our_program: true };
+    const OLD: Member = Member::Heard { incarnation: PEER, has_our_program: false };
+
+    static PROGRAM: LazyLock<Program> = LazyLock::new(|| program(2));
+
+    fn program(version: u32) -> Program {
+        Program {
+            version,
+            checksum: None,
+            commands: BTreeSet::new(),
+            queries: BTreeSet::new(),
+            timers: BTreeSet::new(),
+        }
+    }
+
+    fn serving(runner: Option<u64>) -> Header {
+        let trial = runner.map(|runner| Trial { runner, time: 0, term: 0 });
+        Header { enabled: Some(Arc::new(program(1))), trial, ..Header::new(1) }
+    }
+
+    fn leader(header: &Header, peer: Member) -> Situation<'_> {
+        Situation {
+            header,
+            program: &PROGRAM,
+            has_migration: true,
+            incarnation: US,
+            is_leader: true,
+            trial_result: None,
+            members: vec![Member::Heard { incarnation: US, has_our_program: true }, peer],
+        }
+    }
+
+    #[test]
+    fn an_upgrade_waits_until_all_members_have_the_same_program() {
+        let header = serving(None);
+        for peer in [OLD, Awaited, Silent] {
+            assert_eq!(leader(&header, peer).next_step(), None);
+        }
+        assert_eq!(leader(&header, NEW).next_step(), Some(Step::Prepare { runner: US }));
+        assert_eq!(Situation { is_leader: false, ..leader(&header, NEW) }.next_step(), None);
+        let step = Situation { has_migration: false, ..leader(&header, NEW) }.next_step();
+        assert_eq!(step, Some(Step::Enable(program(2))));
+    }
+
+    #[test]
+    fn a_new_group_does_not_wait_for_an_initial_member_that_is_down() {
+        let header = Header::new(2);
+        assert_eq!(leader(&header, Awaited).next_step(), None);
+        assert_eq!(leader(&header, Silent).next_step(), Some(Step::Enable(program(2))));
+    }
+
+    #[test]
+    fn a_runner_reports_its_result_even_if_it_no_longer_leads() {
+        let header = serving(Some(US));
+        let step = |trial_result| {
+            Situation { is_leader: false, trial_result, ..leader(&header, NEW) }.next_step()
+        };
+        assert_eq!(step(None), None);
+        assert_eq!(step(Some(Ok(()))), Some(Step::Enable(program(2))));
+        assert_eq!(step(Some(Err("no".into()))), Some(Step::Fail("no".into())));
+    }
+
+    #[test]
+    fn a_member_that_may_be_rolled_back_during_the_trial_calls_the_migration_off() {
+        let header = serving(Some(US));
+        for peer in [OLD, Silent] {
+            let step =
+                Situation { trial_result: Some(Ok(())), ..leader(&header, peer) }.next_step();
+            assert_eq!(step, Some(Step::Reset));
+        }
+    }
+
+    #[test]
+    fn a_trial_that_ends_its_runner_is_not_repeated() {
+        let header = serving(Some(PEER));
+        for peer in [NEW, Awaited] {
+            assert_eq!(leader(&header, peer).next_step(), None);
+        }
+        for peer in [Silent, Member::Heard { incarnation: 3, has_our_program: true }] {
+            assert!(matches!(leader(&header, peer).next_step(), Some(Step::Fail(_))));
+        }
+        let failed = Header { migration_error: Some("no".into()), ..serving(None) };
+        assert_eq!(leader(&failed, NEW).next_step(), None);
+    }
+
+    #[test]
+    fn the_version_never_goes_back() {
+        assert_eq!(leader(&Header { version: 3, ..serving(None) }, NEW).next_step(), None);
+    }
+}

@@ -1,0 +1,352 @@
+//! A connection on which the user's SQL does the same on every node.
+
+use crate::error::{Error, is_conflict};
+use crate::functions::{Functions, Inputs, MAX_LENGTH};
+use crate::native;
+use crate::rules::{Author, Permission, SNIPPET, TIME_ZONE, judge};
+use crate::schema::{self, GREATEST_ROWID};
+use little_raft_methods::should_yield;
+use rusqlite::config::DbConfig;
+use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
+use rusqlite::limits::Limit;
+use rusqlite::{CachedStatement, Connection, Params, Statement};
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::mem::{replace, take};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+/// Keeps our statements apart from those of the user in the cache, whose key is the text.
+const OWN_MARK: &str = "/* little_raft */";
+/// How many compiled statements we keep. It is arbitrary, but more than most programs have.
+const CACHED_STATEMENTS: usize = 256;
+/// SQLite calls the progress handler after this many instructions of its virtual machine.
+const INSTRUCTIONS_PER_TICK: i32 = 1000;
+/// A read that takes more ticks than this makes way for the writes. That is enough for thousands of
+/// rows, and takes about as long as the checkpoint that it costs to move the read to a view.
+const TICKS_OF_A_QUICK_READ: u32 = 100;
+
+/// What the hooks of a connection share with the code that runs its statements.
+#[derive(Debug, Default)]
+struct Hooks {
+    author: Author,
+    /// Why the authorizer refused the latest statement. SQLite only says "not authorized".
+    refusal: Option<&'static str>,
+    has_written_greatest_rowid: bool,
+    /// How many updates and deletes the authorizer has seen, including those in triggers and
+    /// cascades.
+    compiled_writes: u64,
+    /// The tables in which full-text indexes keep their settings.
+    settings_tables: BTreeSet<String>,
+    /// Whether one of those may have been written since the schema was loaded.
+    has_changed_settings: bool,
+    /// How long the present call has run.
+    ticks: u32,
+}
+
+#[derive(Debug)]
+pub(crate) struct Sandbox {
+    /// Statements on it are our own, and may do anything, except during [`Sandbox::run_as`].
+    pub(crate) connection: Connection,
+    hooks: Arc<Mutex<Hooks>>,
+    functions: Functions,
+    /// Whether the schema has a virtual table of an extension.
+    has_extension_tables: Cell<bool>,
+    /// Most schemas have neither of these, which saves each call two statements.
+    pub(crate) has_virtual_tables: Cell<bool>,
+    pub(crate) may_have_deferred_keys: Cell<bool>,
+    /// The database file, if there is one, so that we can fsync it. Closing it would release
+    /// SQLite's POSIX locks too. So all our connections share it, and it must come after
+    /// `connection`.
+    pub(crate) file: Option<Arc<File>>,
+}
+
+impl Sandbox {
+    pub(crate) fn new(mut connection: Connection) -> rusqlite::Result<Sandbox> {
+        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_LENGTH)?;
+        // Otherwise plain SQL can corrupt the file, by writing to the tables behind an FTS index.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+        connection.execute_batch(temp_store())?;
+        let functions = Functions::install(&connection)?;
+        let hooks = Arc::new(Mutex::new(Hooks::default()));
+
+        let shared = hooks.clone();
+        connection
+            .authorizer(Some(move |context: AuthContext<'_>| lock(&shared).authorize(&context)))?;
+        let shared = hooks.clone();
+        connection.update_hook(Some(move |action, _: &str, _: &str, rowid| {
+            if rowid == i64::MAX && action != Action::SQLITE_DELETE {
+                lock(&shared).has_written_greatest_rowid = true;
+            }
+        }))?;
+        let shared = hooks.clone();
+        connection.progress_handler(INSTRUCTIONS_PER_TICK, Some(move || lock(&shared).tick()))?;
+        let sandbox = Sandbox {
+            connection,
+            hooks,
+            functions,
+            has_extension_tables: Cell::new(false),
+            has_virtual_tables: Cell::new(true),
+            may_have_deferred_keys: Cell::new(true),
+            file: None,
+        };
+        sandbox.enforce_foreign_keys(true)?;
+        sandbox.allow_quoted_strings(false)?;
+        Ok(sandbox)
+    }
+
+    /// `PRAGMA foreign_keys` does nothing inside a transaction, but this setting works.
+    pub(crate) fn enforce_foreign_keys(&self, is_on: bool) -> rusqlite::Result<()> {
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on).map(drop)
+    }
+
+    /// Sets whether a name in double quotes is a string if there is no such column, as it is by
+    /// default. `WHERE "deleted_at" IS NOT NULL` would then match every row until a migration adds
+    /// that column.
+    pub(crate) fn allow_quoted_strings(&self, is_on: bool) -> rusqlite::Result<()> {
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, is_on)?;
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, is_on).map(drop)
+    }
+
+    /// Sets SQLite's count of deferred violations to 0, as a commit would. The count can become
+    /// negative. It would then hide the violation of a later call, but only on the nodes that have
+    /// made no checkpoint in between, or it would fail that checkpoint.
+    pub(crate) fn reset_deferred_keys(&self) -> rusqlite::Result<()> {
+        // This pragma acts when it is compiled. Running it would also expire all cached statements.
+        self.connection.prepare("PRAGMA defer_foreign_keys = OFF").map(drop)
+    }
+
+    pub(crate) fn inputs(&self) -> Inputs {
+        *self.functions.inputs()
+    }
+
+    pub(crate) fn set_inputs(&self, inputs: Inputs) {
+        *self.functions.inputs() = inputs;
+    }
+
+    /// Gives a new call its full time before it counts as slow.
+    pub(crate) fn reset_ticks(&self) {
+        lock(&self.hooks).ticks = 0;
+    }
+
+    /// Runs statements of the user's. Afterwards, [`explain`](Self::explain) and
+    /// [`check_writes`](Self::check_writes) tell what they did wrong.
+    pub(crate) fn run_as<R>(&self, author: Author, run: impl FnOnce(&Connection) -> R) -> R {
+        /// Restores the author and the clock even if the user's code panics while it reads a row.
+        struct Restore<'a> {
+            hooks: &'a Mutex<Hooks>,
+            author: Author,
+            clock: Option<u64>,
+        }
+        impl Drop for Restore<'_> {
+            fn drop(&mut self) {
+                lock(self.hooks).author = self.author;
+                native::replace_clock(self.clock);
+            }
+        }
+        let previous = replace(&mut lock(&self.hooks).author, author);
+        let clock = native::replace_clock(Some(self.inputs().time));
+        let _restore = Restore { hooks: &self.hooks, author: previous, clock };
+        // A row may be read with further statements, whose findings add to those of the first.
+        if previous == Author::Library {
+            self.take_refusal();
+            lock(&self.hooks).has_written_greatest_rowid = false;
+        }
+        run(&self.connection)
+    }
+
+    fn take_refusal(&self) -> Option<&'static str> {
+        let of_function = native::take_time_zone_refusal().then_some(TIME_ZONE);
+        lock(&self.hooks).refusal.take().or(of_function)
+    }
+
+    /// Converts an error of the data. If we caused it, this says why.
+    pub(crate) fn explain(&self, error: &rusqlite::Error) -> Error {
+        self.take_refusal().map_or_else(|| Error::of_data(error), Error::refused)
+    }
+
+    /// Fails if the latest statements wrote something that we can only detect afterwards. The
+    /// caller must undo them.
+    pub(crate) fn check_writes(&self) -> Result<(), Error> {
+        if take(&mut lock(&self.hooks).has_written_greatest_rowid) {
+            return Err(Error::refused(GREATEST_ROWID));
+        }
+        Ok(())
+    }
+
+    /// Whether foreign keys would add a cascade to this statement of a migration. This leaves them
+    /// on.
+    pub(crate) fn could_cascade(&self, sql: &str) -> rusqlite::Result<bool> {
+        let count_writes = |has_keys| -> rusqlite::Result<u64> {
+            self.enforce_foreign_keys(has_keys)?;
+            lock(&self.hooks).compiled_writes = 0;
+            // A statement that does not compile cannot cascade either.
+            let compiles =
+                self.run_as(Author::Migration, |connection| connection.prepare(sql).is_ok());
+            Ok(if compiles { lock(&self.hooks).compiled_writes } else { 0 })
+        };
+        // The first compilation may also open virtual tables, which would count too.
+        count_writes(false)?;
+        Ok(count_writes(false)? < count_writes(true)?)
+    }
+
+    /// `last_insert_rowid()` and `changes()` belong to the connection, so they would be 0 on a node
+    /// that has just restarted, and something else on the others. SQLite has no call that resets
+    /// the latter, so we run a statement that leaves it at 0.
+    pub(crate) fn reset_counters(&self) -> rusqlite::Result<()> {
+        native::reset_last_insert_rowid(&self.connection);
+        if self.connection.changes() != 0 {
+            self.execute_own("DELETE FROM little_raft_scratch WHERE false", [])?;
+        }
+        Ok(())
+    }
+
+    /// Runs a statement of a method that writes, and returns how many rows it changed.
+    ///
+    /// SQLite expects a virtual table to undo its own work if it fails in the middle of a row. Not
+    /// every extension does, so we give the statement a savepoint. A violated constraint is left to
+    /// its conflict rule, because `OR FAIL` has to keep the earlier rows.
+    pub(crate) fn run_write(
+        &self, author: Author, run: impl FnOnce() -> rusqlite::Result<()>,
+    ) -> rusqlite::Result<u64> {
+        let needs_savepoint = self.has_extension_tables.get();
+        if needs_savepoint {
+            self.execute_own("SAVEPOINT little_raft_statement", [])?;
+        }
+        let result =
+            self.run_as(author, |connection| native::unmask(run).map(|()| connection.changes()));
+        if needs_savepoint && !self.connection.is_autocommit() {
+            if let Err(error) = &result
+                && !is_conflict(error)
+            {
+                self.execute_own("ROLLBACK TO little_raft_statement", [])?;
+            }
+            self.execute_own("RELEASE little_raft_statement", [])?;
+        }
+        result
+    }
+
+    /// Makes this connection forget all that it knows about the schema and the statistics, so that
+    /// it plans its statements exactly like that of a node which has just restarted.
+    pub(crate) fn reload_schema(&self) -> rusqlite::Result<()> {
+        // If SQLite cannot read the statistics, it silently plans without them. So we first read
+        // them into its cache ourselves, which does report errors. `table_exists` would trust the
+        // old schema.
+        let query = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_stat1'";
+        if self.connection.prepare(query)?.exists([])? {
+            self.connection.query_row("SELECT max(stat) FROM sqlite_stat1", [], |_| Ok(()))?;
+        }
+        self.connection.flush_prepared_statement_cache();
+        self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
+        let tables = schema::virtual_tables(&self.connection)?;
+        self.has_extension_tables
+            .set(tables.values().any(|module| schema::is_of_extension(module)));
+        self.has_virtual_tables.set(!tables.is_empty());
+        let query = "SELECT 1 FROM sqlite_schema WHERE instr(lower(sql), 'deferred')";
+        self.may_have_deferred_keys.set(self.connection.prepare(query)?.exists([])?);
+        let mut hooks = lock(&self.hooks);
+        hooks.settings_tables = tables.keys().map(|table| format!("{table}_config")).collect();
+        hooks.has_changed_settings = false;
+        Ok(())
+    }
+
+    /// Makes full-text indexes read their settings again, if a call may have changed them. Up to
+    /// SQLite 3.54.1, a `rank` that was rolled back would otherwise stay in force until a restart.
+    pub(crate) fn reload_changed_settings(&self) -> rusqlite::Result<()> {
+        let has_changed = lock(&self.hooks).has_changed_settings;
+        if has_changed { self.reload_schema() } else { Ok(()) }
+    }
+
+    /// Runs a statement of our own that is needed often.
+    pub(crate) fn execute_own(&self, sql: &str, params: impl Params) -> rusqlite::Result<()> {
+        self.prepare_own(sql)?.execute(params).map(drop)
+    }
+
+    pub(crate) fn prepare_own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
+        self.connection.prepare_cached(&[OWN_MARK, sql].concat())
+    }
+
+    /// Compiles a statement of a method, or takes it from the cache.
+    pub(crate) fn prepare(
+        &self, author: Author, sql: &str,
+    ) -> rusqlite::Result<CachedStatement<'_>> {
+        // The authorizer is not asked about a cached statement, so a method must never get one of
+        // ours. Without the mark, it is the same statement under another key.
+        let mut sql = sql.trim_start();
+        while let Some(rest) = sql.strip_prefix(OWN_MARK) {
+            sql = rest.trim_start();
+        }
+        let statement = self.run_as(Author::Method, |_| self.connection.prepare_cached(sql));
+        if author == Author::Query && lock(&self.hooks).refusal == Some(SNIPPET) {
+            // Only reads may use this statement, so it gets a key that a write cannot ask for.
+            self.take_refusal();
+            let key = [OWN_MARK, "/* query */", sql].concat();
+            return self.run_as(author, |_| self.connection.prepare_cached(&key));
+        }
+        statement
+    }
+}
+
+impl Hooks {
+    fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
+        match context.action {
+            AuthAction::Update { .. } | AuthAction::Delete { .. } => self.compiled_writes += 1,
+            AuthAction::Insert { table_name } => {
+                self.has_changed_settings |= self.settings_tables.contains(table_name);
+            }
+            _ => {}
+        }
+        match judge(self.author, context) {
+            Permission::Allow => Authorization::Allow,
+            Permission::Ignore => Authorization::Ignore,
+            Permission::Refuse(reason) => {
+                self.refusal = Some(reason);
+                Authorization::Deny
+            }
+        }
+    }
+
+    /// Returns whether to interrupt the statement. A write only has to yield in a dry run.
+    fn tick(&mut self) -> bool {
+        self.ticks = self.ticks.saturating_add(1);
+        matches!(self.author, Author::Method | Author::Query)
+            && self.ticks > TICKS_OF_A_QUICK_READ
+            && should_yield()
+    }
+}
+
+/// The pragma that tells SQLite where to put large sorts, and the pages that a large call may have
+/// to restore.
+///
+/// That is a temporary file, unless there is no directory for one, as in a container whose root is
+/// read-only. SQLite would notice that only at the first call that changes more than 64 KB, and
+/// every node would stop there.
+pub(crate) fn temp_store() -> &'static str {
+    static PRAGMA: OnceLock<&str> = OnceLock::new();
+    PRAGMA.get_or_init(|| {
+        // A database without a name moves to a temporary file when it outgrows its cache.
+        let outgrow = "PRAGMA cache_size = 10; CREATE TABLE t AS SELECT zeroblob(200000)";
+        match Connection::open("").and_then(|probe| probe.execute_batch(outgrow)) {
+            Ok(()) => "PRAGMA temp_store = FILE",
+            Err(error) => {
+                log::warn!(
+                    "SQLite cannot write temporary files ({error}), so large calls and sorts use \
+                     memory instead. To change that, set SQLITE_TMPDIR to a writable directory"
+                );
+                "PRAGMA temp_store = MEMORY"
+            }
+        }
+    })
+}
+
+fn lock(hooks: &Mutex<Hooks>) -> MutexGuard<'_, Hooks> {
+    hooks.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs a statement whose parameters are bound, and ignores its rows.
+pub(crate) fn run_to_end(statement: &mut Statement<'_>) -> rusqlite::Result<()> {
+    let mut rows = statement.raw_query();
+    while rows.next()?.is_some() {}
+    Ok(())
+}

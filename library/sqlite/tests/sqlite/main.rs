@@ -1,0 +1,19 @@
+//! All tests of this package, in one binary so that SQLite and the library are linked only once.
+
+// Only public methods are replicated.
+#![allow(unreachable_pub)]
+
+mod calls;
+mod cluster;
+mod extensions;
+mod files;
+mod formats;
+#[path = "../../examples/ledger/ledger.rs"]
+mod ledger;
+mod migrations;
+mod operator;
+mod releases;
+mod replicas;
+#[path = "../../../methods/tests/methods/support.rs"]
+mod support;
+mod traps;

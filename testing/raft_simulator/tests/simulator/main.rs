@@ -1,8 +1,0 @@
-//! The simulator and the checkers that come with it.
-
-mod linearizability;
-mod record;
-mod simulation;
-mod storages;
-mod subjects;
-mod traces;

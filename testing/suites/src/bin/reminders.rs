@@ -1,0 +1,5 @@
+//! The first release of the program in the README of `little_raft_sqlite`.
+
+#![allow(missing_docs, unreachable_pub)]
+
+include!(concat!(env!("OUT_DIR"), "/1.rs"));

@@ -1,0 +1,39 @@
+//! Handles, hosts and networks, with real threads, files and sockets. The main stories are in
+//! `library/cluster/tests`, and these are the corner cases.
+
+mod addresses;
+mod audit;
+mod audit_on_disk;
+mod bootstrap;
+mod bootstrap_call;
+mod commits;
+mod consistency;
+mod endpoints;
+mod failures;
+mod formats;
+mod groups;
+mod health;
+mod identity;
+mod joining;
+mod lost_files;
+mod moves;
+mod notes;
+mod proxy;
+mod releases;
+mod rows;
+mod stores;
+mod streams;
+mod tcp;
+mod tls;
+mod transfers;
+mod types;
+mod upgrades;
+mod wal;
+mod wire;
+
+#[allow(dead_code)]
+#[path = "../../../../library/cluster/tests/stories/operator.rs"]
+mod operator;
+#[allow(dead_code)]
+#[path = "../../../../library/cluster/tests/stories/support.rs"]
+mod support;

@@ -1,0 +1,7 @@
+//! The simulator and the checkers that come with it.
+
+mod linearizability;
+mod simulation;
+mod storages;
+mod subjects;
+mod traces;
