@@ -9,7 +9,7 @@
 
 use little_raft_simulator::Registers;
 
-/// We start this high because the tests of `little_raft_simulator` already cover the lowest seeds.
+/// We start this high because the tests in `testing/suites` already cover the lowest seeds.
 const FIRST: u64 = 1_000_000;
 
 #[test]

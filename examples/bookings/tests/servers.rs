@@ -138,20 +138,15 @@ fn ask(servers: &[String], path: &str, body: &Value) -> (bool, String) {
         .timeout_global(Some(Duration::from_secs(3)))
         .build()
         .new_agent();
-    let began = Instant::now();
-    for server in servers.iter().cycle() {
-        let request = agent.post(format!("http://{server}{path}")).header("Idempotency-Key", &key);
-        if let Ok(mut answer) = request.send_json(body)
-            && let Ok(text) = answer.body_mut().read_to_string()
-            && answer.status() != 503
-        {
-            assert!([200, 409].contains(&answer.status().as_u16()), "{path}: {text}");
-            return (answer.status() == 200, text);
-        }
-        assert!(began.elapsed() < Duration::from_secs(60), "{path} gets no answer");
-        thread::sleep(Duration::from_millis(10));
-    }
-    unreachable!()
+    let mut servers = servers.iter().cycle();
+    test_support::wait_for(path, || {
+        let url = format!("http://{}{path}", servers.next()?);
+        let mut answer = agent.post(url).header("Idempotency-Key", &key).send_json(body).ok()?;
+        let text = answer.body_mut().read_to_string().ok()?;
+        let status = answer.status().as_u16();
+        assert!([200, 409, 503].contains(&status), "{path}: {text}");
+        (status != 503).then_some((status == 200, text))
+    })
 }
 
 /// Books seats until it is told to stop, and returns the ones that it paid for.

@@ -1,5 +1,5 @@
 use crate::show::{Command, Show};
-use little_raft_cluster::testing::TestCluster;
+use little_raft_testkit::TestCluster;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -109,7 +109,7 @@ fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Resul
 fn a_persistent_map_can_take_the_place_of_a_plain_one() -> Result<()> {
     use little_raft_cluster::State;
     use little_raft_cluster::backup;
-    use little_raft_cluster::testing::TestCluster;
+    use little_raft_testkit::TestCluster;
 
     #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
     struct Stadium {

@@ -26,14 +26,15 @@ impl Store for Db {
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let mut changes = self.database.begin_write()?;
-        let commit = batch.for_each(|command, term| execute(&changes, command, term))?;
-        changes.open_table(POSITION)?.insert((), commit.position.to_bytes().as_slice())?;
-        changes.set_durability(if commit.sync {
-            Durability::Immediate
-        } else {
-            Durability::None
-        })?;
+        let position = batch.for_each(|command, term| execute(&changes, command, term))?;
+        changes.open_table(POSITION)?.insert((), position.to_bytes().as_slice())?;
+        changes.set_durability(Durability::None)?;
         Ok(changes.commit()?)
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
+        // In redb, even an empty commit makes all earlier ones durable.
+        Ok(self.database.begin_write()?.commit()?)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

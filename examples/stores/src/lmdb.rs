@@ -38,7 +38,7 @@ impl Store for Lmdb {
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let mut digest = self.digest()?.unwrap_or_default();
         let mut changes = self.env.write_txn()?;
-        let commit = batch.for_each(|command, _| {
+        let position = batch.for_each(|command, _| {
             let old = self.texts.get(&changes, command.key())?;
             let new = command.execute(old);
             digest ^= hash(command.key(), old) ^ hash(command.key(), new.as_deref());
@@ -48,9 +48,13 @@ impl Store for Lmdb {
             }
         })?;
         self.meta.put(&mut changes, b"digest", &digest.to_le_bytes())?;
-        self.meta.put(&mut changes, b"position", &commit.position.to_bytes())?;
-        // Every commit syncs, because with `NO_SYNC`, a power cut can corrupt the file.
-        Ok(changes.commit()?)
+        self.meta.put(&mut changes, b"position", &position.to_bytes())?;
+                Ok(changes.commit()?)
+    }
+
+    // Every commit syncs, because with `NO_SYNC`, a power cut can corrupt the file.
+    fn sync(&mut self) -> StoreResult<()> {
+        Ok(())
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

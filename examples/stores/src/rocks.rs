@@ -37,17 +37,20 @@ impl Store for Rocks {
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         // Unlike a `WriteBatch`, a transaction can read what it has written.
         let changes = self.db.transaction();
-        let commit = batch.for_each(|command, _| {
+        let position = batch.for_each(|command, _| {
             let key = command.key();
             match command.execute(changes.get(key)?.as_deref()) {
                 Some(text) => Ok(changes.put(key, text)?),
                 None => Ok(changes.delete(key)?),
             }
         })?;
-        changes.put_cf(self.meta(), "position", commit.position.to_bytes())?;
-        changes.commit()?;
-        // Never disable the WAL: `sync` is about the earlier batches too.
-        Ok(self.db.flush_wal(commit.sync)?)
+        changes.put_cf(self.meta(), "position", position.to_bytes())?;
+        Ok(changes.commit()?)
+    }
+
+    // This only covers what has gone through the WAL, so never disable that.
+    fn sync(&mut self) -> StoreResult<()> {
+        Ok(self.db.flush_wal(true)?)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

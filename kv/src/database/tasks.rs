@@ -27,7 +27,8 @@ pub(super) async fn detect_stalls(database: Arc<Database>) {
     let mut detector = StallDetector::default();
     while let Some(status) = database.node_status() {
         let health = &status.health;
-        let is_loading = health.phase == Phase::Loading && health.commit > 0;
+        let is_loading =
+            health.phase == Phase::Loading && health.commit > 0 && !health.is_verifying;
         let lacks_entries = health.applied < health.commit || is_loading;
         let is_behind = health.phase == Phase::Stuck || (status.leader.is_some() && lacks_entries);
         let has_stalled = detector.check(TICK, health.applied, is_behind);

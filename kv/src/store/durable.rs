@@ -236,22 +236,21 @@ impl DurableStore {
         Ok(Vec::new())
     }
 
-    /// Publishes the changes, and makes them durable if `sync` is set or a checkpoint is due.
-    pub fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+    /// Publishes the changes. They become durable with the next checkpoint.
+    pub fn commit(&mut self, position: Position) -> StoreResult<()> {
         self.store.check()?;
         self.position = Some(position);
         if take(&mut self.has_changed) {
             self.is_dirty = true;
             self.publish();
         }
+        Ok(())
+    }
+
+    fn is_checkpoint_due(&self) -> bool {
         let is_urgent = self.store.history.is_collection_urgent;
         let pause = if is_urgent { URGENT_CHECKPOINT_PAUSE } else { CHECKPOINT_PAUSE };
-        if sync || (self.is_dirty && self.checkpointed_at.elapsed() >= pause) {
-            self.checkpoint(position)?;
-            // The old clone would keep the file from reusing the pages that this has freed.
-            self.publish();
-        }
-        Ok(())
+        self.is_dirty && self.checkpointed_at.elapsed() >= pause
     }
 }
 
@@ -283,8 +282,18 @@ impl little_raft_cluster::Store for DurableStore {
     type Outcome = Vec<CommandResult>;
 
     fn apply(&mut self, batch: little_raft_cluster::Batch<'_, Self>) -> StoreResult<()> {
-        let commit = batch.for_each(|command, term| self.execute(command, term))?;
-        self.commit(commit.position, commit.sync)
+        let position = batch.for_each(|command, term| self.execute(command, term))?;
+        self.commit(position)?;
+        if self.is_checkpoint_due() { self.sync() } else { Ok(()) }
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
+        self.store.check()?;
+        let Some(position) = self.position else { return Ok(()) };
+        self.checkpoint(position)?;
+        // The old clone would keep the file from reusing the pages that this has freed.
+        self.publish();
+        Ok(())
     }
 
     fn committed(&self) -> StoreResult<Option<Position>> {
@@ -383,7 +392,8 @@ mod tests {
     }
 
     fn checkpoint(store: &mut DurableStore) -> StoreResult<()> {
-        store.commit(Position::from_bytes(&[1; 40]).unwrap(), true)
+        store.commit(Position::from_bytes(&[1; 40]).unwrap())?;
+        store.sync()
     }
 
     /// A transaction that puts `keys` and returns their previous values.

@@ -84,7 +84,7 @@ async fn keys_locks_and_elections() {
     for _ in 0..3 {
         let mut command = program(nodes);
         command.args(["lock", "deploy", "--ttl", "600", "--", "sh", "-c", &script]);
-        children.push(command.spawn().unwrap());
+        children.push(test_support::Process::spawn(&mut command));
     }
     for mut child in children {
         assert_eq!(child.wait().unwrap().code(), Some(7));

@@ -107,7 +107,8 @@ fn write(dir: &Path) {
         let outcome = apply(&mut store, &calls);
         assert!(!matches!(outcome.result, Some(CommandResult::Refusal(_))));
         log.push(Entry { calls, result: outcome.encode_to_vec() });
-        store.commit(position(), true).unwrap();
+        store.commit(position()).unwrap();
+        store.sync().unwrap();
     }
     store.store().export(&mut File::create(dir.join("export")).unwrap()).unwrap();
     fs::write(dir.join("calls"), postcard::to_stdvec(&log).unwrap()).unwrap();

@@ -98,7 +98,7 @@ fn a_program_that_the_guard_has_stopped_never_counts_as_a_success() {
     let script = "trap 'kill $! 2>/dev/null; exit 0' TERM; sleep 1000 & echo started; wait";
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
     command.arg("guard").arg(&path).args(["10000", "--", "sh", "-c", script]);
-    let mut guard = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut guard = test_support::Process::spawn(command.stdout(Stdio::piped()));
 
     // We play `kv lock`: send a distant deadline, and go away once the program is running.
     let (mut socket, _) = listener.accept().unwrap();

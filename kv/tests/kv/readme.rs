@@ -8,7 +8,8 @@ use kv::config::{Config, Limits};
 use regex::{Captures, Regex};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+use test_support::Process;
 
 const README: &str = include_str!("../../README.md");
 const DEPLOYMENT: &str = include_str!("../../docs/deployment.md");
@@ -48,22 +49,12 @@ fn compare(command: &str, shown: &str, printed: &str) {
     assert!(matches, "$ {command}\n{printed}instead of\n{shown}");
 }
 
-/// A running `kv demo`, which is stopped when the test ends.
-struct Demo(Child);
-
-impl Drop for Demo {
-    fn drop(&mut self) {
-        let _ = Command::new("kill").args(["-s", "INT", &self.0.id().to_string()]).status();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 fn the_commands_print_what_the_readme_shows() {
     let mut commands = commands().into_iter();
-    let child = Command::new(PROGRAM).arg("demo").stdout(Stdio::piped()).spawn().unwrap();
-    let mut demo = Demo(child);
-    let mut output = BufReader::new(demo.0.stdout.take().unwrap());
+    let demo = Process::spawn(Command::new(PROGRAM).arg("demo").stdout(Stdio::piped()));
+    let mut demo = demo.ending_with("-INT");
+    let mut output = BufReader::new(demo.stdout.take().unwrap());
     let mut banner = String::new();
     while !banner.contains("Press Ctrl-C to stop") {
         assert_ne!(output.read_line(&mut banner).unwrap(), 0, "{banner}");

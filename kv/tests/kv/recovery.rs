@@ -327,7 +327,8 @@ async fn a_node_that_has_diverged_stays_up_and_serves_again_once_its_data_is_rep
     let path = cluster.dir.path().join("data/node1/state/current");
     let mut store = DurableStore::open(&path).unwrap();
     apply(&mut store, &calls(0, put("fruit", "lemon", 0)));
-    store.commit(store.committed().unwrap().unwrap(), true).unwrap();
+    store.commit(store.committed().unwrap().unwrap()).unwrap();
+    store.sync().unwrap();
     drop(store);
     cluster.spawn(0);
 

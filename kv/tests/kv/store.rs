@@ -54,7 +54,8 @@ impl Replica {
     }
 
     fn checkpoint(&mut self) {
-        self.durable.commit(Position::from_bytes(&[1; 40]).unwrap(), true).unwrap();
+        self.durable.commit(Position::from_bytes(&[1; 40]).unwrap()).unwrap();
+        self.durable.sync().unwrap();
     }
 
     /// Applies a stamp and a batch, as if they were one entry of the log.

@@ -59,7 +59,7 @@ impl Store for Careless {
     type Outcome = Vec<CommandResult>;
 
     fn apply(&mut self, calls: little_raft_cluster::Batch<'_, Self>) -> StoreResult<()> {
-        let commit = calls.for_each(|mut call, term| {
+        let position = calls.for_each(|mut call, term| {
             if let Some(Content::Batch(batch)) = &mut call.content {
                 for command in batch.commands.iter_mut().filter(|it| **it == NEW_ACTION[..]) {
                     *command = raise_alarm().encode_to_vec().into();
@@ -67,7 +67,11 @@ impl Store for Careless {
             }
             self.inner.execute(call, term)
         })?;
-        self.inner.commit(commit.position, commit.sync)
+        self.inner.commit(position)
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
+        self.inner.sync()
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

@@ -305,7 +305,7 @@ impl Client<'_> {
             thread::sleep(POLL_INTERVAL);
             healths = self.running_healths()?;
         }
-        if healths.values().any(|health| health.phase == Phase::Loading) {
+        if healths.values().any(|health| health.phase == Phase::Loading && health.is_verifying) {
             return Err(NOT_COMPARED.into());
         }
         healths.retain(|_, health| health.phase == Phase::Diverged);

@@ -431,19 +431,16 @@ fn finish_bootstrap(replica: &dyn DynHandle, result: Result<(), Error>) -> Admin
         return AdminResponse::Failed(format!("{error} ({outcome})"));
     }
     let mut active_at = Instant::now();
-    let mut previous_reason = String::new();
     loop {
-        let Health { phase, reason, progress, members, commit, .. } = replica.health();
+        let Health { phase, reason, progress, members, commit, gauges, .. } = replica.health();
         if phase == Phase::Serving {
             return AdminResponse::Done;
         }
         let has_progress =
             !progress.is_empty() || members.iter().any(|member| member.progress.is_some());
-        // During a migration, the reason says for how long that has been running.
-        if has_progress || (phase == Phase::Loading && reason != previous_reason) {
+        if has_progress || gauges.get("little_raft_is_migrating") == Some(&1) {
             active_at = Instant::now();
         }
-        previous_reason.clone_from(&reason);
         let needs_operator = phase == Phase::Stopped || (phase == Phase::Waiting && commit > 0);
         if needs_operator || active_at.elapsed() > SERVING_TIMEOUT {
             return AdminResponse::Failed(format!(

@@ -2,7 +2,8 @@
 //! this module.
 //!
 //! Get an [`Endpoint`] from a [`TcpNetwork`] or a [`ChannelNetwork`], and pass it to your
-//! [`Replica`](little_raft::Replica). `examples/counter/examples/tcp.rs` in the repository is a whole program.
+//! [`Replica`](little_raft::Replica). `examples/counter/examples/tcp.rs`  in the repository is a
+//! whole program.
 
 // The core sends messages to IDs, and the transport sends bytes to addresses. This module only
 // translates between the two, and nothing else in the library depends on it.

@@ -2,12 +2,14 @@
 
 // `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make
 // sure that a reader with other types knows all names, and reads through `lenient`. `byte_list`
-// speeds up the hashing of a `Vec<u8>`.
+// speeds up the hashing of a `Vec<u8>`. `outline` tells a test where two values differ.
 
 mod byte_list;
 mod inventory;
 mod lenient;
 mod named;
+mod outline;
+
 // The library hashes a few things of its own with this. It may change in any release.
 #[doc(hidden)]
 pub mod structure;
@@ -15,3 +17,4 @@ mod values;
 
 pub use named::{CodecError, decode, decode_exactly, encode, encode_and_drop, encode_command};
 pub use named::{StateDigest, digest, digest_exactly, digest_in_any_order, digest_of_loaded_copy};
+pub use outline::Outline;

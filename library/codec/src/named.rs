@@ -362,9 +362,13 @@ impl<'a> Footer<'a> {
 }
 
 /// Returns the value and the footer.
-fn split_footer(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split_footer(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (rest, length) = bytes.split_last_chunk()?;
     Some(rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?))
+}
+
+pub(crate) fn is_footer(bytes: &[u8]) -> bool {
+    postcard::from_bytes::<Footer<'_>>(bytes).is_ok()
 }
 
 fn digest_of(value: &impl Serialize) -> Result<u64, String> {

@@ -39,9 +39,9 @@ use syn::{
 /// `State::UNCHECKED_FIELDS`.
 ///
 /// Use `#[replicated(sqlite = MIGRATIONS)]` for a struct whose only field is
-/// `db: little_raft_sqlite::Database`. This makes each call a transaction, and
-/// uses the number of migrations as the version. `extensions = extend` adds
-/// functions of your own to SQLite. See that package for details.
+/// `db: little_raft_sqlite::Database`. This makes each call a transaction, and uses the number of
+/// migrations as the version. `extensions = extend` adds functions of your own to SQLite. See that
+/// package for details.
 ///
 /// A `&self` method that returns a `Poll` is a blocking query. It is called again whenever the
 /// state changes, and once a second, until it returns `Ready`. The client then gets the value

@@ -58,7 +58,7 @@ impl Own {
         keys.chain([self.header_record()]).collect()
     }
 
-    /// What a checkpoint stores. By then, all keys are in the state's table.
+    /// What a checkpoint stores.
     pub(crate) fn for_checkpoint(&self, position: Option<Position>) -> Records {
         let mut records = self.to_records();
         records.extend(position.map(|position| (vec![POSITION], position.to_bytes())));

@@ -158,12 +158,6 @@ pub trait Kind<S> {
     /// What nodes compare. It covers the digest of the header too.
     fn scan(state: &S, header: u64) -> StoreResult<Scan>;
 
-    /// The state as `check` shows it, if it can be shown.
-    #[cfg(feature = "check")]
-    fn describe(_state: &S) -> String {
-        String::new()
-    }
-
     fn key_table(_state: &S) -> Option<&dyn KeyTable> {
         None
     }
@@ -225,11 +219,6 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
 
     fn scan(state: &S, header: u64) -> StoreResult<Scan> {
         Ok(Scan::of_value((header, state.clone())))
-    }
-
-    #[cfg(feature = "check")]
-    fn describe(state: &S) -> String {
-        format!("{:?}", serde_fmt::to_debug(state))
     }
 }
 

@@ -8,10 +8,12 @@
 //! lock   1/   2/   2.incomplete
 //! ```
 
+use crate::service::Service;
+use crate::state::{Kind, Records};
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::store::{create_dir, sync_dir};
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf, absolute};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -29,8 +31,34 @@ pub(crate) struct StateDir {
 }
 
 impl StateDir {
+    /// Opens a state of either kind. One in memory is always new, and gets no directory.
+    pub(crate) fn open_state<S: Service>(path: &Path) -> StoreResult<(Option<StateDir>, S)> {
+        if !S::Kind::IS_DURABLE {
+            return Ok((None, S::Kind::open(path)?));
+        }
+        let (state_dir, state) = StateDir::open(path, S::Kind::open)?;
+        Ok((Some(state_dir), state))
+    }
+
+    /// Replaces a state with that of a snapshot. A durable one gets a checkpoint with these records.
+    pub(crate) fn load_state<S: Service>(
+        state_dir: Option<&mut StateDir>, state: &mut S, from: &mut dyn Read,
+        records: impl FnOnce() -> Records,
+    ) -> StoreResult<()> {
+        let mut load = |dir: &Path| S::Kind::load(dir, from, S::UNCHECKED_FIELDS);
+        let Some(state_dir) = state_dir else {
+            *state = load(Path::new(""))?;
+            return Ok(());
+        };
+        state_dir.replace(state, |dir| {
+            let mut state = load(dir)?;
+            S::Kind::checkpoint(&mut state, &records())?;
+            Ok(state)
+        })
+    }
+
     /// Opens the current generation with `open`, and deletes all others.
-    pub(crate) fn open<S>(
+    fn open<S>(
         path: &Path, open: impl FnOnce(&Path) -> StoreResult<S>,
     ) -> StoreResult<(StateDir, S)> {
         let path = absolute(path)?;
@@ -59,7 +87,7 @@ impl StateDir {
 
     /// Lets `fill` make a durable state in an empty directory, which then replaces `state`. If
     /// `fill` fails, nothing has changed.
-    pub(crate) fn replace<S>(
+    fn replace<S>(
         &mut self, state: &mut S, fill: impl FnOnce(&Path) -> StoreResult<S>,
     ) -> StoreResult<()> {
         let old = self.generation(self.current);

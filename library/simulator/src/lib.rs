@@ -73,11 +73,11 @@ pub use driving::{Ready, initial_membership, ready};
 pub use faults::{Faults, PerMillion};
 pub use little_raft_cluster::storage::MemoryStorage;
 pub use little_raft_cluster::storage::{append, append_to};
-pub use registers::{Access, Bank, REGISTERS, Register, Registers, Value, Values, Write};
+pub use registers::{Access, Bank, Register, Registers, Value, Values, Write};
 pub use shrink::shrink;
 pub use simulation::Simulation;
 pub use subject::{ProposalOutcome, Subject};
-pub use violation::{Violation, panic_message};
+pub use violation::Violation;
 
 /// The source of random numbers.
 pub type Random = rand::rngs::Xoshiro256PlusPlus;

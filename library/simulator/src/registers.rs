@@ -29,7 +29,7 @@ impl StateMachineTransition for Write {
 }
 
 /// How many registers there are.
-pub const REGISTERS: usize = 4;
+const REGISTERS: usize = 4;
 
 /// The registers, each with the number of the last write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

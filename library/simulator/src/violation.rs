@@ -60,7 +60,7 @@ pub(crate) fn violation<V>(invariant: &'static str, detail: String) -> Result<V,
 }
 
 /// The text of a caught panic, which is empty if it has none.
-pub fn panic_message(panic: &(dyn Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let literal = panic.downcast_ref::<&str>().copied();
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     literal.or(formatted).unwrap_or_default().into()

@@ -1,5 +1,5 @@
-//! The database as a `Durable` state: its file, its checkpoints,
-//! its migrations, and its copies. The free functions here are what `durable!` forwards to.
+//! The database as a `Durable` state: its file, its checkpoints, its migrations, and its copies.
+//! The free functions here are what `durable!` forwards to.
 //!
 //! A copy is always made of pages, never of SQL text. A dump would create indexes and triggers in
 //! another order, which changes the order in which they fire, and it would lose the rowids.

@@ -1,6 +1,7 @@
 //! What the user's closures call in the place of the real clock, real randomness and real systems.
 
 use crate::engine::os::{dice, machines, scheduler};
+use crate::engine::settings::is_stormy;
 use crate::plan::plan;
 use crate::{program, story};
 use std::any::{Any, TypeId};
@@ -9,7 +10,14 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::ops::Range;
 use std::rc::Rc;
+use std::thread;
 use std::time::{Duration, SystemTime};
+
+/// How long a request to the world outside takes at most, each way.
+const USUAL_DELAY: Duration = Duration::from_millis(20);
+/// During the faults, this share of them takes up to this long, which outlasts a short lease.
+const SHARE_OF_LONG_DELAYS: f64 = 0.05;
+const LONG_DELAY: Duration = Duration::from_secs(3);
 
 thread_local! {
     /// IDs have four digits or more, so that the story can tell them from other numbers.
@@ -71,20 +79,50 @@ pub fn note(text: impl Display) {
     story::add_note(text.to_string());
 }
 
-/// Uses something outside of the cluster, which survives all crashes: a payment provider, or the
-/// list of what clients have been told. Each run has one value of each type, which begins as its
-/// default. See the [front page](crate#the-world-outside) for an example.
+/// Uses a system outside of the cluster, which survives all crashes, such as a payment provider.
+/// Each run has one value of each type, which begins as its default. See the
+/// [front page](crate#the-world-outside) for an example.
+///
+/// `use_it` is one request, and is atomic. But for a client or a task, the request and its answer
+/// take time: up to 20 ms each, and now and then up to 3 s. So others can come between two calls,
+/// and the process may be killed before or after its request has had its effect. A process that is
+/// dead only gets a clone, in case one of its destructors calls this.
 ///
 /// # Panics
 /// If the value is in use. So don't wait for a call or sleep in `use_it`.
-pub fn outside<T: Default + 'static, R>(use_it: impl FnOnce(&mut T) -> R) -> R {
+pub fn outside<T: Clone + Default + 'static, R>(use_it: impl FnOnce(&mut T) -> R) -> R {
+    enter();
+    travel();
+    if !scheduler::is_alive() {
+        return use_it(&mut bookkeeping(|value: &mut T| value.clone()));
+    }
+    let result = bookkeeping(use_it);
+    // The moment between an effect and the write that records it is the worst one for a crash.
+    program::crash_now_and_then();
+    travel();
+    result
+}
+
+/// Lets a client wait for a request to the world outside, or for its answer.
+fn travel() {
+    if scheduler::is_interruptible() && scheduler::is_alive() && !thread::panicking() {
+        let is_slow = is_stormy() && dice::chance(SHARE_OF_LONG_DELAYS);
+        sleep(dice::up_to(if is_slow { LONG_DELAY } else { USUAL_DELAY }));
+    }
+}
+
+/// Uses your test's own records, such as the list of what clients have been told. It has the same
+/// values as [`outside`], but takes no time, and no fault comes with it. Don't use it for anything
+/// that your real program would do.
+///
+/// # Panics
+/// If the value is in use. So don't wait for a call or sleep in `use_it`.
+pub fn bookkeeping<T: Default + 'static, R>(use_it: impl FnOnce(&mut T) -> R) -> R {
     enter();
     let new = || Rc::new(RefCell::<T>::default()) as Rc<dyn Any>;
     let value =
         OUTSIDE.with_borrow_mut(|all| all.entry(TypeId::of::<T>()).or_insert_with(new).clone());
     let value: Rc<RefCell<T>> = value.downcast().expect("its type is its key");
-    let result = use_it(&mut value.try_borrow_mut().expect("don't use a replica within `outside`"));
-    // The moment between an effect and the write that records it is the worst one for a crash.
-    program::crash_now_and_then();
-    result
+    let mut value = value.try_borrow_mut().expect("don't use a replica in this closure");
+    use_it(&mut value)
 }

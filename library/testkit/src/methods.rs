@@ -119,6 +119,10 @@ impl<S: Service> plan::Service for MethodService<S> {
         Some(format!("{method}{arguments}{key}"))
     }
 
+    fn is_success(&self, outcome: &dyn Any) -> bool {
+        matches!(downcast(outcome), Outcome::Returned(_) | Outcome::Remembered(_))
+    }
+
     fn describe_outcome(&self, command: &Bytes, outcome: &dyn Any) -> String {
         let command = Command::decode(command, &[]).expect("we have described it");
         let (method, ..) = command.as_call().expect("we have described it");

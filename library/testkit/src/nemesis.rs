@@ -59,12 +59,12 @@ pub(crate) fn run(call_timeout: Duration) {
 
 fn inject((text, begin): Fault, victim: MachineID, length: Duration) {
     let until = settings().faults_end.min(now() + length);
-    story::add_event(victim, format!("{text} until {:.3} s", until.as_secs_f64()));
+    story::add_fault(victim, text, &format!(" until {:.3} s", until.as_secs_f64()));
     begin(victim, until);
 }
 
 fn cut_all_power() {
-    story::add_event(story::ALL, "lose their power for a moment".into());
+    story::add_fault(story::ALL, "lose their power for a moment", "");
     all_machines().for_each(os::cut_power);
 }
 
@@ -73,7 +73,7 @@ fn set_clock_wrong(id: MachineID) {
     let error = dice::up_to(Duration::from_secs(dice::one_of([10, 3600])));
     let is_ahead = chance(0.5);
     let direction = if is_ahead { "ahead" } else { "behind" };
-    story::add_event(id, format!("has a clock that is {error:.1?} {direction}"));
+    story::add_fault(id, "has a wrong clock", &format!(", which is {error:.1?} {direction}"));
     let origin = if is_ahead { BEGINNING + error } else { BEGINNING - error };
     machines::with(id, |machine| machine.clock_origin = origin);
 }

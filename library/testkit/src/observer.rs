@@ -12,13 +12,14 @@ use crate::story;
 use little_raft::{Entry, LogUpdate};
 use little_raft_cluster::store::Bytes;
 use little_raft_cluster::{Index, SnapshotData, Term, Transition};
-use little_raft_codec::StateDigest;
+use little_raft_codec::{Outline, StateDigest};
 use little_raft_system::simulator::{LoadedReplica, Observation};
 use std::any::Any;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::mem::replace;
+use std::rc::Rc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ struct Seen {
     committed: Index,
     applied: Index,
     /// The first state that we have seen at each index.
-    states: BTreeMap<Index, State>,
+    states: BTreeMap<Index, Rc<State>>,
     /// Likewise, by release, index and number within the entry.
     outcomes: BTreeMap<(ReleaseID, Index, usize), String>,
     /// At the end of a run, we compare all entries after this one.
@@ -44,9 +45,9 @@ struct Seen {
     last_compared: BTreeMap<MachineID, Index>,
 }
 
-#[derive(Clone, Copy)]
 struct State {
     digest: StateDigest,
+    outline: Option<Outline>,
     machine: MachineID,
     release: ReleaseID,
 }
@@ -119,6 +120,12 @@ impl Seen {
         self.logs.entry(machine()).or_default().extend(entries);
     }
 
+    fn is_consistency_check(&self, index: Index) -> bool {
+        let entry = self.logs.get(&machine()).and_then(|log| log.get(&index));
+        let is_check = |it: &Transition| matches!(it, Transition::ComputeHash { .. });
+        entry.is_some_and(|entry| entry.transitions.iter().any(is_check))
+    }
+
     fn on_applied(&mut self, index: Index) {
         let log = self.logs.entry(machine()).or_default();
         for index in self.committed + 1..=index {
@@ -153,22 +160,31 @@ fn check_state(index: Index, state: &dyn Any) {
     {
         violate("your invariant", message);
     }
-    if is_last || (index.is_multiple_of(COMPARISON_PERIOD) && plan().bad_release.is_none()) {
+    // The replicas' own check cannot say where their states differ, so we have to come first.
+    let is_due = index.is_multiple_of(COMPARISON_PERIOD)
+        || SEEN.with_borrow(|seen| seen.is_consistency_check(index));
+    if is_last || (is_due && plan().bad_release.is_none()) {
         match (release.digest)(state) {
-            Ok(digest) => compare(index, digest),
+            Ok(digest) => compare(index, digest, (release.outline)(state)),
             Err(error) => violate("the state can be stored", error),
         }
     }
 }
 
-fn compare(index: Index, digest: StateDigest) {
+fn compare(index: Index, digest: StateDigest, outline: Option<Outline>) {
     count("compared states");
     story::add_digest(index, digest.in_any_order);
-    let own = State { digest, machine: machine(), release: own_release() };
+    let own = Rc::new(State { digest, outline, machine: machine(), release: own_release() });
     let (first, agreed_at) = SEEN.with_borrow_mut(|seen| {
         let previous = replace(seen.last_compared.entry(own.machine).or_default(), index);
-        (*seen.states.entry(index).or_insert(own), previous)
+        (seen.states.entry(index).or_insert(own.clone()).clone(), previous)
     });
+    if first.digest.matches_in_order(own.digest) {
+        return;
+    }
+    let outlines = own.outline.as_ref().zip(first.outline.as_ref());
+    let difference = outlines.and_then(|(own, first)| own.difference(first));
+    let difference = difference.map(|text| format!(": {text}")).unwrap_or_default();
     let since = match agreed_at {
         1.. if agreed_at < index => format!(" It still agreed after entry {agreed_at}."),
         _ => String::new(),
@@ -186,12 +202,12 @@ fn compare(index: Index, digest: StateDigest) {
             name_of_release(own.release)
         )
     };
-    check!(
-        first.digest.matches_in_order(own.digest),
-        REPLICAS_AGREE,
-        "after entry {index}, its state differs from the one that m{} had there.{since}\n{cause}",
+    let message = format!(
+        "after entry {index}, its state differs from the one that m{} had there{difference}.\
+         {since}\n{cause}",
         first.machine
     );
+    violate(REPLICAS_AGREE, message);
 }
 
 /// A new release may reword an error, so we only compare outcomes within one.

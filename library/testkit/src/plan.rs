@@ -5,7 +5,7 @@ use crate::engine::os::scheduler::MachineID;
 use little_raft_cluster::health::Health;
 use little_raft_cluster::store::{Bytes, Encode};
 use little_raft_cluster::{Config, Error, Handle, Host, Store};
-use little_raft_codec::StateDigest;
+use little_raft_codec::{Outline, StateDigest};
 use std::any::Any;
 use std::cell::OnceCell;
 use std::fmt::Debug;
@@ -57,6 +57,8 @@ pub(crate) struct Release {
     pub(crate) invariants: Vec<Closure>,
     pub(crate) goals: Vec<Closure>,
     pub(crate) digest: Closure<Result<StateDigest, String>>,
+    /// What the digest covers, if we can look into that.
+    pub(crate) outline: Closure<Option<Outline>>,
 }
 
 /// All that differs between a store and a `#[replicated]` struct.
@@ -75,6 +77,11 @@ pub(crate) trait Service: Send + Sync {
     fn describe_command(&self, command: &Bytes) -> Option<String>;
 
     fn describe_outcome(&self, command: &Bytes, outcome: &dyn Any) -> String;
+
+    /// Whether the user's code has produced this outcome.
+    fn is_success(&self, _outcome: &dyn Any) -> bool {
+        true
+    }
 }
 
 /// The methods of a [`Handle`] that we need. Only threads of its own process may call them.

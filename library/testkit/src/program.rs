@@ -70,9 +70,10 @@ pub(crate) fn shut_down(machine: MachineID) {
     processes.into_iter().for_each(os::kill);
 }
 
-pub(crate) fn crash_now_and_then() {
+/// Not part of the public API. Kills the calling client's process if the nemesis wants that.
+pub fn crash_now_and_then() {
     if scheduler::is_interruptible() && is_stormy() && dice::chance(0.5) && IS_CRASH_DUE.take() {
-        story::add_event(machine(), "is killed right after it has used `outside`".into());
+        story::add_fault(machine(), "is killed right after it has used `outside`", "");
         os::kill(scheduler::process());
         scheduler::unwind_if_killed();
     }

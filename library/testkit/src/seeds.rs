@@ -45,16 +45,27 @@ pub(crate) fn run_all(plan: &Arc<Plan>) -> Result<(), Failure> {
         println!("{}", first.story.in_full());
     }
     check_passed(plan, first_seed, &first)?;
+    let mut summary = first.story.summary.clone();
     if chosen.is_none() {
-        seeds.try_for_each(|seed| check_passed(plan, seed, &run(plan, seed)))?;
+        for seed in seeds {
+            let run = run(plan, seed);
+            check_passed(plan, seed, &run)?;
+            summary.add(&run.story.summary);
+        }
+    }
+    if !summary.has_successful_call {
+        let explanation = format!(
+            "No client has seen a write succeed, so this simulation has tested nothing. Let one \
+             submit a command, and wait for its outcome.\n\n{summary}"
+        );
+        return Err(Failure::new(first_seed, "a call succeeds", explanation));
     }
     // This comes last, so that even a coarse clock has moved on since the first run.
-    match first.story.difference(&run(plan, first_seed).story) {
-        Some(difference) => {
-            Err(Failure::new(first_seed, "a seed repeats", unrepeatable(&difference)))
-        }
-        None => Ok(()),
+    if let Some(difference) = first.story.difference(&run(plan, first_seed).story) {
+        return Err(Failure::new(first_seed, "a seed repeats", unrepeatable(&difference)));
     }
+    println!("All seeds have passed, with\n\n{summary}");
+    Ok(())
 }
 
 pub(crate) fn report(plan: &Arc<Plan>, seed: u64, is_traced: bool) -> Report {

@@ -4,7 +4,7 @@ use crate::engine::os::scheduler::Report;
 use crate::plan::{BadRelease, Plan, Release, Service, StoreService, erase};
 use crate::seeds::{self, Failure};
 use little_raft_cluster::{Config, Handle, State, Store, StoreResult};
-use little_raft_codec::{StateDigest, digest, digest_of_loaded_copy};
+use little_raft_codec::{Outline, StateDigest, digest, digest_of_loaded_copy};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Debug};
@@ -49,7 +49,9 @@ where
 
 impl<R: 'static, S: Clone + Serialize + DeserializeOwned + 'static> Simulation<R, S> {
     pub(crate) fn of_value(service: impl Service + 'static) -> Self {
-        Self::new(service, |state| Ok(digest_of_loaded_copy(state.clone())?))
+        let mut simulation = Self::new(service, |state| Ok(digest_of_loaded_copy(state.clone())?));
+        simulation.latest_release().outline = erase(Outline::of::<S>);
+        simulation
     }
 }
 
@@ -62,6 +64,7 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
             invariants: Vec::new(),
             goals: Vec::new(),
             digest: erase(move |state| digest(state).map_err(|error| error.to_string())),
+            outline: Box::new(|_| None),
         };
         Simulation { plan: Plan { releases: vec![release], ..Plan::default() }, types: PhantomData }
     }
@@ -103,6 +106,11 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
     /// Compares the replicas by this view of their states. The order of its lists counts, so it
     /// must not have a `HashSet`. In an upgrade, give both releases a view, or neither.
     pub fn compare<V: Serialize>(mut self, view: impl Fn(&S) -> V + Send + Sync + 'static) -> Self {
+        let view = Arc::new(view);
+        self.latest_release().outline = erase({
+            let view = view.clone();
+            move |state| Outline::of(&view(state))
+        });
         self.latest_release().digest = erase(move |state| {
             digest(&view(state)).map(Into::into).map_err(|error| error.to_string())
         });
@@ -189,7 +197,9 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
         self
     }
 
-    /// Runs the seeds.
+    /// Runs the seeds, and prints their faults, and the clients' writes by their results. A test
+    /// shows that with `--nocapture`. If no write has ever succeeded, the simulation fails, because
+    /// it has tested nothing.
     ///
     /// # Panics
     /// With the explanation of the first seed that fails, and as [`try_run`](Self::try_run) does.

@@ -3,6 +3,7 @@
 
 use crate::engine::os::scheduler::{MachineID, Time, count, is_alive, machine, now, trace};
 use crate::plan::{ReleaseID, plan};
+use crate::summary::Summary;
 use little_raft_cluster::Index;
 use little_raft_cluster::store::Bytes;
 use little_raft_codec::structure::hash_in_any_order;
@@ -29,6 +30,7 @@ pub(crate) struct Story {
     commands: BTreeMap<Bytes, String>,
     /// By the library's number for the call.
     open_calls: BTreeMap<u64, OpenCall>,
+    pub(crate) summary: Summary,
 }
 
 struct Line {
@@ -62,7 +64,11 @@ thread_local! {
 }
 
 pub(crate) fn finish() -> Story {
-    STORY.take()
+    let mut story = STORY.take();
+    for call in story.open_calls.values() {
+        story.summary.add_call(&story.commands[&call.command], None);
+    }
+    story
 }
 
 fn add(machine: MachineID, kind: Kind, text: String) {
@@ -78,6 +84,13 @@ fn add(machine: MachineID, kind: Kind, text: String) {
 
 pub(crate) fn add_event(machine: MachineID, text: String) {
     add(machine, Kind::Event, text);
+}
+
+/// The summary counts the faults of each sort, and leaves out their details.
+pub(crate) fn add_fault(machine: MachineID, sort: &str, details: &str) {
+    add_event(machine, format!("{sort}{details}"));
+    let who = if machine == ALL { "all machines" } else { "a machine" };
+    STORY.with_borrow_mut(|story| story.summary.add_fault(&format!("{who} {sort}")));
 }
 
 pub(crate) fn add_note(text: String) {
@@ -119,12 +132,15 @@ pub(crate) fn begin_call(call: u64, command: &[u8], release: ReleaseID) {
 pub(crate) fn end_call(call: u64, result: Result<&dyn Any, &dyn Debug>) {
     let open = STORY.with_borrow_mut(|story| story.open_calls.remove(&call));
     let Some(OpenCall { line, command, release }) = open else { return };
+    let service = &plan().releases[release].service;
     let text = match result {
-        Ok(outcome) => plan().releases[release].service.describe_outcome(&command, outcome),
+        Ok(outcome) => service.describe_outcome(&command, outcome),
         Err(error) => format!("the error {error:?}"),
     };
     trace!("gets {text}");
     STORY.with_borrow_mut(|story| {
+        story.summary.add_call(&story.commands[&command], Some(&text));
+        story.summary.has_successful_call |= result.is_ok_and(|it| service.is_success(it));
         let line = &mut story.lines[line];
         if result.is_err() && now() - line.at < Duration::from_millis(50) {
             let attempt = format!("{} {text}", line.text);

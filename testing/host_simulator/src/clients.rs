@@ -169,7 +169,7 @@ impl<S: Release> Client<S> {
             let is_wrong =
                 is_early && update.applied > 0 && self.is_new && scenario().kind == Kind::State;
             // A replica that has just started hides its state again if it finds a digest to match.
-            let is_verifying = || self.handle.health().reason.contains("is comparing its state");
+            let is_verifying = || self.handle.health().is_verifying;
             check!(
                 !is_wrong || is_verifying(),
                 TRUE_STATUS,

@@ -136,7 +136,7 @@ impl Database {
         Ok(State::apply(&mut self.state, command))
     }
 
-    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+    fn commit(&mut self, position: Position) -> StoreResult<()> {
         // Only for this moment does a group exist whose store still has the position of a backup.
         let is_joining =
             self.position.is_some_and(|it| !it.is_in_group()) && position.is_in_group();
@@ -152,7 +152,7 @@ impl Database {
             self.save()?;
             moments::report(Moment::StoreSplitsEntry, self.group);
         }
-        if sync || chance(0.1) { Ok(self.save()?) } else { Ok(()) }
+        if chance(0.1) { Ok(self.save()?) } else { Ok(()) }
     }
 }
 
@@ -162,13 +162,17 @@ impl Store for Database {
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let before = self.summary().count;
-        let commit = batch.for_each(|command, _| self.execute(command))?;
+        let position = batch.for_each(|command, _| self.execute(command))?;
         if COMMIT_FAILS_ON.get() == Some(machine()) && self.summary().count > before + 1 {
             COMMIT_FAILS_ON.set(None);
             scheduler::with_process(scheduler::process(), |process| process.errors += 1);
             return Err("the commit has failed".into());
         }
-        self.commit(commit.position, commit.sync)
+        self.commit(position)
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
+        Ok(self.save()?)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

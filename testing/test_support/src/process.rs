@@ -10,6 +10,7 @@ use std::process::{Child, Command};
 #[derive(Debug)]
 pub struct Process {
     child: Child,
+    last_signal: Option<&'static str>,
 }
 
 impl Process {
@@ -20,9 +21,16 @@ impl Process {
     #[track_caller]
     pub fn spawn(command: &mut Command) -> Process {
         match command.spawn() {
-            Ok(child) => Process { child },
+            Ok(child) => Process { child, last_signal: None },
             Err(error) => panic!("cannot start {command:?}: {error}"),
         }
+    }
+
+    /// Ends it with this signal rather than with a kill, so that it can remove its files.
+    #[must_use]
+    pub fn ending_with(mut self, signal: &'static str) -> Process {
+        self.last_signal = Some(signal);
+        self
     }
 
     /// Sends a signal, which is written as for `kill`, such as `"-TERM"`.
@@ -31,8 +39,12 @@ impl Process {
     /// If that fails.
     #[track_caller]
     pub fn signal(&self, signal: &str) {
+        assert!(self.try_signal(signal), "cannot send {signal}");
+    }
+
+    fn try_signal(&self, signal: &str) -> bool {
         let status = Command::new("kill").args([signal, &self.id().to_string()]).status();
-        assert!(status.is_ok_and(|status| status.success()), "cannot send {signal}");
+        status.is_ok_and(|status| status.success())
     }
 }
 
@@ -52,7 +64,9 @@ impl DerefMut for Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.child.kill();
+        if !self.last_signal.is_some_and(|signal| self.try_signal(signal)) {
+            let _ = self.child.kill();
+        }
         let _ = self.child.wait();
     }
 }

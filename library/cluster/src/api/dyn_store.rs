@@ -6,7 +6,7 @@
 use super::error::{StoreResult, to_io};
 use super::scan::Scan;
 use super::snapshot_writer::SnapshotWriter;
-use super::store::{AnyOutcome, Batch, CommandSource, Commit, Owner, Position, Store};
+use super::store::{AnyOutcome, Batch, CommandSource, Owner, Position, Store};
 use bytes::Bytes;
 use little_raft::{LogId, Term};
 use little_raft_codec::StateDigest;
@@ -22,6 +22,7 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
     fn restore_backup(&mut self, from: &mut dyn Read) -> io::Result<()>;
     fn committed(&self) -> io::Result<Option<Position>>;
+    fn sync(&mut self) -> io::Result<()>;
     fn files(&self) -> Vec<PathBuf>;
     fn digest(&self) -> io::Result<Option<u64>>;
     fn scan(&self) -> io::Result<Option<Scan>>;
@@ -50,6 +51,10 @@ impl<S: Store> DynStore for S {
         Store::committed(self).map_err(to_io)
     }
 
+    fn sync(&mut self) -> io::Result<()> {
+        Store::sync(self).map_err(to_io)
+    }
+
     fn digest(&self) -> io::Result<Option<u64>> {
         Store::digest(self).map_err(to_io)
     }
@@ -70,8 +75,8 @@ impl<S: Store> DynStore for S {
 /// A batch that is known in advance.
 struct FixedBatch<'a> {
     commands: slice::Iter<'a, (Bytes, Term)>,
-    commit: Commit,
-    last_outcome: Option<AnyOutcome>,
+    position: Position,
+    on_outcome: &'a mut dyn FnMut(AnyOutcome),
 }
 
 impl CommandSource for FixedBatch<'_> {
@@ -82,27 +87,27 @@ impl CommandSource for FixedBatch<'_> {
     fn on_name(&mut self, _: &'static str) {}
 
     fn on_outcome(&mut self, outcome: AnyOutcome) {
-        self.last_outcome = Some(outcome);
+        (self.on_outcome)(outcome);
     }
 
-    fn finish(&mut self) -> StoreResult<Commit> {
-        Ok(self.commit)
+    fn finish(&mut self) -> StoreResult<Position> {
+        Ok(self.position)
     }
 }
 
 impl dyn DynStore {
-    /// Applies these commands as one batch, and returns the outcome of the last.
+    /// Applies these commands as one batch.
     pub(crate) fn apply_all(
-        &mut self, commands: &[(Bytes, Term)], position: Position, sync: bool,
-    ) -> io::Result<Option<AnyOutcome>> {
-        let commit = Commit { position, sync };
-        let mut batch = FixedBatch { commands: commands.iter(), commit, last_outcome: None };
-        self.apply(&mut batch).map(|()| batch.last_outcome)
+        &mut self, commands: &[(Bytes, Term)], position: Position,
+        on_outcome: &mut dyn FnMut(AnyOutcome),
+    ) -> io::Result<()> {
+        self.apply(&mut FixedBatch { commands: commands.iter(), position, on_outcome })
     }
 
-    /// Applies an empty batch.
-    pub(crate) fn commit(&mut self, position: Position, sync: bool) -> io::Result<()> {
-        self.apply_all(&[], position, sync).map(drop)
+    /// Gives the store this position with an empty batch, and makes it durable.
+    pub(crate) fn sync_at(&mut self, position: Position) -> io::Result<()> {
+        self.apply_all(&[], position, &mut drop)?;
+        self.sync()
     }
 
     /// Gives the store its type back.
@@ -126,7 +131,7 @@ impl dyn DynStore {
     /// Restores a snapshot for this replica. We reset the store's position first, so that an
     /// interrupted restore cannot pass for a complete one.
     pub(crate) fn restore_for(&mut self, owner: Owner, from: &mut dyn Read) -> io::Result<()> {
-        self.commit(Position::after(owner, LogId::default()), true)?;
+        self.sync_at(Position::after(owner, LogId::default()))?;
         self.restore(from)
     }
 

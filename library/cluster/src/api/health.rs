@@ -18,10 +18,12 @@ pub struct Health {
     pub phase: Phase,
     /// Why it is not serving, and what to do about that. This is empty while it serves.
     pub reason: String,
-    /// Set if it has stopped for good.
+    /// Why it is fenced, if it is.
     pub fenced: Option<FenceReason>,
     /// Whether a restored group has [replaced](crate::Error::Obsolete) its own.
     pub is_obsolete: bool,
+    /// Whether it has just started, and has yet to compare its state with that of a quorum.
+    pub is_verifying: bool,
     /// Problems that it lives with, such as a disk that is filling up or a peer that it has to
     /// ignore. The texts are for people, and may change in any release.
     pub warnings: Vec<String>,

@@ -8,12 +8,12 @@ use std::fmt;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Phase {
-    /// It cannot serve until somebody else acts, and its [reason](crate::health::Health::reason) says who. It may be
-    /// [no member](crate::error::NotMemberReason) yet, or its group may be
-    /// [obsolete](crate::health::Health::is_obsolete).
+    /// It cannot serve until somebody else acts, and its [reason](crate::health::Health::reason)
+    /// says who. It may be [no member](crate::error::NotMemberReason) yet, its group may be
+    /// [obsolete](crate::health::Health::is_obsolete), or its first migration may have failed.
     Waiting,
     /// It is getting its data ready, and needs no help: it is joining, receiving or restoring a
-    /// snapshot, catching up, or comparing its state with that of a quorum after a start.
+    /// snapshot, catching up, migrating, or comparing its state with that of a quorum after a start.
     Loading,
     /// It is up to date, and hears from a leader.
     Serving,
@@ -25,7 +25,8 @@ pub enum Phase {
     Outdated,
     /// Its state [differs](crate::Error::Diverged) from that of a quorum.
     Diverged,
-    /// It was stopped, has failed, or is [fenced](crate::health::Health::fenced), for example because it was removed.
+    /// It was stopped, has failed, or is [fenced](crate::health::Health::fenced), for example
+    /// because it was removed.
     Stopped,
     /// The leader does not hear from this member. It may be down, cut off, or stuck on its disk.
     Unreachable,

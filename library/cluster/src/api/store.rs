@@ -65,9 +65,9 @@ use std::path::PathBuf;
 ///
 /// With just these three methods, a replica takes a snapshot whenever it compacts its log. At each
 /// start, it restores the latest snapshot and applies the rest of the log again, so your store
-/// needs neither transactions nor fsyncs. If it has them, store each batch's [`Commit`], and
-/// implement [`committed`](Self::committed). Then a start continues where the store left off, and a
-/// snapshot is only taken for a backup, or for a replica that is too far behind.
+/// needs neither transactions nor fsyncs. If it has them, store each batch's [`Position`], and
+/// implement [`committed`](Self::committed) and [`sync`](Self::sync). Then a start continues where the
+/// store left off, and a snapshot is only taken for a backup, or for a replica that is too far behind.
 ///
 /// Either way, an effect outside of the store, like the message above, is repeated when a command
 /// is applied again, and skipped when a snapshot takes the place of a command.
@@ -104,13 +104,14 @@ pub trait Store: Send + Sync + 'static {
     /// Nobody reads the store meanwhile, and callers only get their outcomes once this has succeeded.
     ///
     /// The result must be deterministic, and **each replica forms its own batches.** So a command has to
-    /// see what the earlier ones in its batch have written. A batch may be empty, if it only moves
-    /// the position.
+    /// see what the earlier ones in its batch have written. A batch may be empty, and you still have to
+    /// commit its position. No batch needs an fsync, because we call [`sync`](Self::sync) for that.
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()>;
 
     /// Freezes a view of all data, for example by beginning a read transaction. Another thread then
     /// writes that view, while further commands or even a restore go on, so **the closure must not
-    /// look at the live data.** Commands wait while this method runs. The view must have all that
+    /// look at the live data.** Several views of different ages may be open, and they end in any
+    /// order. Commands wait while this method runs. The view must have all that
     /// was applied. If it borrows from your database, use [`SnapshotWriter::borrowing`].
     ///
     /// Every release that runs in your group has to be able to restore the result.
@@ -129,10 +130,27 @@ pub trait Store: Send + Sync + 'static {
         self.restore(from)
     }
 
-    /// The position that was [committed](Commit) with the current data. `None` if the store
-    /// is new, or keeps no position. Fail with [`outdated`] if this build cannot use that data.
+    /// The position that [`Batch::for_each`] has returned for the latest committed batch. **A crash
+    /// must leave the data and the position exactly as they were after some batch,** unless it
+    /// interrupts a restore. `None` if the store is new, or keeps no position. Fail with [`outdated`]
+    /// if this build cannot use that data.
     fn committed(&self) -> StoreResult<Option<Position>> {
         Ok(None)
+    }
+
+    /// Makes **all batches and restores so far** survive a power cut, because we may compact the log
+    /// next. A store that keeps its position has to implement this, and its replica stops at the
+    /// first start if it does not. If each of your commits is durable anyway, return `Ok(())`.
+    ///
+    /// Use your database's own call for this if it has one, because **a commit that changes nothing
+    /// may make no fsync.** With SQLite in WAL mode, set `synchronous = FULL`, increase a counter in
+    /// a table, and go back to `NORMAL`. `PRAGMA wal_checkpoint` is no substitute: while a view is
+    /// open, it can succeed without having synced the latest commits.
+    fn sync(&mut self) -> StoreResult<()> {
+        match self.committed()? {
+            Some(_) => Err("a store that keeps its position has to implement `Store::sync`".into()),
+            None => Ok(()),
+        }
     }
 
     /// The files or directories without which a store that keeps its position would start empty.
@@ -179,17 +197,6 @@ pub struct Batch<'a, S: ?Sized> {
     store: PhantomData<S>,
 }
 
-/// What a store has to commit along with a batch, if it keeps its position. **A crash must leave the data
-/// and the position exactly as they were after some batch,** unless it interrupts a restore.
-#[derive(Clone, Copy, Debug)]
-pub struct Commit {
-    /// [`Store::committed`] has to return this from now on.
-    pub position: Position,
-    /// If this is set, the batch **and all earlier changes** must be durable when `apply` returns,
-    /// because we may then compact the log. Otherwise you need no fsync.
-    pub sync: bool,
-}
-
 /// The outcome of a command. Its caller's [`Pending`](crate::Pending) knows the type.
 pub(crate) type AnyOutcome = Box<dyn Any + Send>;
 
@@ -200,12 +207,13 @@ pub(crate) trait CommandSource {
     fn on_name(&mut self, name: &'static str);
     fn on_outcome(&mut self, outcome: AnyOutcome);
     /// Only the audit lets this fail.
-    fn finish(&mut self) -> StoreResult<Commit>;
+    fn finish(&mut self) -> StoreResult<Position>;
 }
 
 impl<S: Store> Batch<'_, S> {
     /// Calls `execute` with each command and its term, and keeps the outcomes for the callers. To
     /// refuse a command, say so in its outcome. Only fail for a local problem, such as a disk error.
+    /// Returns the position that belongs into the same transaction, if your store keeps one.
     ///
     /// The term is that of the leader that appended the command, and is the same at every replica. A
     /// task that runs at the leader can put [its own term](crate::health::Update::term) into its
@@ -215,7 +223,7 @@ impl<S: Store> Batch<'_, S> {
     /// That of `execute`, or [`outdated`] if a command cannot be decoded. Return it, and don't commit.
     pub fn for_each(
         self, mut execute: impl FnMut(S::Command, Term) -> StoreResult<S::Outcome>,
-    ) -> StoreResult<Commit> {
+    ) -> StoreResult<Position> {
         while let Some((bytes, term)) = self.source.next() {
             let command = Encode::decode(&bytes, S::UNCHECKED_FIELDS).map_err(outdated)?;
             if let Some(name) = S::name_of(&command) {
@@ -223,9 +231,9 @@ impl<S: Store> Batch<'_, S> {
             }
             self.source.on_outcome(Box::new(execute(command, term)?));
         }
-        let commit = self.source.finish()?;
+        let position = self.source.finish()?;
         *self.is_complete = true;
-        Ok(commit)
+        Ok(position)
     }
 
     pub(crate) fn apply(store: &mut S, source: &mut dyn CommandSource) -> StoreResult<()> {

@@ -129,9 +129,9 @@ fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
         return Err(io::Error::new(ErrorKind::AlreadyExists, text));
     }
     open(path)?.restore(&Meters::default(), IF_CORRUPT, |from| {
-        store.commit(Position::RESTORING, true).and_then(|()| store.restore_backup(from))
+        store.sync_at(Position::RESTORING).and_then(|()| store.restore_backup(from))
     })?;
-    store.commit(Position::NOWHERE, true)
+    store.sync_at(Position::NOWHERE)
 }
 
 /// Reads what [`write()`] has written. To restore it, give it to every initial member as the

@@ -354,11 +354,12 @@ impl Survivor {
             }
             if bytes >= BATCH_BYTES {
                 let position = Position::after(owner, LogId { term: entry.term, index });
-                store.apply_all(&take(&mut batch), position, false)?;
+                store.apply_all(&take(&mut batch), position, &mut drop)?;
                 bytes = 0;
             }
         }
-        store.apply_all(&batch, Position::after(owner, self.last), true).map(drop)
+        store.apply_all(&batch, Position::after(owner, self.last), &mut drop)?;
+        store.sync()
     }
 }
 

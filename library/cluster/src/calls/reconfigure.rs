@@ -364,9 +364,9 @@ fn unready_in_quorum(
     current: &Membership, wanted: &Membership, group_health: &GroupHealth,
 ) -> Option<Phase> {
     // After an election or a restart, a healthy voter needs a moment to get back to `Serving`.
-    let is_healthy = |id: &&ReplicaID| {
-        use Phase::{Leaderless, Loading, Serving};
-        matches!(group_health.phase_of(**id), Serving | Loading | Leaderless)
+    let is_healthy = |id: &&ReplicaID| match group_health.phase_of(**id) {
+        Phase::Loading => group_health.member(**id).is_some_and(|member| member.applied > 0),
+        phase => matches!(phase, Phase::Serving | Phase::Leaderless),
     };
     let lost = current.voters.difference(&wanted.voters).filter(is_healthy).count();
     let gained = wanted.voters.difference(&current.voters).count();

@@ -237,7 +237,8 @@ fn is_behind_the_log(id: ReplicaID, status: &Status) -> bool {
 
 /// Whether a member is behind, but needs nothing but our log. Right after an election, they all are.
 fn is_replaying(id: ReplicaID, status: &Status, health: &GroupHealth) -> bool {
-    let is_loading = |it: &MemberHealth| health.is_behind(id) && it.progress.is_none();
+    let is_loading =
+        |it: &MemberHealth| health.is_behind(id) && it.applied > 0 && it.progress.is_none();
     health.member(id).is_some_and(is_loading) && !is_behind_the_log(id, status)
 }
 

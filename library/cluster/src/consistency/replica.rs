@@ -219,7 +219,7 @@ impl DigestVerifier {
         (agreed.round == index && self.is_bound_by(&agreed)).then_some(agreed.finding)
     }
 
-    /// Call this before the leader's snapshot, which ends at `index`, can reach our disk.
+    /// Call this before the core can install the leader's snapshot, which ends at `index`.
     pub(crate) fn on_receiving_snapshot(&mut self, index: Index) {
         self.meta.is_copy = true;
         self.meta.bound_from = self.meta.bound_from.max(index);

@@ -105,9 +105,9 @@ pub(super) fn offer_of_backup(shared: &Shared, backup: &SnapshotData) -> Bootstr
 pub(super) fn load_backup(shared: &Shared, backup: &SnapshotData) -> Result<(), Error> {
     shared.has_restored_backup.store(true, SeqCst);
     let result = modify(shared, |store| {
-        store.commit(Position::RESTORING, true)?;
+        store.sync_at(Position::RESTORING)?;
         backup.restore(&shared.mailbox.meters, IF_CORRUPT, |from| store.restore_backup(from))?;
-        store.commit(Position::RESTORING, true)
+        store.sync_at(Position::RESTORING)
     });
     result.map_err(|error| {
         unusable(shared, &io::Error::other(format!("cannot load the backup: {error}")))
@@ -139,7 +139,7 @@ impl Undo {
             modify(shared, |store| {
                 // The replica's own meters would cancel this if it is stopping.
                 state.restore(&Meters::default(), "check the disk", |from| store.restore(from))?;
-                store.commit(Position::NOWHERE, true)
+                store.sync_at(Position::NOWHERE)
             })?;
         }
         storage.set_has_had_data(self.has_had_data)

@@ -96,6 +96,7 @@ impl Shared {
             reason: self.reason_for(&published, phase, has_no_data, now),
             fenced: if let ReplicaStage::Fenced(reason) = stage { Some(*reason) } else { None },
             is_obsolete: published.lifecycle.is_obsolete,
+            is_verifying,
             // If we are stuck or have no data yet, the log mostly repeats the reason.
             warnings: self.warnings(&published, phase != Phase::Stuck && !has_no_data, space),
             snapshot_error: published.snapshot_error.clone(),
@@ -128,8 +129,8 @@ impl Shared {
                 Some(Ok(())) => "the program has stopped it",
                 None => "it is stopping",
             },
-            _ if published.lifecycle.is_obsolete => return Error::Obsolete.to_string(),
             (Phase::Stuck, _) => return self.why_stuck(published.applied, now),
+            _ if published.lifecycle.is_obsolete => return Error::Obsolete.to_string(),
             (_, ReplicaStage::NotMember(reason)) => return reason.to_string(),
             (_, ReplicaStage::Outdated(reason)) => return Error::Outdated(reason).to_string(),
             (_, ReplicaStage::Missing) => IS_MISSING,

@@ -179,17 +179,15 @@ fn resume_point(
     };
     let is_foreign = position.is_some_and(|it| it.is_in_group() && it.owner.group != owner.group);
     if is_foreign && shared.config.bootstrap != Bootstrap::Restore {
-        let text = "was given the store of another group: start it with its own, or with a new one";
+        let text = "was given the store of another group: keep that, and start it with its own";
         return refuse(ErrorKind::InvalidInput, text);
     }
-    // A store has our position without an entry while it restores a snapshot.
-    let is_empty = position.is_none_or(|it| it == Position::after(owner, LogId::default()));
     // We don't trust the store of a replica that we replace, because damage to it may be why it was
     // replaced.
     let position = position.filter(|it| it.owner == owner);
     if position.is_some_and(|it| it.is_beyond(stored.map(last_entry).unwrap_or_default())) {
-        let text = "has a log that is older than its store: put the current directory back, or \
-                    replace this replica";
+        let text = "has a log that is older than its store: put the current directory back. If \
+                    that is lost, move both aside, and add a new replica";
         return refuse(ErrorKind::InvalidData, text);
     }
     let Some((log, snapshot)) = stored.and_then(|log| Some((log, log.snapshot.as_ref()?))) else {
@@ -198,12 +196,13 @@ fn resume_point(
     match position {
         Some(position) if position.continues(log, snapshot.last()) => Ok(Some(position)),
         _ if snapshot.data.has_bytes() => Ok(None),
-        _ if is_empty && shared.apply_mode == ApplyMode::Background => {
+        // Whatever the store has may be the last copy, so we leave it alone until a snapshot is here.
+        _ if shared.apply_mode == ApplyMode::Background => {
             log::warn!("{} refuses calls: {IS_MISSING}", shared.mailbox.logger.name());
             shared.enter(ReplicaStage::Missing);
             Ok(None)
         }
-        _ => refuse(ErrorKind::InvalidData, shared.apply_mode.missing_state_error()),
+        _ => refuse(ErrorKind::InvalidData, "has lost its snapshot: replace this replica"),
     }
 }
 

@@ -124,7 +124,7 @@ impl StateLock {
     }
 
     /// Reads the store for the replica's own use, even if users may not.
-    pub(super) fn inspect<R>(&self, read: impl FnOnce(&dyn DynStore) -> R) -> R {
+    pub(crate) fn inspect<R>(&self, read: impl FnOnce(&dyn DynStore) -> R) -> R {
         read(self.store.read().as_deref().expect("the store outlives the replica's threads"))
     }
 

@@ -1,10 +1,12 @@
 //! All of a [`TestCluster`](super::TestCluster) that does not depend on the type of its store.
 
-use super::audit::{Audit, MAX_COMMANDS, Recorded, Spares, Viewer, check_final_state};
+use super::audit::{MAX_COMMANDS, Recorded, Spares, View, Viewer};
+use super::audit::{audit_recorded, check_final_state, outline};
 use super::files::TempDir;
 use crate::api::config::Config;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult};
+use crate::api::store::AnyOutcome;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::entry::Transition;
 use crate::protocol::meta::ReplicaMeta;
@@ -27,6 +29,7 @@ use std::{fs, io};
 pub(super) struct Harness {
     config: Config,
     open: Open,
+    view_outcome: ViewOutcome,
     pub(super) network: ChannelNetwork,
     disks: BTreeMap<ReplicaID, Disk>,
     running: BTreeMap<ReplicaID, Arc<Shared>>,
@@ -41,6 +44,7 @@ pub(super) struct Harness {
 
 type Open = Box<dyn Fn(ReplicaID) -> StoreResult<Box<dyn DynStore>> + Send + Sync>;
 type OpenDir = Box<dyn Fn(&Path) -> StoreResult<Box<dyn DynStore>> + Send + Sync>;
+pub(super) type ViewOutcome = Box<dyn Fn(AnyOutcome) -> Box<dyn View> + Send + Sync>;
 /// The commands of the entry that was last persisted at each index, by any replica.
 type Commands = Arc<Mutex<BTreeMap<Index, Vec<Recorded>>>>;
 
@@ -60,11 +64,12 @@ struct Disk {
 }
 
 impl Harness {
-    pub(super) fn new(config: Config, open: Open) -> Harness {
+    pub(super) fn new(config: Config, open: Open, view_outcome: ViewOutcome) -> Harness {
         assert!(!config.seeds.is_empty(), "the cluster has no replicas: set Config::seeds");
         Harness {
             config,
             open,
+            view_outcome,
             network: ChannelNetwork::default(),
             disks: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -75,7 +80,7 @@ impl Harness {
         }
     }
 
-    pub(super) fn on_disk(config: Config, open: OpenDir) -> Harness {
+    pub(super) fn on_disk(config: Config, open: OpenDir, view_outcome: ViewOutcome) -> Harness {
         let root = TempDir::new().expect("cannot create a temporary directory for the stores");
         let path = root.path.clone();
         let open = move |id: ReplicaID| {
@@ -83,7 +88,7 @@ impl Harness {
             fs::create_dir_all(&dir)?;
             open(&dir)
         };
-        Harness { root: Some(root), ..Harness::new(config, Box::new(open)) }
+        Harness { root: Some(root), ..Harness::new(config, Box::new(open), view_outcome) }
     }
 
     pub(super) fn initial_members(&self) -> Vec<ReplicaID> {
@@ -123,7 +128,7 @@ impl Harness {
     pub(super) fn crash(&mut self, id: ReplicaID) {
         self.expect_known(id);
         if let Some(replica) = self.running.remove(&id) {
-            stop(&replica);
+            self.stop(&replica);
         }
     }
 
@@ -140,8 +145,14 @@ impl Harness {
         }
         let commands = Vec::from_iter(recorded.into_values().flatten());
         let root = self.root.as_ref().map(|root| &*root.path);
-        let stores = Spares { open: &*self.open, next_id: &self.next_spare, root };
-        if let Err(error) = Audit::run(&stores, view, &commands) {
+        let stores = Spares {
+            open: &*self.open,
+            view_outcome: &*self.view_outcome,
+            next_id: &self.next_spare,
+            root,
+            may_block_on: true,
+        };
+        if let Err(error) = audit_recorded(&stores, view, &commands) {
             panic!("the audit has failed: {error}");
         }
     }
@@ -150,11 +161,11 @@ impl Harness {
         let mut statuses = BTreeMap::new();
         for (id, replica) in &self.running {
             let Some(status) = replica.core_status() else {
-                stop(replica);
+                self.stop(replica);
                 assert!(has_left(replica), "replica {id} stopped unexpectedly");
                 continue;
             };
-            assert_agrees(replica);
+            self.assert_agrees(replica);
             statuses.insert(*id, status);
         }
         statuses.keys().copied().find(|id| {
@@ -199,13 +210,34 @@ impl Harness {
     pub(super) fn finish(&self) {
         self.audit(&|_| Box::new(()));
         for replica in self.running.values() {
-            stop(replica);
+            self.stop(replica);
             if let Ok(store) = replica.state.read(self.config.deadline())
                 && let Err(error) = check_final_state(&*store)
             {
                 panic!("{error}");
             }
         }
+    }
+
+    /// Panics if the replica had failed.
+    fn stop(&self, replica: &Shared) {
+        replica.mailbox.halt();
+        self.assert_agrees(replica);
+        if let Err(error) = replica.wait_until_stopped() {
+            assert!(has_left(replica), "replica {} had failed: {error}", replica.mailbox.id());
+        }
+    }
+
+    fn assert_agrees(&self, replica: &Shared) {
+        let Some(error) = divergence(replica) else { return };
+        let mut others = self.running.values().filter(|other| divergence(other).is_none());
+        let difference = others.find_map(|other| difference(replica, other)).unwrap_or_default();
+        panic!("replica {} had failed: {error}{difference}", replica.mailbox.id());
+    }
+
+    /// A line that says where the states of two running replicas differ, if we can see that.
+    pub(super) fn difference(&self, id: ReplicaID, other: ReplicaID) -> String {
+        difference(&self.running[&id], &self.running[&other]).unwrap_or_default()
     }
 }
 
@@ -232,17 +264,12 @@ fn has_left(replica: &Shared) -> bool {
     matches!(replica.lifecycle().check_running(), Err(Error::Fenced(FenceReason::Removed)))
 }
 
-fn assert_agrees(replica: &Shared) {
-    if let Err(error @ Error::Diverged { .. }) = replica.lifecycle().admit_store_call() {
-        panic!("replica {} had failed: {error}", replica.mailbox.id());
-    }
+fn divergence(replica: &Shared) -> Option<Error> {
+    let error = replica.lifecycle().admit_store_call().err();
+    error.filter(|error| matches!(error, Error::Diverged { .. }))
 }
 
-/// Panics if the replica had failed.
-fn stop(replica: &Shared) {
-    replica.mailbox.halt();
-    assert_agrees(replica);
-    if let Err(error) = replica.wait_until_stopped() {
-        assert!(has_left(replica), "replica {} had failed: {error}", replica.mailbox.id());
-    }
+fn difference(replica: &Shared, other: &Shared) -> Option<String> {
+    let place = replica.state.inspect(outline)?.difference(&other.state.inspect(outline)?)?;
+    Some(format!("\nCompared with what replica {} has now, {place}.", other.mailbox.id()))
 }

@@ -6,7 +6,9 @@
 // This file has the typed API. `harness` runs the replicas, and `audit` looks for mistakes in the
 // user's store.
 
-mod audit;
+// Not part of the public API. `little_raft_methods` feeds it with generated commands.
+#[doc(hidden)]
+pub mod audit;
 mod files;
 mod harness;
 
@@ -17,7 +19,7 @@ use crate::api::state::State;
 use crate::api::store::Store;
 use crate::handle::Handle;
 use crate::transport::memory::ChannelNetwork;
-use harness::Harness;
+use harness::{Harness, ViewOutcome};
 use little_raft::ReplicaID;
 use std::fmt::{self, Debug};
 use std::path::Path;
@@ -41,16 +43,20 @@ use std::thread;
 ///
 /// * an `apply` that is not deterministic;
 /// * clones that share their data, or a snapshot that is taken late;
+/// * a view that changes when another one ends, or during a restore;
 /// * a loaded copy that comes back changed or behaves differently, as with a skipped field;
 /// * a restore that leaves old data, or whose data is gone when the store is opened again;
-/// * a result that depends on the batches, or a failed batch that leaves changes behind;
+/// * data or an outcome that depends on the batches, or a failed batch that leaves changes behind;
 /// * a position in a snapshot or a digest, or a digest that differs from the scan;
 /// * with [`on_disk`](Self::on_disk), data and a position that a kill can part.
 ///
 /// It can only find what your commands reach, so let them add, change and remove things. It
-/// compares the stored data and your view, but not the outcomes. It always gets through the first
-/// 64 commands, and takes on more for about two seconds. If it leaves out any of the test's commands,
-/// or the kills, it says so on the standard error stream.
+/// compares the stored data, your view and the outcomes. For outcomes that lack `PartialEq` or
+/// `Debug`, or may differ, there is [`comparing_outcomes_by`](Self::comparing_outcomes_by).
+///
+/// It takes the first 1,024 commands of a `State`, and the first 128 of a `Store`. If the snapshots
+/// add up to 4 MiB, it stops earlier, but not before 64. Whatever it leaves out, it says on the
+/// standard error stream.
 ///
 /// # Panics
 ///
@@ -66,7 +72,7 @@ pub struct TestCluster<S: Store> {
     harness: Harness,
 }
 
-impl<S: State> TestCluster<S> {
+impl<S: State<Outcome: PartialEq + Debug>> TestCluster<S> {
     /// Starts the replicas 1 to `voters` with [`Config::for_tests`].
     pub fn of(initial_state: S, voters: usize) -> Self {
         TestCluster::start(Config::for_tests(voters), initial_state)
@@ -81,7 +87,7 @@ impl<S: State> TestCluster<S> {
     }
 }
 
-impl<S: Store> TestCluster<S> {
+impl<S: Store<Outcome: PartialEq + Debug>> TestCluster<S> {
     /// Like [`of`](Self::of), but for a [`Store`]. `open` is called at each start of a replica. If
     /// your store keeps its position, it has to find the same data for the same ID, and none for a
     /// new one. The audit calls it with IDs of its own. If it has files, use [`on_disk`](Self::on_disk).
@@ -95,7 +101,8 @@ impl<S: Store> TestCluster<S> {
     pub fn start_with(
         config: Config, open: impl Fn(ReplicaID) -> StoreResult<S> + Send + Sync + 'static,
     ) -> Self {
-        TestCluster::run(Harness::new(config, Box::new(move |id| Ok(Box::new(open(id)?)))))
+        let open = Box::new(move |id| Ok(Box::new(open(id)?) as _));
+        TestCluster::run(Harness::new(config, open, Self::erase(|outcome| outcome)))
     }
 
     /// Like [`with`](Self::with), for a store that keeps all its files in the directory that `open`
@@ -115,7 +122,48 @@ impl<S: Store> TestCluster<S> {
     pub fn start_on_disk(
         config: Config, open: impl Fn(&Path) -> StoreResult<S> + Send + Sync + 'static,
     ) -> Self {
-        TestCluster::run(Harness::on_disk(config, Box::new(move |dir| Ok(Box::new(open(dir)?)))))
+        TestCluster::comparing_outcomes_by(|outcome| outcome, config, open)
+    }
+}
+
+impl<S: Store> TestCluster<S> {
+    /// Like [`start_on_disk`](Self::start_on_disk), but the audit compares what `view` makes of each
+    /// outcome. With `drop` as the view, it compares none. A [`State`] ignores its directory:
+    ///
+    /// ```
+    /// use little_raft_cluster::{Config, State, testing::TestCluster};
+    /// use std::io;
+    ///
+    /// #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    /// struct Stock(u32);
+    ///
+    /// impl State for Stock {
+    ///     type Command = u32;
+    ///     type Outcome = io::Result<()>;
+    ///
+    ///     fn apply(&mut self, pieces: u32) -> io::Result<()> {
+    ///         self.0 = self.0.checked_sub(pieces).ok_or(io::ErrorKind::NotFound)?;
+    ///         Ok(())
+    ///     }
+    /// }
+    ///
+    /// let view = |outcome: io::Result<()>| outcome.map_err(|error| error.kind());
+    /// let cluster = TestCluster::comparing_outcomes_by(view, Config::for_tests(3), |_| Ok(Stock(1)));
+    /// assert!(cluster.submit(2)?.is_err());
+    /// # Ok::<(), little_raft_cluster::Error>(())
+    /// ```
+    pub fn comparing_outcomes_by<V: PartialEq + Debug + 'static>(
+        view: impl Fn(S::Outcome) -> V + Send + Sync + 'static, config: Config,
+        open: impl Fn(&Path) -> StoreResult<S> + Send + Sync + 'static,
+    ) -> Self {
+        let open = Box::new(move |dir: &Path| Ok(Box::new(open(dir)?) as _));
+        TestCluster::run(Harness::on_disk(config, open, Self::erase(view)))
+    }
+
+    fn erase<V: PartialEq + Debug + 'static>(
+        view: impl Fn(S::Outcome) -> V + Send + Sync + 'static,
+    ) -> ViewOutcome {
+        Box::new(move |outcome| Box::new(view(audit::downcast::<S>(outcome))))
     }
 
     fn run(harness: Harness) -> Self {
@@ -233,7 +281,8 @@ impl<S: Store> TestCluster<S> {
             assert_eq!(
                 replica.read(&view).wait()?,
                 expected,
-                "replica {id} differs from the leader"
+                "replica {id} differs from the leader{}",
+                self.harness.difference(id, leader.id())
             );
         }
         Ok(expected)

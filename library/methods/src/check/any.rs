@@ -10,15 +10,14 @@ use crate::migration::{MigrationResult, migrate, migrate_on_trial};
 use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
 use crate::state::{Kind, Records, WriteSnapshot};
+use crate::state_dir::StateDir;
 use crate::timers::{first_due, try_timers};
-use little_raft_cluster::StoreResult;
+use little_raft_cluster::{Position, StoreResult};
 use std::any::type_name;
 use std::cell::RefCell;
-use std::fs;
 use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::path::Path;
-use tempfile::TempDir;
 
 /// Applies an action to a real [`ServiceStore`].
 pub(crate) type Apply = Box<dyn FnMut(&Action<'_>) -> StoreResult<Outcome>>;
@@ -32,14 +31,14 @@ pub(crate) trait AnyService: Sync {
     fn version(&self) -> u32;
     fn unchecked_fields(&self) -> &'static [&'static str];
     fn is_durable(&self) -> bool;
-    fn create(&self) -> Box<dyn AnyState>;
-    fn load(&self, from: &mut dyn Read) -> StoreResult<Box<dyn AnyState>>;
+    /// A state in memory ignores `dir`, and is always new.
+    fn open(&self, dir: &Path) -> StoreResult<Box<dyn AnyState>>;
     fn program(&self) -> Program;
     fn open_store(&self, dir: &Path) -> io::Result<Apply>;
 }
 
 /// See [`Service`] and [`Kind`].
-pub(crate) trait AnyState {
+pub(crate) trait AnyState: Send {
     fn apply(&mut self, method: &str, arguments: &[u8]) -> Result<Box<dyn Reply>, NoResult>;
     fn query(&self, method: &str, arguments: &[u8]) -> Result<Box<dyn Reply>, NoResult>;
     /// Migrates to these versions. A leader first tries the migration, and undoes it again.
@@ -50,12 +49,14 @@ pub(crate) trait AnyState {
     fn call_timers(&mut self, known: &[&'static str]) -> Result<Vec<&'static str>, String>;
     /// Takes a checkpoint first.
     fn snapshot(&self) -> StoreResult<WriteSnapshot>;
-    fn describe(&self) -> String;
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
     fn digest(&self) -> Option<u64>;
-    fn checkpoint(&self, records: &Records) -> StoreResult<()>;
-    /// Opens a durable state and its records as the next process would. The current one is either
-    /// killed, or drops the state first.
-    fn reopen(self: Box<Self>, is_killed: bool) -> StoreResult<(Box<dyn AnyState>, Records)>;
+    /// Whether it had no checkpoint when it was opened.
+    fn is_new(&self) -> bool;
+    /// Only a durable state keeps a position, which becomes a part of its next checkpoint.
+    fn position(&self) -> Option<Position>;
+    fn set_position(&mut self, position: Position);
+    fn checkpoint(&self) -> StoreResult<()>;
 }
 
 impl<S: Service> AnyService for Check<S> {
@@ -79,13 +80,15 @@ impl<S: Service> AnyService for Check<S> {
         S::Kind::IS_DURABLE
     }
 
-    fn create(&self) -> Box<dyn AnyState> {
-        let held = Held::<S>::new(S::Kind::open);
-        Box::new(held.unwrap_or_else(|error| panic!("it cannot be opened: {error}")))
-    }
-
-    fn load(&self, from: &mut dyn Read) -> StoreResult<Box<dyn AnyState>> {
-        Ok(Box::new(Held::<S>::new(|dir| S::Kind::load(dir, from, S::UNCHECKED_FIELDS))?))
+    fn open(&self, dir: &Path) -> StoreResult<Box<dyn AnyState>> {
+        let (state_dir, state) = StateDir::open_state::<S>(dir)?;
+        let record = S::Kind::records(&state)?.remove(POSITION);
+        Ok(Box::new(Held {
+            state: RefCell::new(state),
+            state_dir,
+            is_new: record.is_none(),
+            position: record.and_then(|bytes| Position::from_bytes(&bytes).ok()),
+        }))
     }
 
     fn program(&self) -> Program {
@@ -98,19 +101,21 @@ impl<S: Service> AnyService for Check<S> {
     }
 }
 
-/// A state outside of a node. A durable one gets a temporary directory.
+/// A state outside of a node.
 struct Held<S> {
     /// Inspecting a durable state takes a checkpoint, which needs `&mut`.
     state: RefCell<S>,
-    dir: Option<TempDir>,
+    /// `None` for a state in memory. It must be dropped after `state`.
+    state_dir: Option<StateDir>,
+    is_new: bool,
+    position: Option<Position>,
 }
 
-impl<S: Service> Held<S> {
-    fn new(make: impl FnOnce(&Path) -> StoreResult<S>) -> StoreResult<Held<S>> {
-        let dir = S::Kind::IS_DURABLE.then(TempDir::new).transpose()?;
-        let state = make(dir.as_ref().map_or(Path::new(""), TempDir::path))?;
-        Ok(Held { state: RefCell::new(state), dir })
-    }
+/// The key of the only record in our checkpoints.
+const POSITION: &[u8] = b"position";
+
+fn records(position: Option<Position>) -> Records {
+    Records::from([(POSITION.into(), position.map(Position::to_bytes).unwrap_or_default())])
 }
 
 impl<S: Service> AnyState for Held<S> {
@@ -127,7 +132,7 @@ impl<S: Service> AnyState for Held<S> {
         crate::context::take_failure();
         if is_leader && S::MIGRATE.is_some() {
             let trial = self
-                .checkpoint(&Records::new())
+                .checkpoint()
                 .and_then(|()| migrate_on_trial(self.state.get_mut(), versions.clone()));
             trial.map_err(|error| error.to_string())??;
         }
@@ -143,45 +148,32 @@ impl<S: Service> AnyState for Held<S> {
     }
 
     fn snapshot(&self) -> StoreResult<WriteSnapshot> {
-        self.checkpoint(&Records::new())?;
+        self.checkpoint()?;
         S::Kind::snapshot(&self.state.borrow())
     }
 
-    fn describe(&self) -> String {
-        S::Kind::describe(&self.state.borrow())
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        let records = || records(self.position);
+        StateDir::load_state(self.state_dir.as_mut(), self.state.get_mut(), from, records)
     }
 
     fn digest(&self) -> Option<u64> {
         S::Kind::digest_for_tests(&self.state.borrow())
     }
 
-    fn checkpoint(&self, records: &Records) -> StoreResult<()> {
-        S::Kind::checkpoint(&mut self.state.borrow_mut(), records)
+    fn is_new(&self) -> bool {
+        self.is_new
     }
 
-    fn reopen(self: Box<Self>, is_killed: bool) -> StoreResult<(Box<dyn AnyState>, Records)> {
-        let Held { state, dir } = *self;
-        let _still_open = is_killed.then_some(state);
-        let old = dir.ok_or("a state in memory cannot be opened again")?;
-        let held = Held::<S>::new(|dir| {
-            copy_dir(old.path(), dir)?;
-            S::Kind::open(dir)
-        })?;
-        let records = S::Kind::records(&held.state.borrow())?;
-        Ok((Box::new(held), records))
+    fn position(&self) -> Option<Position> {
+        self.position
     }
-}
 
-fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let copy = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_dir(&entry.path(), &copy)?;
-        } else {
-            fs::copy(entry.path(), copy)?;
-        }
+    fn set_position(&mut self, position: Position) {
+        self.position = S::Kind::IS_DURABLE.then_some(position);
     }
-    Ok(())
+
+    fn checkpoint(&self) -> StoreResult<()> {
+        S::Kind::checkpoint(&mut self.state.borrow_mut(), &records(self.position))
+    }
 }

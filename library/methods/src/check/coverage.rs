@@ -1,8 +1,8 @@
 //! The coverage of a test: how often each method was called, and how often it changed the state.
 
 use super::any::AnyService;
+use super::instance::{Failure, Instance, Step};
 use super::methods::{AllMethods, Method};
-use super::reference::{Failure, Instance, Step};
 use super::report::BEGINNING;
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
@@ -45,12 +45,10 @@ impl Uses {
 
 impl MethodCoverage {
     /// Runs these steps, and counts what they do.
-    pub(crate) fn run(
-        &mut self, instance: &mut Instance<'_>, steps: &[Step],
-    ) -> Result<(), Failure> {
-        let mut state = instance.fingerprint();
+    pub(crate) fn run(&mut self, instance: &mut Instance, steps: &[Step]) -> Result<(), Failure> {
+        let mut state = instance.digest();
         for step in steps {
-            instance.run(std::slice::from_ref(step), false)?;
+            instance.run(std::slice::from_ref(step))?;
             let Step::Call { call, .. } = step else {
                 self.add_timers(step, instance, &mut state);
                 continue;
@@ -60,8 +58,8 @@ impl MethodCoverage {
             if !call.method.changes_state {
                 continue;
             }
-            let before = replace(&mut state, instance.fingerprint());
-            self.is_visible |= !state.is_empty();
+            let before = replace(&mut state, instance.digest());
+            self.is_visible |= state.is_some();
             if before != state {
                 uses.changes += 1;
             } else if uses.changes == 0
@@ -75,11 +73,11 @@ impl MethodCoverage {
     }
 
     /// Counts the timers that fired in the latest step.
-    fn add_timers(&mut self, step: &Step, instance: &Instance<'_>, state: &mut Vec<u8>) {
+    fn add_timers(&mut self, step: &Step, instance: &Instance, state: &mut Option<u64>) {
         if !matches!(step, Step::Timers { .. }) || instance.called_timers.is_empty() {
             return;
         }
-        let before = replace(state, instance.fingerprint());
+        let before = replace(state, instance.digest());
         for name in &instance.called_timers {
             let uses = self.methods.entry(name).or_default();
             uses.calls += 1;

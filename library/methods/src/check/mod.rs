@@ -3,17 +3,19 @@
 //! Every node of a cluster runs your methods on its own copy of the struct, so a method that reads
 //! the clock, or iterates over a `HashMap`, makes the copies drift apart. [`check`] finds such
 //! mistakes before you deploy. It calls the methods with random arguments on several copies, one
-//! of which keeps crashing and loading snapshots, and compares the results and the states.
+//! of which keeps loading snapshots, and compares the results and the states.
 //! [`check_upgrade`] does the same for a rolling upgrade to a new version of
 //! your program, and [`Check`] lets you supply arguments that a random generator would not find.
 
 mod any;
+mod audit;
 mod corpus;
 mod coverage;
+mod diagnosis;
 mod generator;
+mod instance;
 mod methods;
 mod panics;
-mod reference;
 mod report;
 mod seed;
 mod upgrade;
@@ -44,8 +46,9 @@ const ENOUGH_SEEDS: u64 = 100;
 /// Tests a struct with [`#[replicated]`](crate::replicated) methods.
 ///
 /// For each seed, we make random calls and let time pass. Several copies of the struct get the same
-/// calls, and must agree on every result. One of them goes through a snapshot every few calls, and
-/// through a crash if it is durable.
+/// calls, and must agree on every result. One of them goes through a snapshot every few calls. With
+/// the first seed, a SQLite database is also killed. This is the audit of `TestCluster`, with
+/// generated calls.
 ///
 /// Arguments are small numbers, short strings, and values that other calls took or returned. Each
 /// run starts on 15 January 2027, at 8:00 UTC, and generated dates are close to that day. At
@@ -266,7 +269,8 @@ fn find_error(service: &dyn AnyService, seeds: Range<u64>) -> Option<String> {
     if let Some(error) = service.methods().error() {
         return Some(error);
     }
-    match run_seeds(service, seeds, |seed| seed::run(service, seed)) {
+    let first = seeds.start;
+    match run_seeds(service, seeds, |seed| seed::run(service, seed, seed == first)) {
         Ok(coverage) => coverage.error(service),
         Err(error) => Some(error),
     }

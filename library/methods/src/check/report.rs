@@ -1,10 +1,15 @@
 //! What went wrong, in words.
 
 use super::any::AnyService;
-use super::reference::{Defect, Diagnosis, Failure, Instance, Step};
+use super::instance::{Defect, Failure, Instance, Step};
 
-/// A state with a longer text is not shown.
-const MAX_STATE: usize = 300;
+/// A defect of a service, and the fewest steps that show it.
+pub(crate) struct Diagnosis {
+    pub(crate) steps: Vec<Step>,
+    pub(crate) failure: Failure,
+    /// A copy has loaded a snapshot after every this many steps.
+    pub(crate) period: usize,
+}
 
 /// The start date, which users need to know to write an example with a date.
 pub(crate) const BEGINNING: &str = "All tests begin on 15 January 2027, at 8:00 UTC.";
@@ -21,16 +26,9 @@ const STOP_ADVICE: &str = "\
 arguments or the data, so every node would stop at it, and would stop again after each restart.
 Return it to the caller instead.";
 
-const LATE_SNAPSHOT_ADVICE: &str = "\
-`Durable::snapshot` must take its view of the store before it returns, because the function that it
-returns runs later, on another thread. A node that loads this snapshot would apply the call twice.";
-
 const DURABLE_SNAPSHOT_ADVICE: &str = "\
 A node loads a snapshot when it is new or has fallen far behind, and backups are snapshots too.
-`Durable::restore` must restore everything that the methods depend on. Look for
-- keys or IDs that the snapshot leaves out, and that `restore` assigns again;
-- one of the store's own counters, such as the next ID;
-- a table that the snapshot forgets, or a field that is kept outside the store.";
+That only has the database, so look for a function or an extension that keeps data elsewhere.";
 
 const TIMER_ADVICE: &str = "\
 The cluster calls a `#[call_at(…)]` method when it is due. The method must change the state so that
@@ -41,11 +39,6 @@ const QUERY_ADVICE: &str = "\
 A `&self` method runs on only one node and is not in the log, so its changes are lost.
 Make it take `&mut self`, even if the compiler does not require that, as with a `Cell` or a
 database connection.";
-
-const CHECKPOINT_ADVICE: &str = "\
-Only `Durable::checkpoint` may make changes durable. Otherwise the node would apply calls twice \
-when it
-replays its log. Keep one transaction open from each checkpoint to the next.";
 
 const FORMAT_ADVICE: &str = "\
 Serde must be able to read what it has written. Look for
@@ -64,8 +57,7 @@ whole state. Look for
 serialized.";
 
 const DURABLE_DETERMINISM_ADVICE: &str = "\
-That includes what the store does for them, such as a default value that reads the clock. If equal
-states may write different bytes, set `Durable::DIGEST`.";
+That includes the functions and extensions that you have added to SQLite.";
 
 const DETERMINISM_ADVICE: &str = "\
 Every node runs the methods, so they must be deterministic. They may use only the state and their
@@ -92,18 +84,16 @@ pub(crate) fn service(service: &dyn AnyService, diagnosis: &Diagnosis, seed: u64
 }
 
 fn headline(name: &str, diagnosis: &Diagnosis) -> String {
-    let method = |index: usize| match diagnosis.steps.get(index) {
+    let failing = match diagnosis.steps.get(diagnosis.failure.at) {
         Some(Step::Call { call, .. }) => format!("{name}::{}", call.method.name),
-        Some(Step::Snapshot | Step::Timers { .. }) => name.to_string(),
+        Some(Step::Timers { .. }) => name.to_string(),
         // New instances differ already.
         None => format!("{name}::default"),
     };
-    let failing = method(diagnosis.failure.at);
     match diagnosis.failure.defect {
         Defect::Panics => format!("`{failing}` panics."),
         Defect::MigrationFails => format!("`{name}` cannot be migrated."),
         Defect::StopsNodes => format!("`{failing}` stops every node."),
-        Defect::LateSnapshot => format!("`{name}::snapshot` takes its view too late."),
         Defect::StaysDue => format!("`{name}` has a timer that stays due."),
         Defect::UnreadableArguments => {
             format!("`{failing}` cannot be called: nodes cannot read its arguments.")
@@ -112,16 +102,13 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
             format!("`{failing}` returns a result that cannot be stored.")
         }
         Defect::QueryWrites => format!("`{failing}` takes `&self`, but changes the state."),
-        Defect::NotAtCheckpoint => {
-            format!("`{name}` does not return to its checkpoint after a crash.")
-        }
         Defect::CannotBeSerialized => format!("`{name}` cannot be serialized."),
         Defect::CannotBeLoaded => format!("`{name}` cannot be loaded again."),
-        Defect::LostInSnapshot => {
+        Defect::LostInSnapshot | Defect::ChangedBySnapshot => {
             format!("`{name}` does not survive a snapshot.")
         }
         Defect::DifferentResults | Defect::DifferentStates => {
-            format!("`{}` is not deterministic.", method(diagnosis.differing))
+            format!("`{failing}` is not deterministic.")
         }
     }
 }
@@ -130,21 +117,23 @@ fn advice(defect: Defect, is_durable: bool) -> &'static str {
     match defect {
         // Whether the changes from before the panic survive depends on the store.
         Defect::Panics if is_durable => DURABLE_PANIC_ADVICE,
-        Defect::CannotBeSerialized | Defect::CannotBeLoaded | Defect::LostInSnapshot
+        Defect::CannotBeSerialized
+        | Defect::CannotBeLoaded
+        | Defect::LostInSnapshot
+        | Defect::ChangedBySnapshot
             if is_durable =>
         {
             DURABLE_SNAPSHOT_ADVICE
         }
         Defect::StopsNodes => STOP_ADVICE,
-        Defect::LateSnapshot => LATE_SNAPSHOT_ADVICE,
         Defect::Panics | Defect::MigrationFails => PANIC_ADVICE,
         Defect::StaysDue => TIMER_ADVICE,
         Defect::QueryWrites => QUERY_ADVICE,
-        Defect::NotAtCheckpoint => CHECKPOINT_ADVICE,
         Defect::UnreadableArguments | Defect::UnreadableResult => FORMAT_ADVICE,
-        Defect::CannotBeSerialized | Defect::CannotBeLoaded | Defect::LostInSnapshot => {
-            SNAPSHOT_ADVICE
-        }
+        Defect::CannotBeSerialized
+        | Defect::CannotBeLoaded
+        | Defect::LostInSnapshot
+        | Defect::ChangedBySnapshot => SNAPSHOT_ADVICE,
         Defect::DifferentResults | Defect::DifferentStates => DETERMINISM_ADVICE,
     }
 }
@@ -156,39 +145,42 @@ pub(crate) fn repeat(seed: u64) -> String {
 
 /// The calls with their results.
 fn calls(service: &dyn AnyService, diagnosis: &Diagnosis) -> String {
-    let Diagnosis { steps, failure, .. } = diagnosis;
-    let mut texts = Vec::new();
-    for step in steps {
-        texts.push(match step {
-            Step::Call { call, .. } => call.to_string(),
-            Step::Snapshot => "(snapshot and restore)".into(),
-            Step::Timers { .. } => "(time passes)".into(),
-        });
-    }
+    let Diagnosis { steps, failure, period } = diagnosis;
     let mut instance = Instance::new(service);
     // If a call fails, this has the replies before it.
-    let _ = instance.run(steps, false);
+    let _ = instance.run(steps);
     let mut rows = Vec::new();
-    for (index, text) in texts.into_iter().enumerate() {
-        let results = if index == failure.at {
-            failing_results(failure)
-        } else {
-            usual_result(&steps[index], instance.replies.get(index))
-        };
-        rows.push((text, results));
+    for (index, step) in steps.iter().enumerate() {
+        rows.push((describe(step), usual_result(step, instance.replies.get(index))));
+    }
+    let snapshot = "(snapshot and restore)".to_string();
+    match failure.defect {
+        Defect::CannotBeSerialized => rows.push((snapshot.clone(), failing_results(failure))),
+        Defect::DifferentStates | Defect::ChangedBySnapshot => {}
+        _ => rows[failure.at].1 = failing_results(failure),
+    }
+    if failure.defect == Defect::LostInSnapshot {
+        rows.insert(failure.at - failure.at % period, (snapshot, Vec::new()));
     }
     table(&rows) + &states(failure)
 }
 
-/// Shows both states, if they differ and are short enough.
-pub(crate) fn states(failure: &Failure) -> String {
-    let Failure { defect, what, other, .. } = failure;
-    // Both are empty if the state has no text format.
-    let is_legible = (1..MAX_STATE).contains(&what.len().max(other.len()));
-    if *defect != Defect::DifferentStates || !is_legible {
-        return String::new();
+fn describe(step: &Step) -> String {
+    match step {
+        Step::Call { call, .. } => call.to_string(),
+        Step::Timers { .. } => "(time passes)".into(),
     }
-    format!("\n    The state is then  {what}\n    on another node    {other}\n")
+}
+
+/// Shows where two states differ, if they do.
+pub(crate) fn states(Failure { defect, what, .. }: &Failure) -> String {
+    match defect {
+        Defect::DifferentStates => format!("\n    Another node then has another state: {what}\n"),
+        Defect::ChangedBySnapshot => {
+            format!("\n    A node that has loaded a snapshot has another state: {what}\n")
+        }
+        _ => String::new(),
+    }
 }
 
 /// What happened, with the results beside it.
@@ -213,7 +205,6 @@ fn usual_result(step: &Step, reply: Option<&Vec<u8>>) -> Vec<String> {
             let called = reply.map(|names| String::from_utf8_lossy(names).into_owned());
             return called.map(|names| format!("calls {names}")).into_iter().collect();
         }
-        Step::Snapshot => return Vec::new(),
     };
     let result = reply.map(|reply| call.show_reply(reply)).unwrap_or_default();
     // A method that returns nothing has no result to show.
@@ -228,8 +219,6 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
         Defect::StopsNodes => vec![format!("calls `or_stop`: {what}")],
         Defect::CannotBeSerialized
         | Defect::CannotBeLoaded
-        | Defect::LateSnapshot
-        | Defect::NotAtCheckpoint
         | Defect::StaysDue
         | Defect::MigrationFails
         | Defect::UnreadableArguments
@@ -240,14 +229,17 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
         Defect::DifferentResults => {
             vec![format!("returns {what} on one node,"), format!("but {other} on another")]
         }
-        Defect::DifferentStates => Vec::new(),
+        Defect::DifferentStates | Defect::ChangedBySnapshot => Vec::new(),
         Defect::QueryWrites => vec!["changes the state".into()],
     }
 }
 
 /// Describes a failure that we could not bring about again.
-pub(crate) fn happened_once(service: &dyn AnyService, failure: &Failure, seed: u64) -> String {
-    let call = failure.call.as_ref().map_or("A call".into(), |call| format!("`{call}`"));
+pub(crate) fn happened_once(
+    service: &dyn AnyService, steps: &[Step], failure: &Failure, seed: u64,
+) -> String {
+    let call =
+        steps.get(failure.at).map_or("A call".into(), |step| format!("`{}`", describe(step)));
     let results = failing_results(failure).join(" ");
     format!(
         "`{}` is not deterministic.\n\n{call} {results}\n{}\n\

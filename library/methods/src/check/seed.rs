@@ -1,9 +1,10 @@
-//! One run of `check`: we draw random steps, and have several copies of the state take them.
+//! One run of `check`: we draw random steps, and give them to the audit.
 
 use super::any::AnyService;
+use super::audit::{check_disk, compare_copies};
 use super::coverage::MethodCoverage;
-use super::reference::{Failure, Instance, Step, diagnose, difference, forgets};
-use super::reference::{query_writes, with_snapshots};
+use super::diagnosis::{diagnose, query_writes};
+use super::instance::{Failure, Instance, Step};
 use super::{BEGIN, Random, report};
 use rand::{RngExt, SeedableRng};
 
@@ -14,24 +15,39 @@ const SNAPSHOT_PERIOD: usize = 13;
 /// We wait this many microseconds for a timer at most, because one may be due in a century.
 const MAX_WAIT: u64 = 30 * 24 * 3600 * 1_000_000;
 
+/// Only the first seed kills a durable state, which is slow, and hardly depends on the calls.
+///
 /// # Errors
 /// What is wrong with the service, in words.
-pub(crate) fn run(service: &dyn AnyService, seed: u64) -> Result<MethodCoverage, String> {
+pub(crate) fn run(
+    service: &dyn AnyService, seed: u64, is_first: bool,
+) -> Result<MethodCoverage, String> {
     let mut coverage = MethodCoverage::default();
     let mut first = Instance::new(service);
     let mut steps = Vec::new();
-    let result = draw(service, seed, &mut first, &mut steps, &mut coverage)
-        .and_then(|()| compare(service, &first, &steps));
-    let Err(failure) = result else { return Ok(coverage) };
-    Err(match diagnose(service, &steps) {
-        Some(diagnosis) => report::service(service, &diagnosis, seed),
-        None => report::happened_once(service, &failure, seed),
-    })
+    let failure = match draw(service, seed, &mut first, &mut steps, &mut coverage) {
+        // The step that has failed is the first without a reply.
+        Err(failure) => Some(Failure { at: first.replies.len(), ..failure }),
+        Ok(()) => compare_copies(service, &steps, &first.replies, SNAPSHOT_PERIOD)
+            .or_else(|| query_writes(service, &steps)),
+    };
+    if let Some(failure) = failure {
+        steps.truncate(failure.at + 1);
+        return Err(match diagnose(service, &steps, SNAPSHOT_PERIOD) {
+            Some(diagnosis) => report::service(service, &diagnosis, seed),
+            None => report::happened_once(service, &steps, &failure, seed),
+        });
+    }
+    if is_first && service.is_durable() {
+        let name = service.name();
+        check_disk(service, &steps).map_err(|it| format!("`{name}` fails on disk: {it}"))?;
+    }
+    Ok(coverage)
 }
 
 /// Draws the steps. `instance` takes them as we go, because a result may become an argument.
 fn draw(
-    service: &dyn AnyService, seed: u64, instance: &mut Instance<'_>, steps: &mut Vec<Step>,
+    service: &dyn AnyService, seed: u64, instance: &mut Instance, steps: &mut Vec<Step>,
     coverage: &mut MethodCoverage,
 ) -> Result<(), Failure> {
     let mut random = Random::seed_from_u64(seed);
@@ -60,13 +76,4 @@ fn draw(
 pub(crate) fn later(time: u64, random: &mut Random) -> u64 {
     let max_step = if random.random_ratio(1, 20) { 600_000_000 } else { 50_000 };
     time + random.random_range(0..max_step)
-}
-
-fn compare(service: &dyn AnyService, first: &Instance<'_>, steps: &[Step]) -> Result<(), Failure> {
-    let mut second = Instance::new(service);
-    second.run(steps, false)?;
-    let failure = difference(first, &second, steps)
-        .or_else(|| forgets(service, &with_snapshots(steps, SNAPSHOT_PERIOD)))
-        .or_else(|| query_writes(service, steps));
-    failure.map_or(Ok(()), Err)
 }

@@ -8,14 +8,16 @@
 use super::any::AnyService;
 use super::corpus::Corpus;
 use super::coverage::MethodCoverage;
+use super::diagnosis::shorten;
+use super::instance::{Defect, Failure, Instance, Step};
 use super::methods::{Call, Method};
 use super::panics::caught;
-use super::reference::{Defect, Failure, Instance, Step, different_states, shorten};
 use super::report::{BEGINNING, failing_results, repeat, states, table};
 use super::seed::later;
 use super::{BEGIN, Random};
 use crate::command::{self, Action, Outcome, Stamp};
 use crate::error::CallError;
+use little_raft_codec::Outline;
 use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::TempDir;
@@ -71,16 +73,16 @@ enum Event {
 }
 
 /// Two nodes of a cluster.
-struct Nodes<'s> {
+struct Nodes {
     /// Node 1. It has the old program until the end.
-    old: Instance<'s>,
+    old: Instance,
     /// Node 2. It changes its program now and then.
-    changing: Instance<'s>,
+    changing: Instance,
     has_new: bool,
     stage: RolloutStage,
 }
 
-impl<'s> Upgrade<'s> {
+impl Upgrade<'_> {
     /// Runs two nodes.
     ///
     /// # Errors
@@ -109,8 +111,7 @@ impl<'s> Upgrade<'s> {
                     outcomes.push(instance.call(0, call, *time).ok());
                 }
             }
-            outcomes.push(Some(instance.fingerprint()));
-            outcomes
+            (outcomes, instance.digest())
         };
         run(self.old) != run(self.new)
     }
@@ -191,12 +192,11 @@ impl<'s> Upgrade<'s> {
 
     /// Restarts a node with the new program, and migrates it if the upgrade is complete.
     fn enter(
-        &self, node: &mut Instance<'s>, index: usize, stage: RolloutStage, time: u64,
-        is_leader: bool,
+        &self, node: &mut Instance, index: usize, stage: RolloutStage, time: u64, is_leader: bool,
     ) -> Result<(), Failure> {
         node.restart(index, self.new)?;
         if stage == RolloutStage::Complete {
-            node.raise_version(index, time, is_leader)?;
+            node.raise_version(index, self.new, time, is_leader)?;
         }
         Ok(())
     }
@@ -290,9 +290,7 @@ impl<'s> Upgrade<'s> {
     }
 
     /// Makes a call on both nodes.
-    fn compare(
-        &self, nodes: &mut Nodes<'_>, index: usize, call: &Call, time: u64,
-    ) -> Option<Failure> {
+    fn compare(&self, nodes: &mut Nodes, index: usize, call: &Call, time: u64) -> Option<Failure> {
         if call.method.changes_state
             && let Some(failure) = compare_timers(nodes, index, time)
         {
@@ -405,8 +403,19 @@ fn accepts(service: &dyn AnyService, call: &Call) -> bool {
     readable.is_some_and(|(method, bytes)| (method.accepts)(bytes, service.unchecked_fields()))
 }
 
+/// How the states of two nodes differ after the event at this index.
+fn different_states(first: &Instance, second: &Instance, at: usize) -> Option<Failure> {
+    if first.digest() == second.digest() {
+        return None;
+    }
+    let outline = |node: &Instance| Outline::of_encoded(&node.written().ok()?);
+    let difference = || outline(second)?.difference(&outline(first)?);
+    let what = difference().unwrap_or("the digests differ".into());
+    Some(Failure::new(Defect::DifferentStates, at, what))
+}
+
 /// Fires the due timers on both nodes, as happens at every log entry.
-fn compare_timers(nodes: &mut Nodes<'_>, index: usize, time: u64) -> Option<Failure> {
+fn compare_timers(nodes: &mut Nodes, index: usize, time: u64) -> Option<Failure> {
     let what = nodes.old.call_timers(index, time);
     let other = nodes.changing.call_timers(index, time);
     if let Some(failure) = same_failure(&what, &other) {

@@ -78,8 +78,8 @@ struct Inner<S> {
 }
 
 impl<S: Service> ServiceStore<S> {
-    /// Opens a SQLite database in a directory that it has to itself, and creates
-    /// that if necessary. For a state in memory, this returns a new one, and ignores `dir`.
+    /// Opens a SQLite database in a directory that it has to itself, and creates the directory if
+    /// necessary. For a state in memory, this returns a new one, and ignores `dir`.
     ///
     /// # Errors
     /// If the directory is in use, the store cannot be opened, or a later release has written it.
@@ -190,13 +190,13 @@ impl<S: Service> ServiceStore<S> {
         self.inner.get_mut().apply(command.action().map_err(outdated)?, term)
     }
 
-    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+    fn commit(&mut self, position: Position) -> StoreResult<()> {
         check_not_failed(&self.shared)?;
         let inner = self.inner.get_mut();
         inner.position = S::Kind::IS_DURABLE.then_some(position);
         let unsaved_since = *inner.unsaved_since.get_or_insert_with(system::now);
         let is_due = system::now() - unsaved_since >= CHECKPOINT_DELAY;
-        if sync || is_due || inner.own.keys.needs_checkpoint() {
+        if is_due || inner.own.keys.needs_checkpoint() {
             inner.checkpoint()?;
         }
         inner.publish();
@@ -214,8 +214,16 @@ impl<S: Service> Store for ServiceStore<S> {
     type Outcome = Outcome;
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
-        let commit = batch.for_each(|command, term| self.execute(command, term))?;
-        self.commit(commit.position, commit.sync)
+        let position = batch.for_each(|command, term| self.execute(command, term))?;
+        self.commit(position)
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
+        check_not_failed(&self.shared)?;
+        let inner = self.inner.get_mut();
+        inner.checkpoint()?;
+        inner.publish();
+        Ok(())
     }
 
     fn name_of(command: &Command) -> Option<&'static str> {
@@ -274,11 +282,7 @@ impl<S: Service> Store for ServiceStore<S> {
 
 impl<S: Service> Inner<S> {
     fn open(dir: &Path) -> StoreResult<Inner<S>> {
-        let (state_dir, state) = if S::Kind::IS_DURABLE {
-            StateDir::open(dir, S::Kind::open).map(|(state_dir, state)| (Some(state_dir), state))?
-        } else {
-            (None, S::Kind::open(dir)?)
-        };
+        let (state_dir, state) = StateDir::open_state::<S>(dir)?;
         let (own, position) = Own::from_records(&S::Kind::records(&state)?)?;
         own.header.check_usable::<S>()?;
         let mut inner = Inner {
@@ -300,15 +304,8 @@ impl<S: Service> Inner<S> {
 
     fn restore(&mut self, own: Own, from: &mut dyn Read) -> StoreResult<()> {
         own.header.check_usable::<S>()?;
-        let mut load = |dir: &Path| S::Kind::load(dir, from, S::UNCHECKED_FIELDS);
-        match &mut self.state_dir {
-            None => self.state = load(Path::new(""))?,
-            Some(state_dir) => state_dir.replace(&mut self.state, |dir| {
-                let mut state = load(dir)?;
-                S::Kind::checkpoint(&mut state, &own.for_checkpoint(self.position))?;
-                Ok(state)
-            })?,
-        }
+        let records = || own.for_checkpoint(self.position);
+        StateDir::load_state(self.state_dir.as_mut(), &mut self.state, from, records)?;
         self.own = own;
         self.on_loaded()
     }

@@ -368,7 +368,7 @@ fn the_time_until_the_next_checkpoint_only_begins_with_the_first_write_after_one
     log.store.inner.get_mut().unsaved_since = Some(Instant::now() - 2 * CHECKPOINT_DELAY);
     for mode in ["overdue", "recent"] {
         log.call("set_mode", String::from(mode)).unwrap();
-        log.store.commit(Position::from_bytes(&[0; 40]).unwrap(), false).unwrap();
+        log.store.commit(Position::from_bytes(&[0; 40]).unwrap()).unwrap();
         assert_eq!(log.state().saved_mode, "overdue");
     }
 }

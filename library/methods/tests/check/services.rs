@@ -1,7 +1,7 @@
 //! `check` finds and explains the bugs that a replicated struct can have.
 
 use little_raft_methods::check::{Check, check};
-use little_raft_methods::{Service, now, replicated};
+use little_raft_methods::{OrStop, Service, now, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::panic::{UnwindSafe, catch_unwind};
@@ -102,8 +102,8 @@ impl ReadsClock {
 fn a_method_that_reads_the_clock_is_named() {
     finds::<ReadsClock>(&[
         "`ReadsClock::push` is not deterministic.",
-        "\n    push()\n    take()  returns Some(SystemTime {",
-        " on one node,\n            but Some(SystemTime {",
+        "\n    push()\n\n    Another node then has another state: at `times[0].",
+        " instead of ",
         "`little_raft_methods::now()`",
     ]);
 }
@@ -128,7 +128,7 @@ impl BeginsWithClock {
 fn new_states_that_differ_are_found() {
     finds::<BeginsWithClock>(&[
         "`BeginsWithClock::default` is not deterministic.",
-        "\n    The state is then  BeginsWithClock { created: ",
+        "has another state: at `created.",
     ]);
 }
 
@@ -152,7 +152,7 @@ impl HidesClock {
 fn a_difference_that_no_method_returns_is_found() {
     finds::<HidesClock>(&[
         "`HidesClock::touch` is not deterministic.",
-        "\n    touch()\n\n    The state is then  HidesClock { used: Some(",
+        "\n    touch()\n\n    Another node then has another state: at `used.",
     ]);
 }
 
@@ -272,8 +272,8 @@ impl Shares {
 fn clones_that_share_data_are_found() {
     finds::<Shares>(&[
         "`Shares` does not survive a snapshot.",
-        "(snapshot and restore)\n    increase()              returns 2,",
-        "but 1 without the snapshot",
+        "\n    increase()  returns 1\n",
+        "has loaded a snapshot has another state: at `number`, it has 1 instead of 0",
         "`Clone` that shares data",
     ]);
 }
@@ -320,6 +320,23 @@ fn a_method_that_panics_is_found() {
         "panics: removal index",
         "methods/tests/check/services.rs:",
     ]);
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Prices {
+    latest: u8,
+}
+
+#[replicated]
+impl Prices {
+    pub fn set(&mut self, price: &str) {
+        self.latest = price.parse().or_stop();
+    }
+}
+
+#[test]
+fn stopping_for_an_error_in_the_arguments_is_found() {
+    finds::<Prices>(&["`Prices::set` stops every node.", "calls `or_stop`", "machine failures"]);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 //! release, it must change none at all once the operator has gone back.
 
 use super::choice;
+use super::keep_books;
 use crate::os::dice::chance;
 use crate::os::scheduler::{Report, count, is_alive};
 use little_raft_cluster::storage::write_atomically;
@@ -10,7 +11,7 @@ use little_raft_cluster::store::Scan;
 use little_raft_cluster::{Batch, Handle, Position, SnapshotWriter, State, Store, StoreResult};
 use little_raft_codec::structure::mix;
 use little_raft_system::{files, thread};
-use little_raft_testkit::{Simulation, outside, random, simulate, simulate_store};
+use little_raft_testkit::{Simulation, random, simulate, simulate_store};
 use serde::{Deserialize, Serialize};
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
@@ -103,13 +104,15 @@ impl Store for Database {
     type Outcome = Account;
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
-        let commit = batch.for_each(|(), _| Ok(self.account.deposit(self.has_new_fee)))?;
-        self.position = self.is_durable.then_some(commit.position);
-        if self.is_durable && (commit.sync || chance(0.1)) {
-            let bytes = [self.account.to_bytes(), commit.position.to_bytes()].concat();
-            write_atomically(Path::new(FILE), |file, _| file.write_all(&bytes))?;
-        }
-        Ok(())
+        let position = batch.for_each(|(), _| Ok(self.account.deposit(self.has_new_fee)))?;
+        self.position = self.is_durable.then_some(position);
+        if self.is_durable && chance(0.1) { self.sync() } else { Ok(()) }
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
+        let Some(position) = self.position else { return Ok(()) };
+        let bytes = [self.account.to_bytes(), position.to_bytes()].concat();
+        Ok(write_atomically(Path::new(FILE), |file, _| file.write_all(&bytes))?)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
@@ -159,7 +162,7 @@ struct Acknowledged {
 }
 
 fn assert_unchanged(account: Account) {
-    let checked = outside(|it: &mut Acknowledged| it.checked);
+    let checked = keep_books(|it: &mut Acknowledged| it.checked);
     let changed = account.first_overcharged;
     assert!(
         !(1..=checked).contains(&changed),
@@ -174,7 +177,7 @@ fn call<S: Release>(replica: &Handle<S>) {
     };
     let Ok(account) = result else { return };
     assert_unchanged(account);
-    outside(|it: &mut Acknowledged| it.so_far = it.so_far.max(account.deposits));
+    keep_books(|it: &mut Acknowledged| it.so_far = it.so_far.max(account.deposits));
 }
 
 fn check_final<S: Release>(store: &S, may_keep_new_fee: bool) {
@@ -183,7 +186,7 @@ fn check_final<S: Release>(store: &S, may_keep_new_fee: bool) {
         may_keep_new_fee || store.account().first_overcharged == 0,
         "a deposit has been changed"
     );
-    assert!(store.account().deposits >= outside(|it: &mut Acknowledged| it.so_far));
+    assert!(store.account().deposits >= keep_books(|it: &mut Acknowledged| it.so_far));
 }
 
 fn upgrade<Old: Release, New: Release>(
@@ -200,8 +203,8 @@ fn upgrade<Old: Release, New: Release>(
     if !is_bad {
         return old.upgrade_to(new);
     }
-    let before_check = || outside(|it: &mut Acknowledged| it.before_check = it.so_far);
-    let on_begin = || outside(|it: &mut Acknowledged| it.checked = it.before_check);
+    let before_check = || keep_books(|it: &mut Acknowledged| it.before_check = it.so_far);
+    let on_begin = || keep_books(|it: &mut Acknowledged| it.checked = it.before_check);
     // A voter that gets a snapshot from a bad leader is wrong too, and then no quorum may be left that
     // is right. The situations with a dispute cover that.
     let old = old.config(move |config| {

@@ -5,13 +5,14 @@
 #![allow(unreachable_pub)] // Only public methods are replicated.
 
 use super::choice;
+use super::keep_books;
 use crate::os::machines::BEGINNING;
 use crate::os::scheduler::{Report, count};
 use little_raft_cluster::backup;
 use little_raft_methods::{Call, CallError, Replicated, ServiceStore, StoreResult, now};
 use little_raft_methods::{replicated, term, version, yield_to_writes};
 use little_raft_testkit::engine::settings::settings;
-use little_raft_testkit::{elapsed, outside, random, simulate_methods, sleep, unique_id};
+use little_raft_testkit::{elapsed, random, simulate_methods, sleep, unique_id};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
@@ -41,7 +42,10 @@ struct Leases {
 impl Leases {
     fn on_write(&mut self) {
         if self.latest_time > Some(now()) {
-            assert!(outside(|it: &mut Callers| it.has_asked_for_reset), "the time has gone back");
+            assert!(
+                keep_books(|it: &mut Callers| it.has_asked_for_reset),
+                "the time has gone back"
+            );
             self.ends.clear();
         }
         assert!(self.latest_term <= term(), "the term has gone back");
@@ -71,7 +75,7 @@ impl Leases {
 
     fn check(&self) {
         assert_eq!(self.fees, self.granted.len() * fee(), "the data is not that of its version");
-        outside(|callers: &mut Callers| {
+        keep_books(|callers: &mut Callers| {
             assert!(self.granted.len() >= callers.highest, "an acknowledged lease is missing");
             let refused = callers.refused.iter().find(|id| self.granted.contains(id));
             assert_eq!(refused, None, "a call has run despite a definite error");
@@ -166,7 +170,7 @@ impl New {
         self.leases.on_write();
         self.leases.fees *= 100;
         // The first run is always a trial.
-        let is_first = !outside(|it: &mut Callers| replace(&mut it.has_seen_migration, true));
+        let is_first = !keep_books(|it: &mut Callers| replace(&mut it.has_seen_migration, true));
         if is_first && self.leases.granted.len() % 2 == 1 {
             return Err("the first attempt fails".into());
         }
@@ -223,19 +227,19 @@ fn true_time() -> SystemTime {
 }
 
 fn call(node: &dyn Node, wrong_clocks: WrongClocks) {
-    let highest = outside(|callers: &mut Callers| callers.highest);
+    let highest = keep_books(|callers: &mut Callers| callers.highest);
     let id = unique_id();
     let result = match random(0..4) {
         0 => node.latest().wait(),
         1 => node.grant(id, false).wait().inspect_err(|error| {
-            outside(|it: &mut Callers| it.refused.extend(error.is_definite().then_some(id)));
+            keep_books(|it: &mut Callers| it.refused.extend(error.is_definite().then_some(id)));
         }),
         2 => call_with_key(node, id),
         _ => return repeat_a_call(node),
     };
     let Ok(Grant { number, at }) = result else { return };
     assert!(number >= highest, "call {id} sees {number} leases after {highest}");
-    outside(|callers: &mut Callers| callers.highest = callers.highest.max(number));
+    keep_books(|callers: &mut Callers| callers.highest = callers.highest.max(number));
     if wrong_clocks < WrongClocks::All {
         // The time keeps its lead when it finds the clocks behind, as it does if notes come late.
         assert!(at < true_time() + Duration::from_secs(10), "call {id} sees a time in the future");
@@ -247,17 +251,17 @@ fn call(node: &dyn Node, wrong_clocks: WrongClocks) {
 
 fn repeat_a_call(node: &dyn Node) {
     let age = random(0..20) as usize;
-    if let Some(id) = outside(|it: &mut Callers| it.keyed.keys().nth_back(age).copied()) {
+    if let Some(id) = keep_books(|it: &mut Callers| it.keyed.keys().nth_back(age).copied()) {
         let _ = call_with_key(node, id);
     }
 }
 
 fn call_with_key(node: &dyn Node, id: u64) -> Result<Grant, CallError> {
-    outside(|callers: &mut Callers| _ = callers.keyed.entry(id).or_default());
+    keep_books(|callers: &mut Callers| _ = callers.keyed.entry(id).or_default());
     let grant = node.grant(id, true).wait();
     assert_ne!(grant, Err(CallError::KeyInUse), "call {id} always has the same arguments");
     let grant = grant?;
-    let first = outside(|callers: &mut Callers| callers.keyed.insert(id, Some(grant))).flatten();
+    let first = keep_books(|callers: &mut Callers| callers.keyed.insert(id, Some(grant))).flatten();
     assert!(first.is_none_or(|first| first == grant), "call {id} got {first:?} and {grant:?}");
     Ok(grant)
 }
@@ -281,7 +285,7 @@ fn use_short_key(node: &Replicated<New>) {
     let Ok(before) = node.client().touch(0).wait() else { return };
     let argument = random(0..2);
     let second = client.touch(argument).wait();
-    if outside(|it: &mut Callers| it.has_asked_for_reset) {
+    if keep_books(|it: &mut Callers| it.has_asked_for_reset) {
         return;
     }
     match second {
@@ -315,12 +319,12 @@ fn reset_time(node: &Replicated<New>) -> Result<(), CallError> {
     }
     let client = node.client().with_key(&unique_id().to_string(), Duration::from_secs(30));
     let first = client.touch(0).wait()?;
-    outside(|it: &mut Callers| it.has_asked_for_reset = true);
+    keep_books(|it: &mut Callers| it.has_asked_for_reset = true);
     node.reset_time().wait()?;
     let time = node.client().touch(0).wait()?;
     assert!(time < true_time() + Duration::from_secs(10), "the time was not set back");
     assert_eq!(client.touch(0).wait()?, first, "a reset of the time has cost a key");
-    outside(|it: &mut Callers| it.has_checked_reset = true);
+    keep_books(|it: &mut Callers| it.has_checked_reset = true);
     Ok(())
 }
 
@@ -347,7 +351,7 @@ pub(super) fn run(seed: u64, is_traced: bool) -> Report {
     } else if wrong_clocks == WrongClocks::All {
         simulation = simulation
             .task(|node| _ = reset_time(node))
-            .eventually(|_| assert!(outside(|it: &mut Callers| it.has_checked_reset)));
+            .eventually(|_| assert!(keep_books(|it: &mut Callers| it.has_checked_reset)));
     }
     if choice(seed, "check", 4) == 0 {
         simulation = simulation.config(|config| config.consistency_check_interval = None);

@@ -38,3 +38,11 @@ impl Service {
 fn choice(seed: u64, what: &str, count: usize) -> usize {
     (mix(seed, mix_bytes(what.as_bytes())) >> 32) as usize % count
 }
+
+/// Uses a service's exact records. The moment after a caller has noted something is a good one for
+/// a crash.
+fn keep_books<T: Default + 'static, R>(use_it: impl FnOnce(&mut T) -> R) -> R {
+    let result = little_raft_testkit::bookkeeping(use_it);
+    little_raft_testkit::crash_now_and_then();
+    result
+}

@@ -2,7 +2,7 @@
 
 use crate::consistency::{JobCommand, Jobs};
 use little_raft_cluster::testing::TestCluster;
-use little_raft_cluster::{Batch, Position, SnapshotWriter, State, Store, StoreResult};
+use little_raft_cluster::{Batch, Config, Position, SnapshotWriter, State, Store, StoreResult};
 use parking_lot::Mutex;
 use petgraph::stable_graph::StableGraph;
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt::Debug;
 use std::io::Read;
 use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
 
 /// The test from the guide.
 pub(crate) fn short_test<S: Store, V: PartialEq + Debug + 'static>(
@@ -53,7 +55,7 @@ macro_rules! state {
     };
 }
 
-fn test_state<S: State<Command = Edit> + Default>() {
+fn test_state<S: State<Command = Edit, Outcome = ()> + Default>() {
     short_test(TestCluster::of(S::default(), 3), EDITS, |_| ());
 }
 
@@ -98,6 +100,74 @@ fn a_skipped_field_that_only_reads_depend_on() {
         it.set.remove(&key)
     );
     short_test(TestCluster::of(Outside::default(), 3), EDITS, |it| it.set.clone());
+}
+
+/// Only a random order repeats a key, and a slow machine must not be spared those.
+#[test]
+#[should_panic = "a skipped field"]
+fn a_skipped_field_in_a_slow_state() {
+    state!(
+        Slow { count: usize, #[serde(skip)] seen: BTreeSet<u8> },
+        |it, key| {
+            thread::sleep(Duration::from_millis(40));
+            it.count += usize::from(it.seen.insert(key));
+        },
+        it.seen.remove(&key)
+    );
+    short_test(TestCluster::of(Slow::default(), 1), (0..20).map(Edit::Add), |_| ());
+}
+
+#[test]
+#[should_panic = "(at `users[1].name`, it has \"\" instead of \"Ann\")"]
+fn a_difference_has_its_field_and_both_values() {
+    state!(
+        Users { users: BTreeMap<u8, User>, #[serde(skip)] next_name: String },
+        |it, key| it.users.insert(key, User { name: it.next_name.clone() }),
+        (key, it.next_name = "Ann".into())
+    );
+    short_test(TestCluster::of(Users::default(), 1), [Edit::Remove(1), Edit::Add(1)], |_| ());
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct User {
+    name: String,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Dice;
+
+impl State for Dice {
+    type Command = ();
+    type Outcome = (f64, u64);
+
+    fn apply(&mut self, (): ()) -> (f64, u64) {
+        (f64::NAN, rand::random())
+    }
+}
+
+#[test]
+#[should_panic = "two copies differ after the same commands (a command returns (NaN, "]
+fn a_random_outcome() {
+    short_test(TestCluster::of(Dice, 1), [()], |_| ());
+}
+
+#[test]
+fn a_test_can_choose_what_is_compared_of_an_outcome() {
+    let config = Config::for_tests(1);
+    short_test(
+        TestCluster::comparing_outcomes_by(|(nan, _)| nan, config, |_| Ok(Dice)),
+        [()],
+        |_| (),
+    );
+}
+
+#[test]
+#[should_panic = "Compared with what replica"]
+fn replicas_that_differ_say_where() {
+    state!(Random { number: u64 }, |it, _key| it.number = rand::random(), ());
+    let cluster = TestCluster::of(Random::default(), 3).without_audit();
+    cluster.submit(Edit::Add(1)).unwrap();
+    cluster.wait_until_converged(|it| it.number).unwrap();
 }
 
 #[test]
@@ -167,7 +237,7 @@ impl Store for Set {
     type Outcome = ();
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
-        let commit = batch.for_each(|edit, _| {
+        let position = batch.for_each(|edit, _| {
             match edit {
                 Edit::Add(key) => self.keys.lock().insert(key),
                 Edit::Remove(key) => self.keys.lock().remove(&key),
@@ -175,7 +245,11 @@ impl Store for Set {
             self.cached_size = self.keys.lock().len();
             Ok(())
         })?;
-        *self.position.lock() = Some(commit.position);
+        *self.position.lock() = Some(position);
+        Ok(())
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
         Ok(())
     }
 

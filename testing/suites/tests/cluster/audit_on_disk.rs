@@ -5,6 +5,7 @@ use crate::consistency::{JobCommand, Jobs};
 use little_raft_cluster::store::Scan;
 use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreResult};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -25,6 +26,15 @@ enum Quirk {
     HugeSparseFile,
     // These are not.
     StaleRead,
+    /// The data comes out right all the same, as if a voucher were paid twice and removed once.
+    StaleOutcome,
+    SkipsEmptyBatches,
+    /// Like SQLite, it does not write a position that it has already.
+    SyncSkipsSamePosition,
+    /// As in Persy 1.8.1, a view shows the live data once an older one has ended.
+    ViewsThaw,
+    /// As in surrealkv 1.2.0, open views show what a restore has loaded.
+    RestoreChangesViews,
     EarlyWrite,
     /// It undoes that if the batch fails, so only a kill shows it.
     EarlyWriteWithUndo,
@@ -54,9 +64,39 @@ struct Db {
     /// Whether some rows have bypassed the file.
     has_skipped_wal: bool,
     quirk: Quirk,
+    /// Whether the latest batch has moved the position.
+    has_moved: bool,
+    views: Arc<Mutex<Views>>,
     opened_by: ThreadId,
     /// It runs for as long as we hold the `Arc`.
     compactor: Option<(Arc<()>, JoinHandle<()>)>,
+}
+
+#[derive(Default)]
+struct Views {
+    /// The data of each open view, by its age.
+    open: BTreeMap<u64, Data>,
+    taken: u64,
+    /// The views up to this one follow the live data.
+    thawed: u64,
+}
+
+/// An open view.
+struct View {
+    number: u64,
+    views: Arc<Mutex<Views>>,
+    thaws_others: bool,
+}
+
+impl Drop for View {
+    fn drop(&mut self) {
+        let mut views = self.views.lock();
+        let own = views.open.remove(&self.number).unwrap();
+        let mut newer = views.open.range(self.number..);
+        if self.thaws_others && newer.any(|(_, data)| data.position != own.position) {
+            views.thawed = views.taken;
+        }
+    }
 }
 
 fn load(dir: &Path) -> StoreResult<Data> {
@@ -104,11 +144,30 @@ impl Db {
         }
         let opened_by = thread::current().id();
         let data = load(dir)?;
-        Ok(Db { dir: dir.into(), data, has_skipped_wal: false, quirk, opened_by, compactor })
+        Ok(Db {
+            dir: dir.into(),
+            data,
+            has_skipped_wal: false,
+            quirk,
+            has_moved: false,
+            views: Arc::default(),
+            opened_by,
+            compactor,
+        })
     }
 
-    fn execute(&mut self, changed: &mut Data, edit: Edit) -> StoreResult<()> {
+    fn write(&self) -> StoreResult<()> {
+        if self.has_skipped_wal {
+            return save(&self.dir, &Data { counts: load(&self.dir)?.counts, ..self.data });
+        }
+        save(&self.dir, &self.data)
+    }
+
+    /// Returns whether the key was there.
+    fn execute(&mut self, changed: &mut Data, edit: Edit) -> StoreResult<bool> {
         let (Edit::Add(key) | Edit::Remove(key)) = edit;
+        let source = if self.quirk == Quirk::StaleOutcome { &self.data } else { &*changed };
+        let was_there = source.counts.get(&key).is_some_and(|count| *count > 0);
         let source = if self.quirk == Quirk::StaleRead { &self.data } else { &*changed };
         let new = match edit {
             Edit::Add(_) => source.counts.get(&key).unwrap_or(&0) + 1,
@@ -127,7 +186,7 @@ impl Db {
             Quirk::UnreadableInBatch => fs::write(self.dir.join("data"), "")?,
             _ => {}
         }
-        Ok(())
+        Ok(was_there)
     }
 }
 
@@ -144,29 +203,51 @@ impl Drop for Db {
 
 impl Store for Db {
     type Command = Edit;
-    type Outcome = ();
+    type Outcome = bool;
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         assert_ne!(thread::current().id(), self.opened_by, "`block_on` might panic here");
         let mut changed = self.data.clone();
-        let commit = batch.for_each(|edit, _| self.execute(&mut changed, edit))?;
-        self.data = Data { position: Some(commit.position), ..changed };
+        let mut is_empty = true;
+        let position = Some(batch.for_each(|edit, _| {
+            is_empty = false;
+            self.execute(&mut changed, edit)
+        })?);
+        if is_empty && self.quirk == Quirk::SkipsEmptyBatches {
+            return Ok(());
+        }
+        self.has_moved = position != self.data.position;
+        self.data = Data { position, ..changed };
+        let views = &mut *self.views.lock();
+        views.open.range_mut(..=views.thawed).for_each(|(_, data)| *data = self.data.clone());
         match self.quirk {
-            Quirk::IgnoresSync => {}
-            Quirk::OnlyWritesAtSync if !commit.sync => {}
-            Quirk::NoWalWithoutSync if !commit.sync => self.has_skipped_wal = true,
-            _ if self.has_skipped_wal => {
-                save(&self.dir, &Data { counts: load(&self.dir)?.counts, ..self.data })?;
-            }
-            _ => save(&self.dir, &self.data)?,
+            Quirk::IgnoresSync | Quirk::OnlyWritesAtSync | Quirk::SyncSkipsSamePosition => {}
+            Quirk::NoWalWithoutSync if !is_empty => self.has_skipped_wal = true,
+            _ => self.write()?,
         }
         Ok(())
     }
 
+    fn sync(&mut self) -> StoreResult<()> {
+        match self.quirk {
+            Quirk::IgnoresSync => Ok(()),
+            Quirk::SyncSkipsSamePosition if !self.has_moved => Ok(()),
+            _ => self.write(),
+        }
+    }
+
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
+        let mut views = self.views.lock();
+        views.taken += 1;
+        let number = views.taken;
         // The position is harmless in here, as long as `restore` ignores it.
-        let data = self.data.clone();
-        Ok(SnapshotWriter::new(move |to| Ok(serde_json::to_writer(to, &data)?)))
+        views.open.insert(number, self.data.clone());
+        let thaws_others = self.quirk == Quirk::ViewsThaw;
+        let view = View { number, views: self.views.clone(), thaws_others };
+        Ok(SnapshotWriter::new(move |to| {
+            let data = view.views.lock().open[&view.number].clone();
+            Ok(serde_json::to_writer(to, &data)?)
+        }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
@@ -177,7 +258,9 @@ impl Store for Db {
             Quirk::SendersPosition => self.data = sent,
             Quirk::SendersPositionOnDisk => save(&self.dir, &sent)?,
             Quirk::NoWalInRestore => self.has_skipped_wal = true,
-            // This uses up the audit's time before the first removal.
+            Quirk::RestoreChangesViews => {
+                self.views.lock().open.values_mut().for_each(|data| *data = sent.clone());
+            }
             Quirk::SlowWithRandomRemove => thread::sleep(Duration::from_millis(200)),
             _ => {}
         }
@@ -240,7 +323,12 @@ finds! {
     a_write_that_a_kill_leaves_behind: EarlyWriteWithUndo => "writes before the commit",
     a_sync_that_misses_earlier_batches: NoWalWithoutSync => "reach the disk separately",
     a_sync_that_misses_a_restore: NoWalInRestore => "reach the disk separately",
-    a_sync_that_is_ignored: IgnoresSync => "ignores `sync`",
+    a_sync_that_does_nothing: IgnoresSync => "does not write all earlier batches",
+    a_sync_that_skips_an_unchanged_position: SyncSkipsSamePosition => "does not write all earlier",
+    a_stale_read_that_only_changes_an_outcome: StaleOutcome => "returns false instead of true",
+    an_empty_batch_that_is_skipped: SkipsEmptyBatches => "skips an empty batch",
+    a_view_that_changes_when_an_older_one_ends: ViewsThaw => "views depend on each other",
+    a_view_that_changes_in_a_restore: RestoreChangesViews => "under its readers",
     the_position_of_the_sender: SendersPosition => "travels in the snapshot",
     the_position_of_the_sender_after_a_kill: SendersPositionOnDisk => "travels in the snapshot",
     a_scan_of_the_position: PositionInScan => "includes the position",

@@ -41,7 +41,7 @@ impl Store for Keys {
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let mut changes = Vec::new();
-        let commit = batch.for_each(|key, _| {
+        let position = batch.for_each(|key, _| {
             changes.push(key);
             self.command.pass()
         })?;
@@ -52,7 +52,11 @@ impl Store for Keys {
         let mut disk = self.disk.lock();
         disk.count += changes.len() as u64;
         disk.keys.extend(changes);
-        disk.position = Some(commit.position);
+        disk.position = Some(position);
+        Ok(())
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
         Ok(())
     }
 

@@ -50,7 +50,7 @@ impl Store for Account {
     type Outcome = u64;
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
-        let commit = batch.for_each(|amount, _| {
+        let position = batch.for_each(|amount, _| {
             self.balance += match self.release {
                 Release::HigherFee => amount - 2,
                 Release::Retired => return Err(outdated("no such command")),
@@ -63,8 +63,12 @@ impl Store for Account {
             Ok(self.balance)
         })?;
         if let Some(disk) = &self.disk {
-            *disk.lock() = (self.balance, Some(commit.position));
+            *disk.lock() = (self.balance, Some(position));
         }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
         Ok(())
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct Rows {
 /// What outlives a [`Rows`].
 #[derive(Default)]
 pub(crate) struct Machine {
-    /// As of the last commit with `sync`.
+    /// As of the last `sync`.
     pub(crate) disk: Mutex<(Table, Option<Position>)>,
     /// Without this, the store acts as if it only had the required methods.
     pub(crate) keeps_position: bool,
@@ -87,15 +87,19 @@ impl Store for Rows {
     type Outcome = usize;
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
-        let commit = batch.for_each(|text, _| {
+        let position = batch.for_each(|text, _| {
             if !text.starts_with('#') {
                 self.table.insert(self.len(), text);
             }
             self.machine.apply.pass()?;
             Ok(self.len())
         })?;
-        self.position = self.machine.keeps_position.then_some(commit.position);
-        if commit.sync && self.machine.keeps_position {
+        self.position = self.machine.keeps_position.then_some(position);
+        Ok(())
+    }
+
+    fn sync(&mut self) -> StoreResult<()> {
+        if self.machine.keeps_position {
             self.machine.sync.pass()?;
             *self.machine.disk.lock() = (self.table.clone(), self.position);
         }

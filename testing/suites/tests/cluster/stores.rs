@@ -7,8 +7,9 @@ use little_raft_cluster::backup::{self, Recovery, recover};
 use little_raft_cluster::error::NotMemberReason;
 use little_raft_cluster::health::SnapshotTask;
 use little_raft_cluster::storage::Wal;
+use little_raft_cluster::{Batch, SnapshotWriter, Store, StoreResult};
 use little_raft_cluster::{Config, Error, Handle, Position, Transition};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 use std::{fs, thread};
@@ -204,17 +205,12 @@ fn a_store_that_does_not_go_with_the_log_is_refused_and_left_alone() {
     write_and_compact(&other.start(1));
     let [replica] = group.bootstrap();
     write_and_compact(&replica);
-    let old_copy = Machine::new(true);
-    *old_copy.disk.lock() = group.machine(1).disk.lock().clone();
     write_and_compact(&replica);
     drop(replica);
-    for (machine, kind) in
-        [(other.machine(1), ErrorKind::InvalidInput), (&old_copy, ErrorKind::InvalidData)]
-    {
-        let before = machine.disk.lock().clone();
-        assert_eq!(group.disks.try_start(1, machine.open()).unwrap_err().kind(), kind);
-        assert_eq!(*machine.disk.lock(), before);
-    }
+    let before = other.machine(1).disk.lock().clone();
+    let refusal = group.disks.try_start(1, other.machine(1).open()).unwrap_err();
+    assert_eq!(refusal.kind(), ErrorKind::InvalidInput);
+    assert_eq!(*other.machine(1).disk.lock(), before);
     assert_eq!(rows_at(&group.start(1)), 4);
 }
 
@@ -251,6 +247,57 @@ fn a_replica_waits_if_no_member_has_the_data_of_its_deleted_store() {
     drop(replica);
     assert_eq!(*empty.disk.lock(), Default::default());
     assert_eq!(rows_at(&group.start(1)), 3);
+}
+
+#[test]
+fn a_store_that_is_older_than_its_log_keeps_its_data_until_a_snapshot_has_arrived() {
+    let group = Group::new(2, 0, true);
+    let [first, second] = group.bootstrap();
+    write_and_compact(&second);
+    let old_copy = group.machine(2).disk.lock().clone();
+    write_and_compact(&second);
+    drop([first, second]);
+    *group.machine(2).disk.lock() = old_copy.clone();
+
+    let second = group.start(2);
+    assert!(second.health().reason.contains("older than its log"));
+    assert_eq!(second.read_stale(Rows::len), Err(Error::NotCurrent));
+    drop(second);
+    assert_eq!(*group.machine(2).disk.lock(), old_copy);
+
+    let [first, second] = [1, 2].map(|id| group.start(id));
+    assert_eq!((rows_at(&first), rows_at(&second)), (4, 4));
+}
+
+#[test]
+fn a_store_that_keeps_its_position_cannot_leave_sync_out() {
+    struct Forgetful(Option<Position>);
+
+    impl Store for Forgetful {
+        type Command = ();
+        type Outcome = ();
+
+        fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
+            self.0 = Some(batch.for_each(|(), _| Ok(()))?);
+            Ok(())
+        }
+
+        fn snapshot(&self) -> StoreResult<SnapshotWriter> {
+            Ok(SnapshotWriter::new(|to| Ok(to.write_all(b"nothing")?)))
+        }
+
+        fn restore(&mut self, _: &mut dyn Read) -> StoreResult<()> {
+            Ok(())
+        }
+
+        fn committed(&self) -> StoreResult<Option<Position>> {
+            Ok(self.0)
+        }
+    }
+
+    let disks = Disks::new(1, 0);
+    let stopped = disks.try_start(1, Forgetful(None)).and_then(|it| it.wait_until_stopped());
+    assert!(stopped.unwrap_err().to_string().contains("has to implement `Store::sync`"));
 }
 
 #[test]
@@ -556,7 +603,11 @@ fn a_store_is_recovered_from_its_log_and_then_no_longer_fits_its_replica() {
                 3
             );
         }
-        assert_eq!(group.disks.try_start(1, group.machine(1).open()).is_err(), keeps_position);
+        let old_replica = group.start(1);
+        if keeps_position {
+            assert!(old_replica.health().reason.contains("waits for a snapshot"));
+            assert_eq!(old_replica.read_stale(Rows::len), Err(Error::NotCurrent));
+        }
     }
 }
 

@@ -1,14 +1,15 @@
 //! One release.
 
 use little_raft_cluster::{Batch, Error, Handle, SnapshotWriter, State, Store, StoreResult};
-use little_raft_testkit::{Simulation, block_on, outside, simulate, simulate_store, unique_id};
+use little_raft_testkit::{Simulation, block_on, bookkeeping, elapsed, outside, sleep};
+use little_raft_testkit::{simulate, simulate_store, unique_id};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// A `HashMap` must not keep a seed from repeating.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -105,6 +106,7 @@ fn an_apply_that_reads_the_clock_is_found_without_an_invariant() {
     let failure = shop().client(retrying(|_| Command::ChargeNow)).try_run().unwrap_err();
     assert_eq!(failure.check, "replicas agree");
     assert!(failure.explanation.contains("A second run"), "{failure}");
+    assert!(failure.explanation.contains(": at `charges["), "{failure}");
 }
 
 #[test]
@@ -116,7 +118,20 @@ fn a_seed_that_cannot_repeat_is_reported() {
 #[test]
 fn a_list_in_the_order_of_a_hash_map_is_found() {
     let shop = shop().client(retrying(Command::ChargeOnce)).client(retrying(|_| Command::List));
-    assert_eq!(shop.try_run().unwrap_err().check, "replicas agree");
+    let failure = shop.try_run().unwrap_err();
+    assert_eq!(failure.check, "replicas agree");
+    assert!(failure.explanation.contains(": at `listing["), "{failure}");
+}
+
+#[test]
+fn a_simulation_in_which_no_write_succeeds_fails() {
+    let only_reads = shop().client(|replica| _ = replica.read(|_| ()).wait());
+    assert_eq!(only_reads.seeds(0..1).try_run().unwrap_err().check, "a call succeeds");
+
+    let never_waits = shop().client(|replica| drop(replica.submit(Command::ChargeOnce(1))));
+    let failure = never_waits.seeds(0..1).try_run().unwrap_err();
+    assert!(failure.explanation.contains("ChargeOnce(…) gets no answer"), "{failure}");
+    assert!(failure.explanation.contains("    a machine "), "{failure}");
 }
 
 #[test]
@@ -126,7 +141,7 @@ fn a_panic_is_reported_with_its_place() {
     assert!(failure.explanation.contains(file!()), "{failure}");
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Mail {
     promised: BTreeSet<u64>,
     sent: BTreeSet<u64>,
@@ -138,7 +153,7 @@ fn an_outbox_loses_mail_if_it_is_emptied_before_the_mail_is_sent() {
         let with_orders = shop().seeds(0..5).client(|replica| {
             let order = unique_id();
             if replica.submit(Command::ChargeOnce(order)).wait().is_ok() {
-                outside(|mail: &mut Mail| mail.promised.insert(order));
+                bookkeeping(|mail: &mut Mail| mail.promised.insert(order));
             }
         });
         let with_delivery = with_orders.task(move |replica| {
@@ -151,10 +166,110 @@ fn an_outbox_loses_mail_if_it_is_emptied_before_the_mail_is_sent() {
             }
         });
         with_delivery
-            .eventually(|_| outside(|it: &mut Mail| assert!(it.promised.is_subset(&it.sent))))
+            .eventually(|_| bookkeeping(|it: &mut Mail| assert!(it.promised.is_subset(&it.sent))))
     };
     assert_eq!(outbox(false).seeds(0..20).try_run().unwrap_err().check, "your `eventually`");
     outbox(true).run();
+}
+
+const LEASE: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Lock {
+    until: Duration,
+    holders: u64,
+}
+
+impl State for Lock {
+    /// The caller's time.
+    type Command = Duration;
+    /// The caller's number among the holders, if it has got the lock.
+    type Outcome = Option<u64>;
+
+    fn apply(&mut self, now: Duration) -> Option<u64> {
+        (now >= self.until).then(|| {
+            *self = Lock { until: now + LEASE, holders: self.holders + 1 };
+            self.holders
+        })
+    }
+}
+
+#[test]
+fn a_write_to_the_outside_without_a_fencing_token_is_found() {
+    let lock = |checks_token: bool| {
+        simulate(Lock::default()).client(move |replica| {
+            let began = elapsed();
+            let Ok(Some(token)) = replica.submit(began).wait() else { return };
+            if elapsed() < began + LEASE {
+                outside(|latest: &mut u64| {
+                    if !checks_token || token > *latest {
+                        assert!(token > *latest, "a former holder has written");
+                        *latest = token;
+                    }
+                });
+            }
+        })
+    };
+    let failure = lock(false).try_run().unwrap_err();
+    assert!(failure.explanation.contains("a former holder has written"), "{failure}");
+    lock(true).seeds(0..4).run();
+}
+
+/// Each machine sends a mail each second, unless one has been sent.
+fn mailers(ask: fn(u64) -> bool, send: fn(u64)) -> Simulation<Handle<Shop>, Shop> {
+    shop().client(retrying(Command::ChargeOnce)).task(move |_| {
+        let second = elapsed().as_secs();
+        if !ask(second) {
+            send(second);
+        }
+    })
+}
+
+fn send_once(sent: &mut BTreeSet<u64>, second: u64) {
+    assert!(sent.insert(second), "a mail was sent twice");
+}
+
+#[test]
+fn others_come_between_two_calls_to_the_outside_but_not_into_the_bookkeeping() {
+    let ask = |second| outside(|sent: &mut BTreeSet<u64>| sent.contains(&second));
+    let failure = mailers(ask, |it| outside(|sent| send_once(sent, it))).try_run().unwrap_err();
+    assert!(failure.explanation.contains("a mail was sent twice"), "{failure}");
+
+    let ask = |second| bookkeeping(|sent: &mut BTreeSet<u64>| sent.contains(&second));
+    mailers(ask, |it| bookkeeping(|sent| send_once(sent, it))).seeds(0..4).run();
+}
+
+#[test]
+fn the_destructors_of_a_killed_client_do_not_reach_the_outside() {
+    #[derive(Clone, Default)]
+    struct Unlocks {
+        tried: u64,
+        arrived: u64,
+    }
+
+    struct Guard;
+
+    impl Drop for Guard {
+        fn drop(&mut self) {
+            bookkeeping(|unlocks: &mut Unlocks| unlocks.tried += 1);
+            outside(|unlocks: &mut Unlocks| unlocks.arrived += 1);
+        }
+    }
+
+    static TRIED: AtomicU64 = AtomicU64::new(0);
+    let holders = shop().client(retrying(Command::ChargeOnce)).client(|_| {
+        let guard = Guard;
+        sleep(Duration::from_secs(1));
+        // So only a kill drops it.
+        std::mem::forget(guard);
+    });
+    let holders = holders.eventually(|_| {
+        let Unlocks { tried, arrived } = bookkeeping(|it: &mut Unlocks| it.clone());
+        TRIED.fetch_add(tried, Relaxed);
+        assert_eq!(arrived, 0);
+    });
+    holders.seeds(0..3).run();
+    assert!(TRIED.load(Relaxed) > 0);
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -193,10 +193,10 @@ impl Applier {
                     crash_marker.begin_command(index, number, "");
                 }
                 let batch @ [(command, _)] = &[(command, 0)];
-                if let Some(outcome) = store.apply_all(batch, Position::NOWHERE, false)? {
+                store.apply_all(batch, Position::NOWHERE, &mut |outcome| {
                     observe(Observation::Outcome { index, number, command, outcome: &*outcome });
                     applier.outcomes.push((stream, outcome));
-                }
+                })?;
                 if system::now() - began > patience {
                     break;
                 }
@@ -427,7 +427,7 @@ impl Applier {
         }
         let position = Position::after(self.owner, last);
         let committed = self.modify(|_, store| {
-            store.commit(position, true)?;
+            store.sync_at(position)?;
             store.committed()
         })?;
         if committed.is_some_and(|committed| committed != position) {

@@ -2,7 +2,7 @@
 
 use super::mode::ApplyMode;
 use crate::api::error::StoreResult;
-use crate::api::store::{AnyOutcome, CommandSource, Commit, Position};
+use crate::api::store::{AnyOutcome, CommandSource, Position};
 use crate::protocol::entry::{ENTRY_BYTES, StreamID, Transition};
 use crate::replica::shared::Shared;
 use crate::storage::crash_marker::CrashMarker;
@@ -136,14 +136,14 @@ impl CommandSource for LogBatch<'_> {
         self.outcomes.push((*stream, outcome));
     }
 
-    fn finish(&mut self) -> StoreResult<Commit> {
+    fn finish(&mut self) -> StoreResult<Position> {
         if let Some(marker) = &mut self.crash_marker
             && self.outcomes.len() > 1
         {
             marker.begin_commit(self.position.last.index);
         }
         self.committing_since = Some(system::now());
-        Ok(Commit { position: self.position, sync: false })
+        Ok(self.position)
     }
 }
 

@@ -37,15 +37,4 @@ impl ApplyMode {
             ApplyMode::Background => "a logger",
         }
     }
-
-    /// What to say if neither a snapshot nor the store has the state at which the log begins.
-    pub(crate) fn missing_state_error(self) -> &'static str {
-        match self {
-            ApplyMode::Inline => "has lost its snapshot: replace this replica",
-            ApplyMode::Background => {
-                "has no snapshot, and its store is an old copy or another replica's: start it \
-                 with the right store, or with an empty one"
-            }
-        }
-    }
 }

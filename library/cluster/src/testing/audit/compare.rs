@@ -1,28 +1,17 @@
 //! Decides whether two stores have the same data.
 
-use super::mistake::Mistake;
-use super::spare::{Spare, Spares, write};
+use super::mistake::{AuditFailure, Checked, Evidence, Mistake};
+use super::spare::{Spare, Spares, View, write};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::StoreResult;
 use crate::api::scan::Scan;
+use crate::api::store::AnyOutcome;
 use crate::protocol::snapshot::SnapshotData;
-use std::any::Any;
+use little_raft_codec::Outline;
 use std::cell::Cell;
-use std::fmt::Debug;
 
 /// A `HashSet` of two elements keeps its order this many times in a row once in a billion.
 const RELOADS: usize = 30;
-
-/// What the test's view of a store has returned.
-pub(crate) trait View: Any + Debug {
-    fn equals(&self, other: &dyn Any) -> bool;
-}
-
-impl<V: Any + Debug + PartialEq> View for V {
-    fn equals(&self, other: &dyn Any) -> bool {
-        other.downcast_ref() == Some(self)
-    }
-}
 
 /// How the test looks at a store.
 pub(crate) type Viewer<'a> = &'a dyn Fn(&dyn DynStore) -> Box<dyn View>;
@@ -43,7 +32,7 @@ pub(super) struct Hashes {
 }
 
 impl Hashes {
-    fn of(store: &mut dyn DynStore) -> StoreResult<Hashes> {
+    fn of(store: &mut dyn DynStore, with_snapshot: bool) -> StoreResult<Hashes> {
         if store.is_value() {
             let fingerprint = run_scan(store.scan()?).unwrap_or_default();
             let ordered = store.snapshot()?.ordered_digest_of_value();
@@ -52,7 +41,7 @@ impl Hashes {
         Ok(Hashes {
             digest: store.digest()?,
             scan: run_scan(store.scan()?)?,
-            fingerprint: Some(store.snapshot()?.fingerprint()?),
+            fingerprint: with_snapshot.then(|| store.snapshot()?.fingerprint()).transpose()?,
             ordered: None,
         })
     }
@@ -86,56 +75,72 @@ impl<'a> Comparer<'a> {
         Comparer { stores, view, compares_snapshots: Cell::new(true) }
     }
 
-    pub(super) fn look(&self, spare: &mut Spare) -> StoreResult<Look> {
-        let hashes = spare.call(Hashes::of)?;
+    /// For a store whose digest covers all its data.
+    pub(super) fn by_digest(stores: &'a Spares<'a>) -> Self {
+        Comparer { stores, view: &|_| Box::new(()), compares_snapshots: Cell::new(false) }
+    }
+
+    pub(super) fn view_outcomes(&self, outcomes: Vec<AnyOutcome>) -> Vec<Box<dyn View>> {
+        outcomes.into_iter().map(self.stores.view_outcome).collect()
+    }
+
+    pub(super) fn look(&self, spare: &mut Spare) -> Checked<Look> {
+        let with_snapshot = self.compares_snapshots.get();
+        let hashes = spare.call(|store| Hashes::of(store, with_snapshot))?;
         Ok(Look { view: (self.view)(&*spare.store), hashes, is_value: spare.store.is_value() })
     }
 
-    pub(super) fn expected(&self, live: &mut Spare) -> StoreResult<Expected> {
-        let saved = live.call(|store| write(store.snapshot()?))?;
+    pub(super) fn expected(&self, live: &mut Spare) -> Checked<Expected> {
+        let saved = live.save()?;
         let look = self.look(live)?;
         if let Hashes { digest: Some(digest), scan: Some(scan), .. } = look.hashes
             && digest != scan
         {
-            return Err(Mistake::WrongDigest.error(&format!("{digest} and {scan}"), false));
+            return Err(Mistake::WrongDigest.because(format!("{digest} and {scan}")));
         }
         Ok(Expected { look, saved })
     }
 
-    pub(super) fn expect(
-        &self, live: &Expected, spare: &mut Spare, mistake: Mistake,
-    ) -> StoreResult<()> {
-        self.compare(live, &self.look(spare)?, mistake)
+    pub(super) fn expect(&self, live: &Expected, spare: &mut Spare, mistake: Mistake) -> Checked {
+        let found = self.look(spare)?;
+        let mut evidence = Vec::new();
+        if let Some(difference) = self.compare_hashes(live, &found.hashes, mistake)? {
+            let outlines = outline_of(&spare.save()?).zip(outline_of(&live.saved));
+            let place = outlines.and_then(|(found, expected)| found.difference(&expected));
+            evidence.push(place.unwrap_or(difference.into()));
+        }
+        if !found.view.equals(&*live.look.view) {
+            evidence.push(format!("it shows {:?} instead of {:?}", found.view, live.look.view));
+        }
+        if evidence.is_empty() { Ok(()) } else { Err(mistake.because(evidence.join(", and "))) }
     }
 
-    pub(super) fn compare(
-        &self, live: &Expected, found: &Look, mistake: Mistake,
-    ) -> StoreResult<()> {
-        let Look { view, hashes, is_value } = &live.look;
+    /// Says how the hashes differ.
+    fn compare_hashes(
+        &self, live: &Expected, found: &Hashes, mistake: Mistake,
+    ) -> Checked<Option<&'static str>> {
+        let hashes = &live.look.hashes;
         // A snapshot may show how the commands were grouped, as the segments of an index do.
         let goes_by_digest =
             mistake == Mistake::StaleRead && hashes.digest.or(hashes.scan).is_some();
-        let snapshots_differ = found.hashes.fingerprint != hashes.fingerprint && !goes_by_digest;
-        let evidence = if !found.view.equals(&**view) {
-            &format!("it shows {:?} instead of {view:?}", found.view)
-        } else if !found.hashes.has_digests_of(hashes) {
-            "the digests differ"
+        let snapshots_differ = found.fingerprint != hashes.fingerprint && !goes_by_digest;
+        Ok(if !found.has_digests_of(hashes) {
+            Some("the digests differ")
         } else if snapshots_differ && self.trusts_snapshots(live)? {
-            "the data differs"
-        } else if found.hashes.ordered != hashes.ordered && self.trusts_order(live)? {
-            "a list is in another order"
+            Some("the data differs")
+        } else if found.ordered != hashes.ordered && self.trusts_order(live)? {
+            Some("a list is in another order")
         } else {
-            return Ok(());
-        };
-        Err(mistake.error(evidence, *is_value))
+            None
+        })
     }
 
     /// A new store has no old data, so only a quirk of its snapshots can make it look different.
-    fn trusts_snapshots(&self, live: &Expected) -> StoreResult<bool> {
+    fn trusts_snapshots(&self, live: &Expected) -> Checked<bool> {
         if self.compares_snapshots.get() && !live.look.is_value {
             let mut new = self.stores.new_store()?;
             new.restore(&live.saved)?;
-            let fingerprint = new.call(Hashes::of)?.fingerprint;
+            let fingerprint = self.look(&mut new)?.hashes.fingerprint;
             self.compares_snapshots.set(fingerprint == live.look.hashes.fingerprint);
         }
         Ok(self.compares_snapshots.get())
@@ -143,7 +148,7 @@ impl<'a> Comparer<'a> {
 
     /// Whether a state has its lists in the same order each time that it is loaded. With a
     /// `HashSet`, it does not.
-    fn trusts_order(&self, live: &Expected) -> StoreResult<bool> {
+    fn trusts_order(&self, live: &Expected) -> Checked<bool> {
         let mut copy = self.stores.new_store()?;
         for _ in 0..RELOADS {
             copy.restore(&live.saved)?;
@@ -153,4 +158,37 @@ impl<'a> Comparer<'a> {
         }
         Ok(true)
     }
+}
+
+/// Compares the outcomes of the same commands in two stores.
+pub(super) fn compare_outcomes(
+    expected: &[Box<dyn View>], found: &[Box<dyn View>], mistake: Mistake,
+) -> Checked {
+    for (command, (expected, found)) in expected.iter().zip(found).enumerate() {
+        if found.equals(&**expected) {
+            continue;
+        }
+        let [found, expected] = [found, expected].map(|outcome| format!("{outcome:?}"));
+        // A NaN is not even equal to itself.
+        if found != expected {
+            let evidence = Evidence::Outcomes { found, expected };
+            return Err(AuditFailure { mistake, evidence, command: Some(command) });
+        }
+    }
+    Ok(())
+}
+
+/// `None` unless this is a `State`.
+pub(crate) fn outline(store: &dyn DynStore) -> Option<Outline> {
+    if !store.is_value() {
+        return None;
+    }
+    outline_of(&write(store.snapshot().ok()?).ok()?)
+}
+
+/// `None` if a store has a format of its own.
+fn outline_of(saved: &SnapshotData) -> Option<Outline> {
+    let mut bytes = Vec::new();
+    saved.reader(0).read_to_end(&mut bytes).ok()?;
+    Outline::of_encoded(&bytes)
 }

@@ -9,25 +9,24 @@
 //! itself, because a snapshot might make it flush.
 
 use super::compare::Expected;
-use super::mistake::Mistake;
+use super::mistake::{Checked, Mistake};
 use super::spare::{Recorded, Spare};
 use super::{Audit, admit};
 use crate::api::error::StoreResult;
-use crate::api::store::{AnyOutcome, CommandSource, Commit, Position};
+use crate::api::store::{AnyOutcome, CommandSource, Position};
 use crate::testing::files::Image;
 use std::path::Path;
 use std::{io, slice};
 
-/// The lengths of the victim's batches, and whether they have `sync`. An empty one with `sync` is
-/// what a store gets before the log is compacted.
+/// The lengths of the victim's batches, and whether a `sync` follows.
 const BATCHES: [(usize, bool); 6] =
     [(1, false), (0, true), (2, false), (1, false), (2, true), (0, false)];
 
-/// What a store may come back with: its last batch with `sync`, or any later one.
+/// What a store may come back with: its last batch before a `sync`, or any later one.
 type Allowed = [(Position, Expected)];
 
 impl Audit<'_> {
-    pub(super) fn check_crashes(&mut self, commands: &[Recorded]) -> StoreResult<()> {
+    pub(super) fn check_crashes(&mut self, commands: &[Recorded]) -> Checked {
         if self.live.committed()?.is_none() {
             return Ok(());
         }
@@ -62,18 +61,19 @@ impl Audit<'_> {
     }
 
     /// Lets a batch fail after each command, which must leave no trace.
-    fn fail_batches(&mut self, mut victim: Spare, commands: &[Recorded]) -> StoreResult<Spare> {
+    fn fail_batches(&mut self, mut victim: Spare, commands: &[Recorded]) -> Checked<Spare> {
         self.live.restore(&self.initial)?;
         victim.restore(&self.initial)?;
         for command in commands.chunks(1) {
             let allowed = [(victim.position, self.comparer.expected(&mut self.live)?)];
             let mut batch =
-                Probe { commands: command.iter(), after_each: &mut || (), commit: None };
+                Probe { commands: command.iter(), after_each: &mut || (), position: None };
             victim.call(|store| Ok(store.apply(&mut batch).is_err()))?;
             victim = self.stores.reopen(victim)?;
             self.expect_one_of(&allowed, &mut victim, Mistake::EarlyWrite)?;
-            victim.apply(command, true)?;
-            self.live.apply(command, false)?;
+            victim.apply(command)?;
+            victim.sync()?;
+            self.live.apply(command)?;
 
             // Otherwise, the next round would blame its failed batch for what this one has lost.
             let allowed = [(victim.position, self.comparer.expected(&mut self.live)?)];
@@ -84,13 +84,11 @@ impl Audit<'_> {
     }
 
     /// Gives the victim the data of the live store.
-    fn kill_in_restore(
-        &mut self, victim: &mut Spare, dir: &Path,
-    ) -> StoreResult<(Position, Expected)> {
+    fn kill_in_restore(&mut self, victim: &mut Spare, dir: &Path) -> Checked<(Position, Expected)> {
         let expected = self.comparer.expected(&mut self.live)?;
         victim.begin_restore(&expected.saved)?;
         let unfinished = Image::of(dir);
-        victim.apply(&[], true)?;
+        victim.finish_restore()?;
         let restored = (victim.position, expected);
         self.check_kill(Image::of(dir), slice::from_ref(&restored), Mistake::Parted)?;
         if let Some(mut copy) = self.open_killed(unfinished)? {
@@ -103,7 +101,7 @@ impl Audit<'_> {
     fn kill_in_batches(
         &mut self, victim: &mut Spare, dir: &Path, start: (Position, Expected),
         commands: &[Recorded],
-    ) -> StoreResult<()> {
+    ) -> Checked {
         let mut allowed = vec![start];
         let rounds = commands.len().div_ceil(BATCHES.iter().map(|(length, _)| length).sum());
         let mut commands = commands.iter().cycle();
@@ -113,9 +111,12 @@ impl Audit<'_> {
             let mut batch = Probe {
                 commands: commands.iter(),
                 after_each: &mut || images.push(Image::of(dir)),
-                commit: Some(Commit { position: victim.next_position(), sync }),
+                position: Some(victim.next_position()),
             };
             victim.call(|store| Ok(store.apply(&mut batch)?))?;
+            if sync {
+                victim.sync()?;
+            }
             let after_batch = Image::of(dir);
             for image in images {
                 self.check_kill(image, &allowed, Mistake::EarlyWrite)?;
@@ -123,25 +124,23 @@ impl Audit<'_> {
             if sync {
                 allowed.clear();
             }
-            self.live.apply(&commands, false)?;
+            self.live.apply(&commands)?;
             allowed.push((victim.position, self.comparer.expected(&mut self.live)?));
             self.check_kill(after_batch, &allowed, Mistake::Parted)?;
         }
         Ok(())
     }
 
-    fn check_kill(
-        &self, image: io::Result<Image>, allowed: &Allowed, mistake: Mistake,
-    ) -> StoreResult<()> {
+    fn check_kill(&self, image: io::Result<Image>, allowed: &Allowed, mistake: Mistake) -> Checked {
         let Some(mut copy) = self.open_killed(image)? else { return Ok(()) };
         self.expect_one_of(allowed, &mut copy, mistake)
     }
 
     /// `None` if we could not read the files, which is no mistake of the store.
-    fn open_killed(&self, image: io::Result<Image>) -> StoreResult<Option<Spare>> {
+    fn open_killed(&self, image: io::Result<Image>) -> Checked<Option<Spare>> {
         match image.map(|image| self.stores.open_copy(&image)) {
             Ok(Ok(copy)) => Ok(Some(copy)),
-            Ok(Err(error)) => Err(Mistake::Unreadable.error(&error.to_string(), false)),
+            Ok(Err(error)) => Err(Mistake::Unreadable.because(error.to_string())),
             Err(error) => {
                 admit(&format!("has left out a kill, as it cannot copy the store: {error}"));
                 Ok(None)
@@ -149,14 +148,12 @@ impl Audit<'_> {
         }
     }
 
-    fn expect_one_of(
-        &self, allowed: &Allowed, store: &mut Spare, mistake: Mistake,
-    ) -> StoreResult<()> {
+    fn expect_one_of(&self, allowed: &Allowed, store: &mut Spare, mistake: Mistake) -> Checked {
         let found = store.committed()?;
         match allowed.iter().find(|(position, _)| Some(*position) == found) {
             Some((_, expected)) => self.comparer.expect(expected, store, mistake),
-            None if found.is_none() => Err(Mistake::NotSynced.error("it has no position", false)),
-            None => Err(Mistake::NotSynced.error("it has an older position", false)),
+            None if found.is_none() => Err(Mistake::NotSynced.because("it has no position")),
+            None => Err(Mistake::NotSynced.because("it has an older position")),
         }
     }
 }
@@ -166,7 +163,7 @@ struct Probe<'a> {
     commands: slice::Iter<'a, Recorded>,
     after_each: &'a mut (dyn FnMut() + Send),
     /// `None` makes the batch fail after its last command.
-    commit: Option<Commit>,
+    position: Option<Position>,
 }
 
 impl CommandSource for Probe<'_> {
@@ -180,7 +177,7 @@ impl CommandSource for Probe<'_> {
         (self.after_each)();
     }
 
-    fn finish(&mut self) -> StoreResult<Commit> {
-        self.commit.ok_or_else(|| "the audit lets this batch fail: return this error".into())
+    fn finish(&mut self) -> StoreResult<Position> {
+        self.position.ok_or_else(|| "the audit lets this batch fail: return this error".into())
     }
 }

@@ -1,18 +1,46 @@
 //! What the audit can find, and how it explains that.
 
 use crate::api::error::StoreError;
+use std::fmt::{self, Display};
+use std::io;
 
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Mistake {
+pub(super) type Checked<T = ()> = Result<T, AuditFailure>;
+
+/// Why an audit has failed.
+#[derive(Debug)]
+pub struct AuditFailure {
+    pub mistake: Mistake,
+    pub evidence: Evidence,
+    /// The number of the generated command at which it showed, unless that was before the first.
+    pub command: Option<usize>,
+}
+
+#[derive(Debug)]
+pub enum Evidence {
+    /// A command has returned something else than in the store that we go by.
+    Outcomes {
+        found: String,
+        expected: String,
+    },
+    Other(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mistake {
+    /// A method of the store has returned an error.
+    Failed,
     Incomplete,
     OldData,
     Late,
     NotDurable,
     NotDeterministic,
     LateScan,
+    Overlap,
+    ViewInRestore,
     WrongDigest,
     PositionInDigest,
     PositionInSnapshot,
+    LostBatch,
     StaleRead,
     EarlyWrite,
     Parted,
@@ -20,16 +48,56 @@ pub(super) enum Mistake {
     Unreadable,
 }
 
+impl AuditFailure {
+    /// A `State` makes some mistakes for other reasons than a `Store`.
+    pub(super) fn explain(&self, is_value: bool) -> String {
+        let AuditFailure { mistake, evidence, .. } = self;
+        let Some((symptom, cause)) = mistake.describe(is_value) else {
+            return evidence.to_string();
+        };
+        format!("{symptom} ({evidence}). The likely cause is {cause}")
+    }
+}
+
+impl Display for AuditFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.explain(false))
+    }
+}
+
+impl Display for Evidence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Evidence::Outcomes { found, expected } => {
+                write!(f, "a command returns {found} instead of {expected}")
+            }
+            Evidence::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+impl From<StoreError> for AuditFailure {
+    fn from(error: StoreError) -> AuditFailure {
+        Mistake::Failed.because(error.to_string())
+    }
+}
+
+impl From<io::Error> for AuditFailure {
+    fn from(error: io::Error) -> AuditFailure {
+        Mistake::Failed.because(error.to_string())
+    }
+}
+
 impl Mistake {
-    pub(super) fn error(self, evidence: &str, is_value: bool) -> StoreError {
-        let (symptom, cause) = self.describe(is_value);
-        format!("{symptom} ({evidence}). The likely cause is {cause}").into()
+    pub(super) fn because(self, evidence: impl Into<String>) -> AuditFailure {
+        AuditFailure { mistake: self, evidence: Evidence::Other(evidence.into()), command: None }
     }
 
     /// What we have seen, and its likely cause.
-    fn describe(self, is_value: bool) -> (&'static str, &'static str) {
+    fn describe(self, is_value: bool) -> Option<(&'static str, &'static str)> {
         const LOADED: &str = "a copy that was loaded from a snapshot differs from its original";
-        match self {
+        Some(match self {
+            Mistake::Failed => return None,
             Mistake::Incomplete if is_value => (
                 LOADED,
                 "a skipped field, or a type that does not store all of its inner order, such as a \
@@ -57,7 +125,7 @@ impl Mistake {
             ),
             Mistake::NotDurable => (
                 "a store that was opened again has kept its position, but not its data",
-                "a batch with `sync` that does not store all data, also that of `restore`, or a cache or a \
+                "a `sync` that does not store all data, also that of `restore`, or a cache or a \
                  digest that is not loaded when the store is opened",
             ),
             Mistake::NotDeterministic => (
@@ -68,6 +136,21 @@ impl Mistake {
             Mistake::LateScan => (
                 "a scan has seen a command that was applied after `scan` had returned",
                 "a scan that is taken late: freeze a view first, as for a snapshot",
+            ),
+            Mistake::Overlap => (
+                "a view has changed while another one of a different age was open or ended",
+                "a database whose views depend on each other, as those of Persy 1.8.1 do: copy the \
+                 data before `snapshot` and `scan` return",
+            ),
+            Mistake::ViewInRestore => (
+                "a view that was open during a restore no longer has the old data",
+                "a `restore` that replaces the files under its readers: write the new data in \
+                 transactions, or into new files, or wait until all views have ended",
+            ),
+            Mistake::LostBatch => (
+                "after a batch, `committed` does not return its position",
+                "an `apply` that skips an empty batch, or a commit that your database has dropped \
+                 without an error",
             ),
             Mistake::WrongDigest => (
                 "`digest` and `scan` disagree about the same store",
@@ -100,14 +183,14 @@ impl Mistake {
                  write-ahead log: `sync` has to cover all earlier batches, and a restore",
             ),
             Mistake::NotSynced => (
-                "a store has come back without a batch that had `sync`",
-                "an `apply` that ignores `sync` or skips an empty batch, or files that are not in \
-                 the store's directory",
+                "a store has come back without a batch from before its `sync`",
+                "a `sync` that does not write all earlier batches, or files that are not in the \
+                 store's directory",
             ),
             Mistake::Unreadable => (
                 "a store cannot be opened after a kill",
                 "a file that is changed in place, or that is only complete once it is closed",
             ),
-        }
+        })
     }
 }

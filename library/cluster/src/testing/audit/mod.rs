@@ -1,46 +1,65 @@
 //! Looks for mistakes in a user's store that a short test would only hit by luck, because they need
 //! a snapshot, a large batch or a crash at just the wrong moment.
 //!
-//! We apply the test's commands again, first in their order and then at random, to three stores of
-//! our own. Two only ever apply commands. The third is loaded from a snapshot before each one. Then
-//! we vary the batches, and at last `crashes` interrupts a store. Nothing here involves Raft, and
-//! each check relies on the earlier ones, so a difference has few possible causes, and we can name
-//! them.
+//! The commands are either those that a `TestCluster` has recorded, or those that the `check` of
+//! `little_raft_methods` has generated. We apply them to three stores of our own, and compare the
+//! outcomes and the data. Two only ever apply commands. The third is loaded from a snapshot before
+//! each one. Then we vary the batches, `views` keeps several views open, and at last `crashes`
+//! interrupts a store. Nothing here involves Raft, and each check relies on the earlier ones, so a
+//! difference has few possible causes, and we can name them.
+//!
+//! How much we do depends on the number of commands and the size of the snapshots, and never on
+//! the clock, so a test has the same result on every machine.
+
+// This module is hidden, and the messages in `mistake` explain its variants.
+#![allow(missing_docs)]
 
 mod compare;
 mod crashes;
 mod mistake;
 mod spare;
+mod views;
 
-pub(super) use compare::Viewer;
-pub(super) use spare::{Recorded, Spares};
+pub(super) use compare::{Viewer, outline};
+pub use mistake::{AuditFailure, Evidence, Mistake};
+pub(super) use spare::{Recorded, Spares, View};
 
+use super::files::TempDir;
+use crate::api::command::Encode;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::StoreResult;
+use crate::api::store::{AnyOutcome, Store};
 use crate::protocol::snapshot::SnapshotData;
-use compare::{Comparer, run_scan};
-use mistake::Mistake;
+use compare::{Comparer, Expected, compare_outcomes};
+use little_raft::ReplicaID;
+use mistake::Checked;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use spare::{Spare, write};
+use std::fmt::Debug;
 use std::io::{self, Write};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::sync::atomic::AtomicUsize;
 use std::{slice, thread};
+use views::Frozen;
 
-/// We try this many random histories of this many commands. That is enough for the types that
-/// `docs/guide.md` lists.
-const HISTORIES: usize = 8;
-const HISTORY_LENGTH: usize = 32;
-/// A large or slow store gets fewer commands, so that its tests stay quick.
-const BUDGET: Duration = Duration::from_secs(2);
-/// But it gets this many of the test's own, which is more than people write by hand.
-const MIN_COMMANDS: usize = 64;
-/// A long test should not fill its memory with commands for us. The value is arbitrary.
+/// We take this many of the test's commands, and try this many random histories. That is enough for
+/// the types that `docs/guide.md` lists.
 pub(super) const MAX_COMMANDS: usize = 1024;
+const HISTORIES: usize = 8;
+/// A `Store` gets fewer, because each command may cost it a dozen fsyncs.
+const MAX_COMMANDS_OF_STORE: usize = 128;
+const HISTORIES_OF_STORE: usize = 2;
+const HISTORY_LENGTH: usize = 32;
+/// A large state gets fewer too. We stop once its snapshots add up to this.
+const MAX_BYTES: u64 = 4 << 20;
+/// But it gets one history, and this many of the test's commands, which is more than people write
+/// by hand.
+const MIN_COMMANDS: usize = 64;
 /// The size of a random batch. In a larger one, later commands would often hide a wrong result.
 const BATCH_LENGTH: usize = 8;
 
-pub(super) struct Audit<'a> {
+struct Audit<'a> {
     stores: &'a Spares<'a>,
     comparer: Comparer<'a>,
     initial: SnapshotData,
@@ -48,39 +67,125 @@ pub(super) struct Audit<'a> {
     twin: Spare,
     loaded: Spare,
     random: Xoshiro256PlusPlus,
+    /// The total size of the snapshots that the steps so far have loaded.
+    bytes: u64,
+}
+
+/// Audits a test's commands, of which there has to be at least one. The error names the mistake.
+pub(super) fn audit_recorded(
+    stores: &Spares<'_>, view: Viewer<'_>, commands: &[Recorded],
+) -> Result<(), String> {
+    let audit = Audit::new(stores, Comparer::new(stores, view));
+    let mut audit = audit.map_err(|failure| failure.to_string())?;
+    let is_value = audit.live.store.is_value();
+    check_recorded(&mut audit, commands).map_err(|failure| failure.explain(is_value))
+}
+
+fn check_recorded(audit: &mut Audit<'_>, all: &[Recorded]) -> Checked {
+    let is_value = audit.live.store.is_value();
+
+    let (max_commands, histories) = match is_value {
+        true => (MAX_COMMANDS, HISTORIES),
+        false => (MAX_COMMANDS_OF_STORE, HISTORIES_OF_STORE),
+    };
+    audit.check_empty_batch(&all[0])?;
+
+    let mut expected = audit.start_over()?;
+    let mut count = 0;
+    while count < all.len().min(max_commands) && (count < MIN_COMMANDS || audit.bytes < MAX_BYTES) {
+        expected = audit.check_step(&expected, &all[count..=count], &[])?;
+        count += 1;
+    }
+    if count < all.len() {
+        admit(&format!("has only checked the first {count} commands: add a shorter test"));
+    }
+
+    audit.bytes = 0;
+    for done in 0..histories {
+        if audit.bytes >= MAX_BYTES {
+            admit(&format!("has only tried {done} random orders: add a test with less data"));
+            break;
+        }
+        let mut expected = audit.start_over()?;
+        for command in audit.draw(all).chunks(1) {
+            expected = audit.check_step(&expected, command, &[])?;
+        }
+    }
+    if is_value {
+        return Ok(());
+    }
+    audit.check_batches(&all[..count])?;
+    audit.check_views(&all[..count])?;
+    audit.check_crashes(&all[..count])
+}
+
+/// What to do with generated commands.
+#[derive(Clone, Copy, Debug)]
+pub enum Scope {
+    /// Compare the copies, and load one from a snapshot, after every this many commands.
+    Snapshots { period: usize },
+    /// Overlap views, and kill the store. This is slow.
+    Disk,
+}
+
+/// Audits the commands `0..count` of a store whose digest covers all its data. `open` gets a
+/// directory, which may not exist yet. `known` has the outcomes that the commands had when they were
+/// generated, or is empty.
+///
+/// # Errors
+/// The first mistake.
+pub fn audit_generated<S: Store<Command = usize, Outcome: PartialEq + Debug>>(
+    open: &dyn Fn(&Path) -> StoreResult<S>, count: usize, known: Vec<S::Outcome>, scope: Scope,
+) -> Result<(), AuditFailure> {
+    let root = TempDir::new()?;
+    let open = |id: ReplicaID| Ok(Box::new(open(&root.path.join(id.to_string()))?) as _);
+    let stores = Spares {
+        open: &open,
+        view_outcome: &|outcome| Box::new(downcast::<S>(outcome)),
+        next_id: &AtomicUsize::new(1),
+        root: Some(&root.path),
+        may_block_on: false,
+    };
+    let encode = |number: usize| (number.encode().expect("a number can be encoded"), 1);
+    let commands = Vec::from_iter((0..count).map(encode));
+    let mut audit = Audit::new(&stores, Comparer::by_digest(&stores))?;
+    let Scope::Snapshots { period } = scope else {
+        audit.check_views(&commands)?;
+        return audit.check_crashes(&commands);
+    };
+    let mut expected = audit.comparer.expected(&mut audit.live)?;
+    audit.comparer.expect(&expected, &mut audit.twin, Mistake::NotDeterministic)?;
+    audit.load(&expected, Mistake::Incomplete)?;
+    let known = Vec::from_iter(known.into_iter().map(|outcome| Box::new(outcome) as Box<dyn View>));
+    for (start, batch) in (0..).step_by(period).zip(commands.chunks(period)) {
+        let known = known.get(start..).unwrap_or_default();
+        expected = audit.check_step(&expected, batch, known).map_err(|mut failure| {
+            failure.command = Some(start + failure.command.unwrap_or(batch.len() - 1));
+            failure
+        })?;
+    }
+    Ok(())
+}
+
+/// Gives an outcome its type back.
+pub(super) fn downcast<S: Store>(outcome: AnyOutcome) -> S::Outcome {
+    *outcome.downcast().expect("a store only returns its own outcomes")
 }
 
 impl<'a> Audit<'a> {
-    /// There has to be a command. The error names the mistake.
-    pub(super) fn run(
-        stores: &'a Spares<'a>, view: Viewer<'a>, commands: &[Recorded],
-    ) -> StoreResult<()> {
-        let deadline = Instant::now() + BUDGET;
+    fn new(stores: &'a Spares<'a>, comparer: Comparer<'a>) -> Checked<Audit<'a>> {
         let mut live = stores.new_store()?;
-        let mut audit = Audit {
+        Ok(Audit {
             stores,
-            comparer: Comparer::new(stores, view),
-            initial: live.call(|store| write(store.snapshot()?))?,
+            comparer,
+            initial: live.save()?,
             live,
             twin: stores.new_store()?,
             loaded: stores.new_store()?,
             // The seed is fixed, so that a test does not fail only now and then.
             random: Xoshiro256PlusPlus::seed_from_u64(0),
-        };
-        audit.check_empty_batch()?;
-        let count = audit.check_history(commands, MIN_COMMANDS, deadline)?;
-        if count < commands.len() {
-            admit(&format!("has only checked the first {count} commands: add a shorter test"));
-        }
-        for _ in (0..HISTORIES).take_while(|_| Instant::now() < deadline) {
-            let history = audit.draw(commands);
-            audit.check_history(&history, 0, deadline)?;
-        }
-        if audit.live.store.is_value() {
-            return Ok(());
-        }
-        audit.check_batches(&commands[..count])?;
-        audit.check_crashes(&commands[..count])
+            bytes: 0,
+        })
     }
 
     fn draw(&mut self, commands: &[Recorded]) -> Vec<Recorded> {
@@ -88,74 +193,74 @@ impl<'a> Audit<'a> {
         (0..HISTORY_LENGTH).map(draw).collect()
     }
 
-    fn check_empty_batch(&mut self) -> StoreResult<()> {
+    /// Gives all three stores the initial data.
+    fn start_over(&mut self) -> Checked<Expected> {
+        for store in [&mut self.live, &mut self.twin, &mut self.loaded] {
+            store.restore(&self.initial)?;
+        }
+        self.comparer.expected(&mut self.live)
+    }
+
+    fn load(&mut self, expected: &Expected, mistake: Mistake) -> Checked {
+        self.loaded.restore(&expected.saved)?;
+        self.comparer.expect(expected, &mut self.loaded, mistake)
+    }
+
+    fn check_empty_batch(&mut self, command: &Recorded) -> Checked {
         self.live.restore(&self.initial)?;
+        self.live.apply(slice::from_ref(command))?;
         let before = self.comparer.look(&mut self.live)?;
-        self.live.apply(&[], false)?;
+        self.live.apply(&[])?;
         if !self.comparer.look(&mut self.live)?.hashes.has_digests_of(&before.hashes) {
-            return Err(Mistake::PositionInDigest.error("only its position has moved", false));
+            return Err(Mistake::PositionInDigest.because("only its position has moved"));
         }
         Ok(())
     }
 
-    /// Returns how many of the commands it has checked.
-    fn check_history(
-        &mut self, history: &[Recorded], at_least: usize, deadline: Instant,
-    ) -> StoreResult<usize> {
-        for store in [&mut self.live, &mut self.twin, &mut self.loaded] {
-            store.restore(&self.initial)?;
-        }
-        for (count, command) in history.iter().enumerate() {
-            if count == MAX_COMMANDS || (count >= at_least && Instant::now() >= deadline) {
-                return Ok(count);
-            }
-            self.check_command(command)?;
-        }
-        Ok(history.len())
-    }
-
-    fn check_command(&mut self, command: &Recorded) -> StoreResult<()> {
+    /// All three stores have to be as `before` says. Afterwards, they are as the result says.
+    /// `known` has the outcomes of an earlier run, if there was one.
+    fn check_step(
+        &mut self, before: &Expected, batch: &[Recorded], known: &[Box<dyn View>],
+    ) -> Checked<Expected> {
         let Audit { comparer, live, twin, loaded, .. } = self;
-        let before = comparer.expected(live)?;
-        let (frozen, scan) = live.call(|store| Ok((store.snapshot()?, store.scan()?)))?;
-        loaded.restore(&before.saved)?;
-        comparer.expect(&before, loaded, Mistake::Incomplete)?;
-
-        for store in [&mut *live, twin, loaded] {
-            store.apply(slice::from_ref(command), false)?;
-        }
-        let frozen = live.call(|_| write(frozen))?;
-        let scanned = if live.store.is_value() { None } else { live.call(|_| run_scan(scan))? };
+        let frozen = Frozen::of(live)?;
+        let outcomes = comparer.view_outcomes(live.apply(batch)?);
+        let outcomes_of_twin = comparer.view_outcomes(twin.apply(batch)?);
+        let outcomes_of_loaded = comparer.view_outcomes(loaded.apply(batch)?);
+        let viewed = frozen.read(live)?;
         let after = comparer.expected(live)?;
-        let after_loading = comparer.look(loaded)?;
+        // A mistake in `restore` would make this fail too, so we report it last.
+        let after_loading = compare_outcomes(&outcomes, &outcomes_of_loaded, Mistake::Incomplete)
+            .and_then(|()| comparer.expect(&after, loaded, Mistake::Incomplete));
 
         // Going back shows whether a restore removes the data that the snapshot does not have.
-        loaded.restore(&before.saved)?;
-        comparer.expect(&before, loaded, Mistake::OldData)?;
-        loaded.restore(&frozen)?;
-        comparer.expect(&before, loaded, Mistake::Late)?;
-        if scanned != before.look.hashes.scan {
-            return Err(Mistake::LateScan.error("its hash has changed", false));
-        }
-        comparer.expect(&after, twin, Mistake::NotDeterministic)?;
-        comparer.compare(&after, &after_loading, Mistake::Incomplete)
+        self.load(before, Mistake::OldData)?;
+        self.check_viewed(&viewed, before, [Mistake::Late, Mistake::LateScan])?;
+        compare_outcomes(&outcomes, &outcomes_of_twin, Mistake::NotDeterministic)?;
+        self.comparer.expect(&after, &mut self.twin, Mistake::NotDeterministic)?;
+        after_loading?;
+        compare_outcomes(known, &outcomes, Mistake::NotDeterministic)?;
+        self.load(&after, Mistake::Incomplete)?;
+        self.bytes += after.saved.size;
+        Ok(after)
     }
 
     /// The twin gets several commands at once, and the live store gets them one by one.
-    fn check_batches(&mut self, commands: &[Recorded]) -> StoreResult<()> {
+    fn check_batches(&mut self, commands: &[Recorded]) -> Checked {
         let mut batches = vec![commands.to_vec()];
         // Even if no two commands of the test touch the same row, a repeated one does.
         batches.extend(commands.iter().map(|command| vec![command.clone(); 2]));
         batches.extend(self.draw(commands).chunks(BATCH_LENGTH).map(Vec::from));
 
-        let Audit { comparer, initial, live, twin, .. } = self;
-        live.restore(initial)?;
-        twin.restore(initial)?;
+        self.start_over()?;
+        let Audit { comparer, live, twin, .. } = self;
         for batch in batches {
+            let mut outcomes = Vec::new();
             for command in batch.chunks(1) {
-                live.apply(command, false)?;
+                outcomes.extend(comparer.view_outcomes(live.apply(command)?));
             }
-            twin.apply(&batch, false)?;
+            let together = comparer.view_outcomes(twin.apply(&batch)?);
+            compare_outcomes(&outcomes, &together, Mistake::StaleRead)?;
             comparer.expect(&comparer.expected(live)?, twin, Mistake::StaleRead)?;
         }
         Ok(())
