@@ -52,6 +52,7 @@ def parse_arguments():
     option("--stale-reads", action="store_true", help="a control, which each checker must reject")
     option("--fault", action="append", choices=FAULTS, metavar="NAME",
            help=f"only inject these: {', '.join(FAULTS)}")
+    option("--slow-fsyncs", type=int, metavar="MS", help="each fsync takes this much longer")
     option("--seed", type=int, default=random.randrange(10**6),
            help="repeats the order of the faults, but not their timing")
     option("--binaries", type=Path, metavar="DIR",
@@ -65,9 +66,18 @@ def parse_arguments():
     return arguments
 
 
-def run_in_namespaces(settings):
+def build_launcher(milliseconds, output):
+    """What to put in front of a command, so that it and its children have slow fsyncs."""
+    if not milliseconds:
+        return []
+    program = output / "slow_fsync"
+    subprocess.run(["cc", "-pthread", "-o", program, tools.ROOT / "scripts/slow_fsync.c"], check=True)
+    return [program, str(milliseconds)]
+
+
+def run_in_namespaces(launcher, settings):
     # If we are killed, setpriv has the kernel kill unshare, which in turn takes the run with it.
-    command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--kill-child"]
+    command = [*launcher, "setpriv", "--pdeathsig", "KILL", "unshare", "--kill-child"]
     command += ["--net", "--pid", "--mount-proc"]
     if os.geteuid() != 0:
         command.append("--map-root-user")
@@ -126,7 +136,7 @@ def test(arguments):
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir(parents=True)
     print(f"{name}: seed {arguments.seed}, output in {output}", flush=True)
-    run_in_namespaces({
+    run_in_namespaces(build_launcher(arguments.slow_fsyncs, output), {
         "subject": arguments.subject,
         "program": str((binaries / subject.program).resolve(strict=True)),
         "seconds": arguments.seconds,

@@ -8,7 +8,8 @@
 //!
 //! * `leader`: which seed leads the first group, counting from 1, once all groups have a state.
 //! * `write CLIENTS IN_FLIGHT MILLISECONDS`, and the same with `read`, `order` or `vec BYTES`: the
-//!   elapsed time and the latency of each call, in microseconds.
+//!   elapsed time and the latency of each call, in microseconds. With a fourth number, a client
+//!   pauses for up to that many milliseconds before each call.
 //! * `spread IN_FLIGHT MILLISECONDS`: how many writes succeed in the groups that this process leads.
 //! * `term`: the term of the first group.
 //! * `snapshot`: an empty line, once this replica has taken one.
@@ -190,22 +191,30 @@ fn run<Call>(
     begin: impl Fn() -> Call + Sync,
     wait: impl Fn(Call) -> std::result::Result<(), Error> + Sync,
 ) -> Result<String> {
-    let [clients, in_flight, milliseconds] = load else {
-        return Err("a load has 3 numbers".into());
+    let [clients, in_flight, milliseconds, max_pause @ ..] = load else {
+        return Err("a load has 3 or 4 numbers".into());
     };
     let clients: usize = clients.parse()?;
     let in_flight: usize = in_flight.parse()?;
     let started = Instant::now();
     let end = started + Duration::from_millis(milliseconds.parse()?);
+    let max_pause =
+        max_pause.first().map(|it| it.parse().map(Duration::from_millis)).transpose()?;
+    let next_call = || {
+        if let Some(max_pause) = max_pause {
+            thread::sleep(max_pause.mul_f64(fastrand::f64()));
+        }
+        (Instant::now(), begin())
+    };
     let client = || {
-        let mut calls = VecDeque::from_iter((0..in_flight).map(|_| (Instant::now(), begin())));
+        let mut calls = VecDeque::from_iter((0..in_flight).map(|_| next_call()));
         let mut latencies = Vec::new();
         while let Some((began, call)) = calls.pop_front() {
             wait(call)?;
             let now = Instant::now();
             latencies.push(now - began);
             if now < end {
-                calls.push_back((now, begin()));
+                calls.push_back(next_call());
             }
         }
         Ok::<_, Error>(latencies)

@@ -13,8 +13,15 @@ use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, Write};
 use std::path::Path;
 
-pub const SYSTEM: System =
-    System { name: "baseline", start, write, read: None, failover: None, has_etcd_api: false };
+pub const SYSTEM: System = System {
+    name: "baseline",
+    start,
+    write,
+    read: None,
+    failover: None,
+    independent_callers: None,
+    has_etcd_api: false,
+};
 
 const LEADER: &str = "127.0.0.1:7301";
 const FOLLOWERS: [&str; 2] = ["127.0.0.1:7302", "127.0.0.1:7303"];

@@ -1,5 +1,6 @@
 //! The database in `kv`, and etcd. Both speak the API of etcd, so the same client measures them.
 
+use crate::cloud_disks::{CALLERS, Callers, MAX_PAUSE};
 use crate::load::{Load, Result, Run, TIMEOUT, VALUE, retry};
 use crate::process::{Process, build};
 use crate::{Fault, System};
@@ -17,7 +18,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
-use tokio::time::{sleep_until, timeout_at};
+use tokio::time::{sleep, sleep_until, timeout_at};
 use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 
@@ -32,6 +33,10 @@ pub const KV: System = System {
     write,
     read: Some(read),
     failover: Some(failover),
+    independent_callers: Some(Callers {
+        find_leader: || runtime()?.block_on(leader()),
+        run: run_independently,
+    }),
     has_etcd_api: true,
 };
 pub const ETCD: System = System { name: "etcd", start: start_etcd, ..KV };
@@ -157,15 +162,29 @@ fn run(load: &Load, call: Call) -> Result<Run> {
         let mut tasks = JoinSet::new();
         for channel in channels {
             for _ in 0..load.in_flight {
-                tasks.spawn(keep_busy(KvClient::new(channel.clone()), call, end));
+                tasks.spawn(keep_busy(KvClient::new(channel.clone()), call, end, None));
             }
         }
-        let mut latencies = Vec::new();
-        while let Some(result) = tasks.join_next().await {
-            latencies.extend(result??);
-        }
-        Run::new(started.elapsed(), latencies)
+        collect(tasks, started).await
     })
+}
+
+fn run_independently(server: usize, operation: &str, duration: Duration) -> Result<Run> {
+    let call = if operation == "write" { Call::Put } else { Call::Range };
+    runtime()?.block_on(async {
+        let client = KvClient::new(connect_to(server).await?);
+        let started = Instant::now();
+        let caller = |_| keep_busy(client.clone(), call, started + duration, Some(MAX_PAUSE));
+        collect((0..CALLERS).map(caller).collect(), started).await
+    })
+}
+
+async fn collect(mut tasks: JoinSet<Result<Vec<Duration>>>, started: Instant) -> Result<Run> {
+    let mut latencies = Vec::new();
+    while let Some(result) = tasks.join_next().await {
+        latencies.extend(result??);
+    }
+    Run::new(started.elapsed(), latencies)
 }
 
 /// The leader responds much sooner than the others, and any server may lead. So a single client
@@ -174,7 +193,7 @@ async fn visit_each_server(call: Call, duration: Duration) -> Result<Vec<Duratio
     let mut latencies = Vec::new();
     for channel in connect(CLIENT_ADDRESSES.len()).await? {
         let end = Instant::now() + duration / CLIENT_ADDRESSES.len() as u32;
-        latencies.extend(keep_busy(KvClient::new(channel), call, end).await?);
+        latencies.extend(keep_busy(KvClient::new(channel), call, end, None).await?);
     }
     Ok(latencies)
 }
@@ -183,9 +202,13 @@ async fn keep_busy(
     mut client: KvClient<Channel>,
     call: Call,
     end: Instant,
+    max_pause: Option<Duration>,
 ) -> Result<Vec<Duration>> {
     let mut latencies = Vec::new();
     while Instant::now() < end {
+        if let Some(max_pause) = max_pause {
+            sleep(max_pause.mul_f64(fastrand::f64())).await;
+        }
         let started = Instant::now();
         match call {
             Call::Put => drop(client.put(put(next_key())).await?),
@@ -280,7 +303,7 @@ pub fn events(duration: Duration) -> Result<f64> {
         let watch = WatchCreateRequest { key: KEY.into(), ..Default::default() };
         let _watchers = count_events(WATCHERS, watch, &events).await?;
         let writer = KvClient::new(connect_to(0).await?);
-        keep_busy(writer, Call::PutWatched, Instant::now() + duration).await
+        keep_busy(writer, Call::PutWatched, Instant::now() + duration, None).await
     })?;
     Ok(events.load(Ordering::Relaxed) as f64 / duration.as_secs_f64())
 }

@@ -2,12 +2,13 @@
 //!
 //! Besides the usual loads, this has the studies that only concern the library.
 
+use crate::cloud_disks::{CALLERS, Callers, MAX_PAUSE};
 use crate::control::{leader, parse_run, request};
 use crate::load::{Load, Result, Run, retry};
 use crate::process::{Process, build};
 use crate::report::Report;
 use crate::{Fault, System, cpu_time, delay, milliseconds};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -19,22 +20,21 @@ pub const SYSTEM: System = System {
     write: |load| run("write", load),
     read: Some(|load| run("read", load)),
     failover: Some(failover),
+    independent_callers: Some(Callers { find_leader, run: run_independently }),
     has_etcd_api: false,
 };
 
 /// Starts a cluster in the directory, and adds its figures.
 type Study = fn(&Path, &mut dyn FnMut(&str, f64)) -> Result<()>;
 
-pub const STUDIES: [(&str, Study); 10] = [
+pub const STUDIES: [(&str, Study); 8] = [
     ("commands", commands),
     ("single-calls", single_calls),
-    ("reads-beside-writes", reads_beside_writes),
     ("groups", groups),
     ("idle-groups", idle_groups),
     ("snapshot", snapshot),
     ("large-state", large_state),
     ("disk-space", disk_space),
-    ("slow-disk", slow_disk),
     ("distant-quorum", distant_quorum),
 ];
 
@@ -42,20 +42,18 @@ const ADDRESSES: [&str; 3] = ["127.0.0.1:7371", "127.0.0.1:7372", "127.0.0.1:737
 const CONTROL_ADDRESSES: [&str; 3] = ["127.0.0.1:7381", "127.0.0.1:7382", "127.0.0.1:7383"];
 const DURATION: Duration = Duration::from_secs(5);
 const SHORT: Duration = Duration::from_secs(2);
-const SLOW_FSYNC: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
-struct Setup<'a> {
+struct Setup {
     more_groups: usize,
     state_bytes: usize,
     /// Whether the state is in a persistent map, whose clones share their data.
     is_persistent: bool,
-    preload: Option<&'a Path>,
     /// The time that a packet takes from one server to another.
     delay: Option<Duration>,
 }
 
-impl Setup<'_> {
+impl Setup {
     fn start(&self, dir: &Path) -> Result<Vec<Process>> {
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let program = match env::var_os("LIBRARY_PROGRAM") {
@@ -77,7 +75,6 @@ impl Setup<'_> {
             command.args([1 + self.more_groups, self.state_bytes].map(|number| number.to_string()));
             command.arg(if self.is_persistent { "persistent" } else { "plain" });
             command.arg(control).arg(ADDRESSES[index]).arg(&seeds[index]).args(&seeds);
-            command.envs(self.preload.map(|library| ("LD_PRELOAD", library)));
             processes.push(Process::spawn(command)?);
         }
         find_leader()?;
@@ -96,6 +93,12 @@ fn run(operation: &str, load: &Load) -> Result<Run> {
 fn run_at(server: usize, operation: &str, load: &Load) -> Result<Run> {
     let Load { clients, in_flight, duration } = load;
     let line = format!("{operation} {clients} {in_flight} {}", duration.as_millis());
+    parse_run(&request(CONTROL_ADDRESSES[server], &line)?)
+}
+
+fn run_independently(server: usize, operation: &str, duration: Duration) -> Result<Run> {
+    let line =
+        format!("{operation} {CALLERS} 1 {} {}", duration.as_millis(), MAX_PAUSE.as_millis());
     parse_run(&request(CONTROL_ADDRESSES[server], &line)?)
 }
 
@@ -177,23 +180,6 @@ fn single_calls(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
         rate
     });
     add("writes/s at the leader, while other threads compute on all cores", busy?);
-    Ok(())
-}
-
-fn reads_beside_writes(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
-    let slow_fsync = compile_slow_fsync(dir)?;
-    for (disk, preload) in [("fast", None), ("slow", Some(slow_fsync.as_path()))] {
-        let _servers = Setup { preload, ..Setup::default() }.start(&dir.join(disk))?;
-        let leader = find_leader()?;
-        let load = |clients| Load { clients, in_flight: 1, duration: DURATION };
-        let reads = thread::scope(|scope| {
-            let writes = scope.spawn(|| run_at(leader, "write", &load(16)));
-            let reads = run_at(leader, "read", &load(1));
-            writes.join().map_err(|_| "a thread has panicked")?.and(reads)
-        })?;
-        let figure = format!("p99 latency of reads beside 16 writers on a {disk} disk, ms");
-        add(&figure, milliseconds(reads.p99));
-    }
     Ok(())
 }
 
@@ -297,30 +283,6 @@ fn size_of_files(path: &Path) -> Result<u64> {
     }
     // A snapshot may have been deleted since we listed it.
     Ok(fs::metadata(path).map_or(0, |file| file.len()))
-}
-
-/// Returns a library that adds [`SLOW_FSYNC`] to each fsync of the program that preloads it.
-fn compile_slow_fsync(dir: &Path) -> Result<PathBuf> {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../library/slow_fsync.c");
-    let library = dir.canonicalize()?.join("slow_fsync.so");
-    if !Command::new("cc")
-        .args(["-shared", "-fPIC", "-o"])
-        .arg(&library)
-        .arg(source)
-        .status()?
-        .success()
-    {
-        return Err("cannot compile slow_fsync.c".into());
-    }
-    Ok(library)
-}
-
-fn slow_disk(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
-    let library = compile_slow_fsync(dir)?;
-    let _servers = Setup { preload: Some(&library), ..Setup::default() }.start(dir)?;
-    let writes = run("write", &Load { clients: 16, in_flight: 1, duration: DURATION })?;
-    add("median latency with 16 callers, in fsyncs", writes.median.div_duration_f64(SLOW_FSYNC));
-    Ok(())
 }
 
 fn distant_quorum(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {

@@ -4,6 +4,7 @@
 mod baseline;
 mod baseline_client;
 mod chart;
+mod cloud_disks;
 mod control;
 mod control_plane;
 mod delay;
@@ -13,6 +14,7 @@ mod load;
 mod process;
 mod report;
 
+use crate::cloud_disks::FSYNC_MILLISECONDS;
 use crate::load::{Load, Result, Run};
 use crate::process::Process;
 use crate::report::Report;
@@ -30,13 +32,14 @@ Each run measures every system once, in a new cluster. The tables show the media
 --seconds N    The duration of each load. Default: 3
 --load LIST    Clients x calls in flight per client. Default: 1x1,16x16,16x64,256x1
 --objects LIST The sizes of the control plane. Default: 10000,100000,1000000
---only LIST    Some of write,read,watch,failover,control-plane and, for the library,
-               commands,single-calls,reads-beside-writes,groups,idle-groups,snapshot,
-               large-state,disk-space,slow-disk,distant-quorum. Default: all
+--only LIST    Some of write,read,watch,failover,cloud-disks,control-plane and, for the library,
+               commands,single-calls,groups,idle-groups,snapshot,
+               large-state,disk-space,distant-quorum. Default: all
 SYSTEM         baseline, library, kv or etcd. Default: all. etcd must be on the PATH
 ";
 
-const MEASUREMENTS: [&str; 5] = ["write", "read", "watch", "failover", "control-plane"];
+const MEASUREMENTS: [&str; 6] =
+    ["write", "read", "watch", "failover", "cloud-disks", "control-plane"];
 /// How long a cluster is idle before a fault, so that all followers have caught up.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
@@ -55,6 +58,7 @@ struct System {
     /// Linearizable reads of that value.
     read: Option<Workload>,
     failover: Option<Failover>,
+    independent_callers: Option<cloud_disks::Callers>,
     /// Whether watches and a control plane can be measured.
     has_etcd_api: bool,
 }
@@ -193,6 +197,15 @@ fn measure(system: &System, options: &Options, report: &mut Report) -> Result<()
         std::thread::sleep(2 * QUIET_PERIOD);
         let killed = failover(&mut |leader| servers[leader].kill())?;
         report.add("failover, ms", system.name, "kill -9", milliseconds(killed));
+    }
+    if let Some(callers) = system.independent_callers.filter(|_| is_selected("cloud-disks")) {
+        let mut add = |call: &str, run: Run| {
+            for (figure, latency) in [("median", run.median), ("p99", run.p99)] {
+                let table = format!("{figure} latency with fsyncs of {FSYNC_MILLISECONDS} ms, ms");
+                report.add(&table, call, system.name, milliseconds(latency));
+            }
+        };
+        cloud_disks::measure(&mut servers, callers, dir.path(), options.duration, &mut add)?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use crate::load::Result;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use std::{env, fs};
 
@@ -43,6 +43,14 @@ impl Process {
         self.child.wait()?;
         self.child = self.command.spawn()?;
         Ok(())
+    }
+
+    /// Restarts the process through a launcher, which gets its command line as further arguments.
+    pub fn restart_under(&mut self, mut launcher: Command) -> Result<()> {
+        launcher.arg(self.command.get_program()).args(self.command.get_args());
+        launcher.stdout(Stdio::null()).stderr(Stdio::null());
+        self.command = launcher;
+        self.restart()
     }
 
     /// Sends SIGKILL, and does not wait for the process to end.

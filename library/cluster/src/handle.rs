@@ -14,11 +14,13 @@ use crate::monitor::notes::MAX_NOTE_BYTES;
 use crate::protocol::message::Change;
 use crate::replica::bootstrap;
 use crate::replica::shared::Shared;
+use crate::replica::state_lock::Ticket;
 use crate::replica::subscription::Subscription;
 use bytes::Bytes;
 use little_raft::{Index, ReplicaID, Status};
 use little_raft_system as system;
 use little_raft_system::simulator::simulator;
+use little_raft_system::thread::block_on;
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::path::Path;
@@ -79,6 +81,7 @@ pub struct PendingRead<S: Store, F> {
     permission: Option<Pending<()>>,
     /// It counts from the first poll, so that a read does not fail just because it was put aside.
     deadline: Option<Instant>,
+    ticket: Ticket,
     /// The user's closure, until it has run.
     read: Option<F>,
 }
@@ -112,11 +115,16 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// A read is always safe to repeat.
     pub fn read<R, F: FnOnce(&S) -> R>(&self, read: F) -> PendingRead<S, F> {
+        self.read_after(self.read_barrier(), read)
+    }
+
+    fn read_after<F>(&self, permission: Pending<()>, read: F) -> PendingRead<S, F> {
         PendingRead {
             shared: self.shared.clone(),
             store: PhantomData,
+            permission: Some(permission),
             deadline: None,
-            permission: Some(self.read_barrier()),
+            ticket: Ticket::default(),
             read: Some(read),
         }
     }
@@ -148,13 +156,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// As for [`read`](Self::read), or [`Error::ForeignBookmark`].
     pub fn read_at<R, F: FnOnce(&S) -> R>(&self, bookmark: Bookmark, read: F) -> PendingRead<S, F> {
-        PendingRead {
-            shared: self.shared.clone(),
-            store: PhantomData,
-            deadline: None,
-            permission: Some(self.shared.barrier_at(bookmark)),
-            read: Some(read),
-        }
+        self.read_after(self.shared.barrier_at(bookmark), read)
     }
 
     /// A position in the log that covers all that this replica has returned so far, from writes and
@@ -627,13 +629,13 @@ impl<S: Store, R, F: FnOnce(&S) -> R> PendingRead<S, F> {
     /// # Errors
     /// If the read failed, in which case its closure has not run.
     pub fn wait(self) -> Result<R, Error> {
-        let deadline = self.deadline.unwrap_or_else(|| self.shared.config.deadline());
-        if let Some(permission) = self.permission {
-            permission.wait()?;
-        }
-        let state = self.shared.state.read(deadline)?;
-        let read = self.read.expect("this read has already been awaited");
-        Ok(read(state.downcast()))
+        block_on(self)
+    }
+}
+
+impl<S: Store, F> Drop for PendingRead<S, F> {
+    fn drop(&mut self) {
+        self.shared.state.leave(&mut self.ticket);
     }
 }
 
@@ -644,13 +646,13 @@ impl<S: Store, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
     type Output = Result<R, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let PendingRead { shared, permission, deadline, read, .. } = &mut *self;
+        let PendingRead { shared, permission, deadline, ticket, read, .. } = &mut *self;
         let deadline = *deadline.get_or_insert_with(|| shared.config.deadline());
         if let Some(pending) = permission {
             ready!(Pin::new(pending).poll(context))?;
             *permission = None;
         }
-        let state = ready!(shared.state.poll_read(deadline, context.waker()))?;
+        let state = ready!(shared.state.poll_read(ticket, deadline, context.waker()))?;
         let read = read.take().expect("this read has already been awaited");
         Poll::Ready(Ok(read(state.downcast())))
     }

@@ -191,24 +191,20 @@ pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, CodecError> {
     Ok(digest_of(value)?)
 }
 
-/// What replicas compare of their states, also across releases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+/// What a simulation compares of two states, also across releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateDigest {
     /// Ignores the order within lists and texts, because a `HashSet` may be written as either.
     pub in_any_order: u64,
-    /// `None` if we have seen that the order is arbitrary. We cannot always see that.
+    /// `None` if nobody has asked for it, or if we have seen that the order is arbitrary. We cannot
+    /// always see that.
     pub in_order: Option<u64>,
 }
 
 impl StateDigest {
-    /// If this is false, the two states certainly differ.
-    pub fn matches(self, other: StateDigest) -> bool {
-        self.in_any_order == other.in_any_order
-    }
-
     /// If this is false, the two states very likely differ.
     pub fn matches_in_order(self, other: StateDigest) -> bool {
-        self.matches(other)
+        self.in_any_order == other.in_any_order
             && self.in_order.zip(other.in_order).is_none_or(|(own, other)| own == other)
     }
 }
@@ -220,19 +216,21 @@ impl From<u64> for StateDigest {
 }
 
 /// Hashes a value so that replicas can compare theirs. It ignores whatever a value loses when it is
-/// stored, because only some of the replicas may have loaded it.
+/// stored, because only some of the replicas may have loaded it. Only tests compare the order
+/// of lists, which takes another pass.
 ///
 /// # Errors
 /// If the value cannot be written to MessagePack and read back.
 pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(
-    value: V,
+    value: V, with_order: bool,
 ) -> Result<StateDigest, CodecError> {
     // This also makes sure that it is not nested too deeply to be written.
     let in_order = structure_of(&value, Between::Releases, MAX_DEPTH)?.digest;
     let written = write_value(&value, Format::MessagePack, BytesMode::Normal)?;
     drop(value);
-    let copy = read::<V>(&written)?;
-    let keeps_order = structure_of(&copy, Between::Releases, MAX_DEPTH)?.digest == in_order;
+    let copy: V = read_message_pack(rmp_serde::Deserializer::from_read_ref(&written[1..]))?;
+    let keeps_order =
+        with_order && structure_of(&copy, Between::Releases, MAX_DEPTH)?.digest == in_order;
     let in_any_order = structure_of(&copy, Between::Replicas, MAX_DEPTH)?.digest;
     Ok(StateDigest { in_any_order, in_order: keeps_order.then_some(in_order) })
 }

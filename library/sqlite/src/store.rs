@@ -456,6 +456,9 @@ fn check_structure(connection: &Connection) -> StoreResult<()> {
     /// nodes and stop none of them, so they must not prevent a backup.
     const TOLERATED: [&str; 5] =
         [" value in ", "CHECK constraint", "imprecise floating-point", "fts5: ", "inverted index"];
+    // The check looks each row up in each index. With the default cache of 2 MB instead of these 64,
+    // most of those lookups would read a page.
+    connection.execute_batch("PRAGMA cache_size = -65536")?;
     // By default the check stops after 100 complaints, so tolerated ones could hide real damage.
     let mut check = connection.prepare(&format!("PRAGMA integrity_check({})", i32::MAX))?;
     for message in check.query_map([], |row| row.get(0))? {

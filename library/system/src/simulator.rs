@@ -39,7 +39,9 @@ pub enum Observation<'a> {
     Delivering(&'a dyn Any),
     /// This message is going to the network, whether the core or the library has made it.
     Sending(&'a dyn Any),
-    /// The storage is about to get this update.
+    /// The core has handed this update over.
+    Persisting(&'a dyn Any),
+    /// The storage is about to get this update, which may combine several of the core's.
     Writing(&'a dyn Any),
     /// That update is durable.
     Written,

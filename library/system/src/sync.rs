@@ -63,17 +63,6 @@ impl<T> RwLock<T> {
         self.inner.read()
     }
 
-    /// `None` if there is a writer.
-    pub fn try_read(&self) -> Option<RwLockReadGuard<'_, T>> {
-        self.inner.try_read()
-    }
-
-    /// `None` if there is still a writer at the deadline.
-    pub fn try_read_until(&self, deadline: Instant) -> Option<RwLockReadGuard<'_, T>> {
-        let may_try = wait_in_simulator(Some(deadline), || !self.inner.is_locked_exclusive());
-        if may_try { self.inner.try_read_until(deadline) } else { None }
-    }
-
     /// Blocks until nobody else has the lock.
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
         wait_in_simulator(None, || !self.inner.is_locked());

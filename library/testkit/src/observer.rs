@@ -84,8 +84,8 @@ impl Observer for Checks {
     fn observe(&self, observation: Observation<'_>) {
         match observation {
             _ if !is_alive() => {}
-            Observation::Writing(update) => {
-                SEEN.with_borrow_mut(|seen| seen.on_writing(downcast(update)))
+            Observation::Persisting(update) => {
+                SEEN.with_borrow_mut(|seen| seen.on_persisting(downcast(update)))
             }
             Observation::Applied { index, store } => {
                 SEEN.with_borrow_mut(|seen| seen.on_applied(index));
@@ -115,7 +115,7 @@ impl Seen {
         }
     }
 
-    fn on_writing(&mut self, update: &LogUpdate<Transition, SnapshotData>) {
+    fn on_persisting(&mut self, update: &LogUpdate<Transition, SnapshotData>) {
         let entries = (update.first..).zip(update.entries.iter().cloned());
         self.logs.entry(machine()).or_default().extend(entries);
     }

@@ -41,7 +41,7 @@ where
     Simulation::new(StoreService { open }, |store: &S| match store.digest()? {
         Some(digest) => Ok(digest.into()),
         None => match store.scan()? {
-            Some(scan) => Ok(scan.run(&|| false)?),
+            Some(scan) => scan.run_with_order(),
             None => Ok(store.snapshot()?.fingerprint()?.into()),
         },
     })
@@ -49,7 +49,9 @@ where
 
 impl<R: 'static, S: Clone + Serialize + DeserializeOwned + 'static> Simulation<R, S> {
     pub(crate) fn of_value(service: impl Service + 'static) -> Self {
-        let mut simulation = Self::new(service, |state| Ok(digest_of_loaded_copy(state.clone())?));
+        let mut simulation = Self::new(service, |state| {
+            Ok(digest_of_loaded_copy(state.clone(), /* with_order */ true)?)
+        });
         simulation.latest_release().outline = erase(Outline::of::<S>);
         simulation
     }

@@ -14,7 +14,9 @@ use little_raft_cluster::health::{Health, Phase};
 use little_raft_cluster::{Error, Handle, Pending};
 use little_raft_system::thread::block_on;
 use std::cell::Cell;
-use std::pin::pin;
+use std::future::poll_fn;
+use std::mem::take;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -57,7 +59,11 @@ pub(crate) trait AnyClient {
     /// Whether a read succeeds.
     fn read_one(&self) -> bool;
 
+    /// Awaits this many reads of 2 ms each in one task, and returns how many succeed.
+    fn await_reads(&self, count: usize) -> usize;
+
     fn read_locally(&self);
+    fn read_locally_for(&self, time: Duration);
     fn is_rotten(&self) -> bool;
     fn replace_data(&self) -> bool;
     fn keep_state(&self) -> bool;
@@ -292,8 +298,7 @@ impl<S: Release> Client<S> {
             dawdle();
             state.summary()
         });
-        // Threads and tasks wait for the state's lock in different ways.
-        let result = if chance(0.5) { pending.wait() } else { block_on(pending) };
+        let result = pending.wait();
         trace!("read of g{} since {:.6?}: {result:?}", self.group, stopwatch.began_at);
         let Some(Ok(state)) = self.accept(result, "reads") else {
             stopwatch.check();
@@ -437,8 +442,30 @@ impl<S: Release> AnyClient for Client<S> {
         self.read()
     }
 
+    fn await_reads(&self, count: usize) -> usize {
+        let slow_read = |_| self.handle.read(|_| scheduler::sleep(Duration::from_millis(2)));
+        let mut reads = Vec::from_iter((0..count).map(slow_read));
+        let mut successes = 0;
+        block_on(poll_fn(|context| {
+            // A busy executor is late, and has other work between two polls.
+            scheduler::sleep(Duration::from_millis(3));
+            for mut read in take(&mut reads) {
+                scheduler::sleep(Duration::from_micros(20));
+                match Pin::new(&mut read).poll(context) {
+                    Poll::Ready(result) => successes += usize::from(result.is_ok()),
+                    Poll::Pending => reads.push(read),
+                }
+            }
+            if reads.is_empty() { Poll::Ready(successes) } else { Poll::Pending }
+        }))
+    }
+
     fn read_locally(&self) {
         let _ = self.read_stale(0);
+    }
+
+    fn read_locally_for(&self, time: Duration) {
+        let _ = self.handle.read_stale(|_| scheduler::sleep(time));
     }
 
     fn is_rotten(&self) -> bool {

@@ -154,6 +154,8 @@ fn play(situation: Situation) {
     let voters = BTreeSet::from([1, 2, 3]);
     match situation {
         Situation::SlowDisks => situations::slow_disks(),
+        Situation::CloudDisks => situations::cloud_disks(),
+        Situation::SlowDeletions => situations::slow_deletions(),
         Situation::SlowLeaderDisk => situations::slow_leader_disk(),
         Situation::SlowLeaderLink => situations::slow_leader_link(),
         Situation::HungLeaderDisk => situations::hung_leader_disk(),
@@ -162,6 +164,7 @@ fn play(situation: Situation) {
         Situation::HungFollowerStore => readiness::hung_follower_store(),
         Situation::SlowImport => readiness::slow_import(),
         Situation::ThinFollower => readiness::thin_follower(),
+        Situation::AwaitedReads => situations::awaited_reads(),
         Situation::SlowCommits => situations::slow_commits(),
         Situation::DeletedStores => laggards::deleted_stores(),
         Situation::LostFiles => laggards::lost_files(),

@@ -80,7 +80,7 @@ fn iterate(
     rules::with(group, |evidence| evidence.check_iteration(raft, earlier_commit));
     if result.is_ok() && is_alive() {
         traffic::on_core(raft, Some(Event::Iterated));
-        let persisted = Persisted::of(raft);
+        let persisted = rules::with(group, |evidence| evidence.check_written(raft));
         let before = logs::with(group, |logs| logs.persisted.insert(machine(), persisted));
         if before != Some(persisted) || raft.leader != earlier_leader {
             trace!("{persisted}, commit {}, leader {:?}", raft.commit, raft.leader);

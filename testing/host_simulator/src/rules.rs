@@ -9,7 +9,7 @@
 
 use crate::database::Database;
 use crate::ledger;
-use crate::logs::{self, Logs, Raft};
+use crate::logs::{self, Logs, Persisted, Raft};
 use crate::moments::{self, Moment};
 use crate::os::scheduler;
 use crate::os::scheduler::{MachineID, ProcessID, Time, check, count, is_alive, machine, now};
@@ -39,6 +39,8 @@ macro_rules! rules {
 rules! {
     PACKET: "a replica only gets packets that its group has sent",
     APPEND: "a leader sends what its log has",
+    ACKNOWLEDGED: "a replica only acknowledges entries that it has written",
+    WRITTEN: "a replica has written its term, its vote and all that it commits",
     OLD_ENTRIES: "compacted entries are sent as they were committed",
     ANNOUNCED: "an announced snapshot is that of a committed entry",
     STORED: "a stored snapshot is that of a committed entry",
@@ -97,6 +99,9 @@ struct Replica {
     /// What it has done in its current iteration.
     unchecked: Vec<Deed>,
     snapshot: LogId,
+    /// What its disk has, and what it will have after the current write.
+    written: Persisted,
+    writing: Persisted,
     latest_append: Stamp,
     peers: BTreeMap<ReplicaID, Peer>,
     arrivals: BTreeMap<RequestID, Arrival>,
@@ -163,7 +168,9 @@ pub(crate) fn observe(observation: Observation<'_>) {
         Observation::Acting(action) => evidence.on_action(action),
         Observation::Delivering(it) => evidence.own().on_delivery(it.downcast_ref().expect(TYPES)),
         Observation::Sending(it) => evidence.own().on_sending(it.downcast_ref().expect(TYPES)),
+        Observation::Persisting(it) => evidence.on_persisting(it.downcast_ref().expect(TYPES)),
         Observation::Writing(it) => evidence.on_writing(it.downcast_ref().expect(TYPES)),
+        Observation::Written => evidence.own().written = evidence.own().writing,
         _ => {}
     });
 }
@@ -178,6 +185,11 @@ impl Replica {
     }
 
     fn on_sending(&mut self, message: &Message) {
+        if let Body::AppendResponse { last, .. } = message.body {
+            // A newer leader may have replaced those entries in the same iteration.
+            let is_written = last <= self.written.last || message.term < self.written.term;
+            demand!(is_written, ACKNOWLEDGED, "it sends {message:?} with {}", self.written);
+        }
         if let Body::Append { sent_at, .. } | Body::InstallSnapshot { sent_at, .. } = message.body {
             self.latest_append = self.latest_append.max((message.term, sent_at));
             self.unchecked.push(Deed::Sent(message.clone()));
@@ -193,15 +205,35 @@ impl Evidence {
     pub(crate) fn on_loaded(&mut self, raft: &Raft) {
         // A caller may yet collect an answer from the previous start in this process.
         let snapshot = self.own().snapshot.max(raft.log.snapshot_last());
-        *self.own() = Replica { snapshot, ..Replica::default() };
+        *self.own() = Replica { snapshot, written: Persisted::of(raft), ..Replica::default() };
+    }
+
+    /// Returns what the disk has to show after a power cut from now on. The core cannot tell us,
+    /// because the library writes its entries in the background.
+    pub(crate) fn check_written(&mut self, raft: &Raft) -> Persisted {
+        let written = self.own().written;
+        let has_vote = (written.term, written.voted_for) == (raft.term, raft.voted_for);
+        let has_commit = raft.log.contains(written.last) && raft.commit <= written.last.index;
+        demand!(has_vote && has_commit, WRITTEN, "it commits {} with {written}", raft.commit);
+        if written.last != raft.log.last() {
+            count("iterations during a write");
+        }
+        Persisted { last: written.last, ..Persisted::of(raft) }
+    }
+
+    fn on_persisting(&mut self, update: &Update) {
+        self.own().unchecked.push(Deed::Wrote(update.clone()));
     }
 
     fn on_writing(&mut self, update: &Update) {
+        let Update { term, voted_for, base, first, .. } = *update;
+        let mut last = if first == base.index + 1 { base } else { self.own().written.last };
         self.log_ends.insert(update.base);
         for (index, entry) in (update.first..).zip(&update.entries) {
-            let id = LogId { term: entry.term, index };
-            self.log_ends.insert(id);
+            last = LogId { term: entry.term, index };
+            self.log_ends.insert(last);
         }
+        self.own().writing = Persisted { term, voted_for, last, ..Persisted::default() };
         if let Some(snapshot) = &update.snapshot {
             let previous = self.own().snapshot;
             self.own().snapshot = previous.max(snapshot.last());
@@ -209,7 +241,6 @@ impl Evidence {
                 moments::report(Moment::SnapshotReplacesLog, self.group);
             }
         }
-        self.own().unchecked.push(Deed::Wrote(update.clone()));
     }
 
     fn on_action(&mut self, action: Action<'_>) {

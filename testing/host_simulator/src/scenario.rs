@@ -32,6 +32,10 @@ pub(crate) const STRANGER: MachineID = 99;
 pub enum Situation {
     /// Every fsync takes about a second. The group elects a leader, and keeps it.
     SlowDisks,
+    /// Every fsync takes about 30 ms. Beside a stream of writes, reads wait for none of them.
+    CloudDisks,
+    /// A member that was off is removed, and deleting its segments takes seconds. No write waits.
+    SlowDeletions,
     /// Only the leader's fsyncs are slow. After 20 s, no write waits for them.
     SlowLeaderDisk,
     /// A new leader has a slow link to one voter. After 15 s, no write crosses that link.
@@ -50,6 +54,8 @@ pub enum Situation {
     ThinFollower,
     /// A store's commit takes 100 ms. Of 400 writes a second, 99 % take less than five commits.
     SlowCommits,
+    /// Beside such commits, 400 awaited reads of 2 ms each all succeed within 2 s.
+    AwaitedReads,
     /// A commit fails, and the restart applies its commands one by one.
     FailedCommits,
     /// Stores are deleted, and fetched again while their processes keep getting killed.
@@ -455,9 +461,10 @@ impl Scenario {
                 self.state_bytes = 1_100_000;
             }
             Situation::RetiredCommands => self.kind = Kind::PlainStore,
-            Situation::SlowCommits | Situation::FailedCommits | Situation::DeletedStores => {
-                self.kind = Kind::DurableStore
-            }
+            Situation::SlowCommits
+            | Situation::AwaitedReads
+            | Situation::FailedCommits
+            | Situation::DeletedStores => self.kind = Kind::DurableStore,
             Situation::ForeignStore => {
                 self.kind = Kind::DurableStore;
                 self.groups = 2;
@@ -465,6 +472,15 @@ impl Scenario {
             Situation::RareHeartbeats => {
                 self.config = self.config.clone().for_many_groups();
                 self.groups = 4;
+                self.slow_code = 0.0;
+                self.locks_per_preemption = 1_000_000;
+            }
+            Situation::CloudDisks | Situation::SlowDeletions => {
+                // A read does wait for the fsyncs of a store.
+                self.kind = Kind::State;
+                self.command_bytes = 50_000;
+                self.config.snapshot_bytes = 64 << 10;
+                self.config.consistency_check_interval = None;
                 self.slow_code = 0.0;
                 self.locks_per_preemption = 1_000_000;
             }

@@ -112,6 +112,52 @@ pub(crate) fn slow_disks() {
     set_fsyncs(millis(1));
 }
 
+/// Reads go on during the writes and compactions of the log, and a hung disk still ends a leadership.
+pub(crate) fn cloud_disks() {
+    let fsync = millis(30);
+    set_fsyncs(fsync);
+    let leader = leader_of(0);
+    let follower = any_follower();
+    let end = now() + seconds(6);
+    program::call(follower, 0, "client", move |client| while now() < end && client.write_one() {});
+    scheduler::sleep(seconds(3));
+    // A follower has to apply what the other one has helped to commit, so it may need its own disk.
+    for (machine, allowed) in [(leader, 0), (follower, 15)] {
+        let mut slow = 0;
+        for _ in 0..30 {
+            slow += usize::from(time_of(machine, 0, |client| client.read_one()) > fsync / 4);
+            scheduler::sleep(dice::up_to(fsync));
+        }
+        check!(slow <= allowed, IN_TIME, "{slow} reads at m{machine} have waited for a disk");
+    }
+    inject(Fault::HungDisk, leader, NEVER);
+    let time = time_of_write(follower);
+    check!(time <= seconds(3), IN_TIME, "a write has waited {time:?} for a hung disk");
+}
+
+pub(crate) fn slow_deletions() {
+    let leader = leader_of(0);
+    let absent = any_follower();
+    let segments = || {
+        let files = disk::with(leader, |disk| disk.volume.files(&group_dir(0)));
+        files.iter().filter(|(path, _)| path.extension() == Some("segment".as_ref())).count()
+    };
+    inject(Fault::Kill, absent, NEVER);
+    while segments() < 20 {
+        time_of_write(leader);
+    }
+    for machine in scenario().machines() {
+        disk::with(machine, |disk| disk.segment_removal = millis(200));
+    }
+    program::call(leader, 0, "operator", move |client| client.change(&Change::Remove(absent)));
+    for _ in 0..20 {
+        let time = time_of_write(leader);
+        check!(time < millis(100), IN_TIME, "a write has waited {time:?} for deletions");
+        scheduler::sleep(millis(400));
+    }
+    check!(segments() < 10, IN_TIME, "m{leader} still has {} segments", segments());
+}
+
 /// Only the leader's fsyncs are slow, so it hands over. Although it has the highest priority, it
 /// does not get the leadership back.
 pub(crate) fn slow_leader_disk() {
@@ -450,6 +496,41 @@ pub(crate) fn slow_commits() {
     let p99 = times[WRITES * 99 / 100];
     trace!("99 % of the writes take at most {p99:?}");
     check!(p99 < 5 * COMMIT_TIME.take(), IN_TIME, "1 % of the writes take {p99:?} or more");
+}
+
+/// The store is never idle, because the next writes arrive during each commit.
+pub(crate) fn awaited_reads() {
+    const READS: usize = 400;
+    COMMIT_TIME.set(millis(100));
+    let end = now() + seconds(4);
+    scheduler::spawn("writers", move || {
+        for _ in 0..130 {
+            program::call(1, 0, "client", |client| _ = client.write_one());
+            scheduler::sleep(millis(30));
+        }
+    });
+    scheduler::sleep(seconds(1));
+    let began = now();
+    let successes = program::ask(1, 0, |client| client.await_reads(READS));
+    let time = now() - began;
+    check!(
+        successes == Some(READS) && time < seconds(2),
+        IN_TIME,
+        "{successes:?} reads in {time:?}"
+    );
+    COMMIT_TIME.take();
+    scheduler::sleep_until(end);
+
+    // The writer gets its turn too, even if one of two slow readers has the store at all times.
+    for _ in 0..2 {
+        program::call(1, 0, "slow reader", |client| {
+            (0..20).for_each(|_| client.read_locally_for(millis(300)));
+        });
+        scheduler::sleep(millis(150));
+    }
+    let time = time_of_write(1);
+    check!(time < seconds(3), IN_TIME, "a write takes {time:?} beside two slow readers");
+    scheduler::sleep(seconds(8));
 }
 
 pub(crate) fn steady_load() {

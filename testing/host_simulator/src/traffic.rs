@@ -19,6 +19,8 @@ pub enum Event {
     Received(Message<Transition, SnapshotData>),
     /// This message has gone to the network.
     Sent(Message<Transition, SnapshotData>),
+    /// Its core has handed this update to the library.
+    Persisting(LogUpdate<Transition, SnapshotData>),
     /// It has begun to write this update.
     Writing(LogUpdate<Transition, SnapshotData>),
     /// That update is durable.
@@ -27,8 +29,8 @@ pub enum Event {
     Iterated,
 }
 
-/// An event, and the state of the core after it. For [`Event::Sent`], [`Event::Writing`] and
-/// [`Event::Written`], that state is from earlier in the iteration.
+/// An event, and the state of the core after it. For a message that is sent, and for the events of
+/// an update, that state is from earlier in the iteration.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)] // The fields are those of the core.
 pub struct Record {
@@ -86,6 +88,9 @@ pub(crate) fn on_traffic(traffic: Observation<'_>) {
             }
             Observation::Sending(it) => Event::Sent(it.downcast_ref().cloned().expect(TYPES)),
             Observation::Writing(it) => Event::Writing(it.downcast_ref().cloned().expect(TYPES)),
+            Observation::Persisting(it) => {
+                Event::Persisting(it.downcast_ref().cloned().expect(TYPES))
+            }
             Observation::Written => Event::Written,
             _ => return,
         });

@@ -9,7 +9,6 @@ use super::snapshot_writer::SnapshotWriter;
 use super::store::{AnyOutcome, Batch, CommandSource, Owner, Position, Store};
 use bytes::Bytes;
 use little_raft::{LogId, Term};
-use little_raft_codec::StateDigest;
 use std::any::Any;
 use std::io::{self, ErrorKind, Read};
 use std::path::PathBuf;
@@ -116,9 +115,9 @@ impl dyn DynStore {
     }
 
     /// Its digest or the result of its scan, which runs on this thread.
-    pub(crate) fn digest_or_scan(&self) -> io::Result<Option<StateDigest>> {
+    pub(crate) fn digest_or_scan(&self) -> io::Result<Option<u64>> {
         match self.digest()? {
-            Some(digest) => Ok(Some(digest.into())),
+            Some(digest) => Ok(Some(digest)),
             None => self.scan()?.map(|scan| scan.run(&|| false)).transpose(),
         }
     }

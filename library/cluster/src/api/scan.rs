@@ -22,13 +22,14 @@ pub struct Scan {
     run: Box<Run>,
 }
 
-type Run = dyn FnOnce(&dyn Fn() -> bool) -> StoreResult<StateDigest> + Send;
+/// The second argument asks for a digest in which the order of lists counts too.
+type Run = dyn FnOnce(&dyn Fn() -> bool, bool) -> StoreResult<StateDigest> + Send;
 
 impl Scan {
     /// `hash` is called at most once, on another thread. It gets a function that says whether the
     /// replica is stopping. If a scan takes long, ask that now and then, and give up with an error.
     pub fn new(hash: impl FnOnce(&dyn Fn() -> bool) -> StoreResult<u64> + Send + 'static) -> Scan {
-        Scan { run: Box::new(|is_cancelled| hash(is_cancelled).map(StateDigest::from)) }
+        Scan { run: Box::new(|is_cancelled, _| hash(is_cancelled).map(StateDigest::from)) }
     }
 
     /// Like [`new`](Self::new), for a view that [borrows](SnapshotWriter::borrowing) from your database.
@@ -59,13 +60,19 @@ impl Scan {
 
     /// Hashes a copy of your data in the way that we hash a [`State`](crate::State).
     pub fn of_value<V: Serialize + DeserializeOwned + Send + 'static>(copy: V) -> Scan {
-        Scan { run: Box::new(|_| Ok(digest_of_loaded_copy(copy)?)) }
+        Scan { run: Box::new(|_, with_order| Ok(digest_of_loaded_copy(copy, with_order)?)) }
     }
 
     /// Not part of the public API.
     #[doc(hidden)]
-    pub fn run(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<StateDigest> {
-        (self.run)(is_cancelled).map_err(to_io)
+    pub fn run(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<u64> {
+        Ok((self.run)(is_cancelled, /* with_order */ false).map_err(to_io)?.in_any_order)
+    }
+
+    /// Not part of the public API. A simulation is stricter than a replica.
+    #[doc(hidden)]
+    pub fn run_with_order(self) -> StoreResult<StateDigest> {
+        (self.run)(&|| false, /* with_order */ true)
     }
 }
 

@@ -1,9 +1,8 @@
 //! Decides when a leader proposes its next entry.
 //!
-//! A replica cannot read acknowledgements during an fsync. If the leader proposed whenever it had a
-//! command, it would begin its next fsync just before the acknowledgement of the previous entry
-//! arrives, and that entry's callers would wait for both. So we hold new commands back until the
-//! entries in flight are committed, which also makes for larger batches.
+//! A disk does one write at a time. If the leader proposed whenever it had a command, its followers
+//! would begin an fsync for the first, and the commands just behind it would wait for two. So we hold
+//! new commands back until the entries in flight are committed, which also makes for larger batches.
 //!
 //! That only pays if the quorum is about as fast as our own disk. A distant one must not limit us
 //! to one entry per round trip, so we hold back for no longer than our own write took.
@@ -38,6 +37,11 @@ pub(crate) struct Batcher {
 }
 
 impl Batcher {
+    /// Whether proposals have to wait because the previous entry is not durable yet.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.write_began_at.is_some()
+    }
+
     /// If proposals are being held back, returns the time at which the hold expires.
     pub(crate) fn holds_until(&self, now: Instant) -> Option<Instant> {
         self.hold_until.filter(|until| now < *until)

@@ -87,7 +87,7 @@ pub(super) fn offer_of_store(shared: &Shared, is_restore: bool) -> io::Result<Bo
             // The fingerprint of a `State` also makes sure that it can be stored.
             let digest = if store.is_value() { None } else { store.digest_or_scan()? };
             match digest {
-                Some(digest) => Ok(digest.in_any_order),
+                Some(digest) => Ok(digest),
                 None => store.snapshot()?.fingerprint().map_err(cannot_store),
             }
         })

@@ -9,6 +9,7 @@ use super::apply::batch::QueuedEntry;
 use super::apply::snapshot_policy::{SnapshotPolicy, Taken};
 use super::apply::worker::{ApplyWorker, Work};
 use super::lifecycle::{Lifecycle, ReplicaStage};
+use super::log_writer::{CoreStorage, LogWriter};
 use super::router::{ForDriver, Router};
 use super::scrubber::Scrubber;
 use super::shared::Shared;
@@ -34,6 +35,7 @@ use little_raft::{Cluster, Hint, Index, LogId, LogUpdate, ReadState, RejectionRe
 use little_raft::{Request, Snapshot, StateMachine, Status, TransitionState};
 use little_raft_system as system;
 use little_raft_system::simulator::{Action, Observation, observe, simulator};
+use little_raft_system::sync::Mutex;
 use little_raft_system::thread;
 use std::io;
 use std::mem::replace;
@@ -46,6 +48,8 @@ const STALL_IN_ELECTIONS: u32 = 15;
 
 pub(super) struct Driver {
     shared: Arc<Shared>,
+    /// The router holds our directory, so this has to be dropped first.
+    log: Arc<Mutex<LogWriter>>,
     worker: ApplyWorker,
     events: Receiver<Event>,
     /// The last entry that we have given to the worker. For the core, that is the last applied one.
@@ -71,8 +75,9 @@ pub(super) struct Driver {
     core_id: ReplicaID,
 }
 
-/// The files that the driver's parts work on. A replica in memory has none.
+/// The files that the driver's parts work on. A replica in memory only has its log.
 pub(super) struct Files {
+    pub(super) log: LogWriter,
     pub(super) snapshots: Option<SnapshotFiles>,
     pub(super) wal: WalHandle,
     pub(super) applied_file: Option<AppliedFile>,
@@ -85,7 +90,7 @@ impl Driver {
         shared: Arc<Shared>, router: Router, verifier: DigestVerifier, owner: Owner, last: LogId,
         files: Files,
     ) -> io::Result<Driver> {
-        let Files { snapshots, wal, applied_file, crash_marker } = files;
+        let Files { log, snapshots, wal, applied_file, crash_marker } = files;
         // A new applier has to know whether it may trust the digest that the store has kept.
         shared.is_suspect.store(verifier.is_suspect(), SeqCst);
         let (send_event, events) = unbounded();
@@ -94,6 +99,7 @@ impl Driver {
             Applier::new(shared.clone(), snapshots.clone(), owner, last, crash_marker, send_event);
 
         let mut driver = Driver {
+            log: Arc::new(Mutex::new(log)),
             worker: ApplyWorker::start(&shared, applier)?,
             events,
             queued: LogId::default(),
@@ -113,6 +119,10 @@ impl Driver {
         };
         driver.follow_verifier();
         Ok(driver)
+    }
+
+    pub(super) fn storage(&self) -> CoreStorage {
+        CoreStorage { writer: self.log.clone() }
     }
 
     /// Before the core starts, applies the log up to `committed`. It begins after `resumed` if the
@@ -177,7 +187,7 @@ impl Driver {
         }
     }
 
-    /// Gives each feature its turn. The core's log is durable at this point.
+    /// Gives each feature its turn. The core's log is durable up to its commit index.
     fn end_iteration(&mut self, mut status: Status, now: Instant) {
         // First we find out who we are. We may have been removed, and a fenced replica follows no
         // leader. All later steps depend on who leads.
@@ -199,6 +209,7 @@ impl Driver {
         self.check_health(&status, now);
         self.router.announce_commit(&status);
         self.catch_up_followers(&status, now);
+        self.advance_log(&status, now);
         let answers = self.router.advance_changes_and_checks(&status, now);
 
         // Now our callers get their results. We publish the status before we answer a change, so
@@ -212,6 +223,15 @@ impl Driver {
         self.router.schedule_hints_and_request();
         self.begin_work(now);
         self.update_applied_file(now, self.shared.config.heartbeat_interval);
+    }
+
+    /// Begins the next write. If we lead, our next entry waits until the log is durable.
+    fn advance_log(&mut self, status: &Status, now: Instant) {
+        let mut log = self.log.lock();
+        log.end_iteration(status, now).unwrap_or_else(|error| self.shared.fail(error));
+        if log.is_durable() {
+            self.router.on_persisted(now);
+        }
     }
 
     /// Updates our statistics, and looks after our files. If we lead, also tells the
@@ -242,11 +262,12 @@ impl Driver {
 
     /// Frees the compacted entries that no member needs, and lets the scrubber do its work.
     fn check_files(&mut self, status: &Status, now: Instant) -> io::Result<()> {
-        self.router.trim_log(status, self.snapshot_policy.bytes_for_absent_members())?;
+        self.router.trim_log(status, self.snapshot_policy.bytes_for_absent_members());
 
         // The core may have yet to store the snapshot that replaces a lost one.
         if self.snapshot_policy.latest() <= self.shared.log.lock().snapshot {
-            self.scrubber.poll(|| self.router.repair_small_files(), status.commit, now)?;
+            let repair_small_files = || self.router.repair_small_files();
+            self.scrubber.poll(&mut self.log.lock(), repair_small_files, status.commit, now)?;
         }
         self.router.on_files_checked(self.scrubber.files_checked());
         Ok(())
@@ -476,6 +497,9 @@ impl Driver {
 
     /// Saves the state at a clean stop, and says whether that has worked.
     fn save_state(&mut self) {
+        if let Err(error) = self.log.lock().flush() {
+            return self.shared.fail(error);
+        }
         let verifier = &self.verifier;
         let snapshot = self.shared.log.lock().snapshot_file();
         let has_snapshot = !self.scrubber.needs_snapshot()
@@ -558,7 +582,8 @@ impl Driver {
 }
 
 impl Cluster<Transition, SnapshotData> for Driver {
-    fn send_message(&mut self, _to_id: ReplicaID, message: RaftMessage) {
+    fn send_message(&mut self, _to_id: ReplicaID, mut message: RaftMessage) {
+        self.log.lock().on_outgoing(&mut message);
         self.router.send_message(message);
     }
 
@@ -566,8 +591,10 @@ impl Cluster<Transition, SnapshotData> for Driver {
         let is_full = self.worker.is_full();
         let mut messages = self.router.receive(is_full.then_some(self.queued));
         self.handle_arrivals();
-        // The core must not install a snapshot before the disk says that our state is a copy.
-        if !self.follow_verifier() {
+        self.log.lock().on_incoming(&mut messages).unwrap_or_else(|error| self.shared.fail(error));
+        // The core must not install a snapshot before the disk says that our state is a copy, and
+        // gets nothing at all once the disk has failed or we are fenced.
+        if !self.follow_verifier() || self.router.is_fenced() {
             messages.clear();
         }
         self.router.schedule_work(system::now(), is_full);
@@ -587,7 +614,7 @@ impl Cluster<Transition, SnapshotData> for Driver {
 
     fn register_leader(&mut self, _leader_id: Option<ReplicaID>) {}
 
-    // The core calls this at the end of each iteration, when its log is durable.
+    // The core calls this at the end of each iteration.
     fn register_status(&mut self, status: Status) {
         self.end_iteration(status, system::now());
     }

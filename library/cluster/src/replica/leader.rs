@@ -53,13 +53,12 @@ impl Leader {
         }
     }
 
-    /// Advances the batcher, the membership changes and the consistency check.
+    /// Advances the membership changes and the consistency check.
     pub(super) fn on_status(
         &mut self, status: &Status, member: &LocalMember, monitor: &Monitor, now: Instant,
         output: &mut Output,
     ) {
         let addresses = member.addresses();
-        self.batcher.on_persisted(now);
         self.reconfigurer.on_nominations(member.nominations());
         self.reconfigurer.on_status(status, addresses, &self.health_tracker.group_health, output);
         for transition in self.reconfigurer.take_proposals() {
@@ -197,7 +196,7 @@ impl Leader {
     }
 
     pub(super) fn is_holding(&self, now: Instant) -> bool {
-        self.batcher.holds_until(now).is_some()
+        self.batcher.is_writing() || self.batcher.holds_until(now).is_some()
     }
 
     /// The proposals that the core should append now.
@@ -216,6 +215,10 @@ impl Leader {
 
     /// Makes sure that the core asks for our next offer as soon as the batcher allows one.
     pub(super) fn schedule_offer(&mut self, shared: &Shared, now: Instant) {
+        // The end of that write wakes the core.
+        if self.batcher.is_writing() {
+            return;
+        }
         let has_proposals = !self.proposals.is_empty();
         // During a hold, our own writes stay in their queue. They are not proposals yet, but they
         // need the alarm too.

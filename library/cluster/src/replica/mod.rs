@@ -3,6 +3,7 @@
 //! ```text
 //!     the core's Replica
 //!     └── Driver                    implements the core's two traits, and ends each iteration
+//!         ├── LogWriter             writes the log, on a thread of its own if the disk is slow
 //!         ├── ApplyWorker           queues the log, for a thread of its own if need be
 //!         │   └── Applier           calls the user's store
 //!         ├── SnapshotPolicy        decides when to take a snapshot
@@ -30,7 +31,8 @@
 //!
 //! Begin with `driver` and `router`.
 //!
-//! * `driver`, `router`, `message_bus`, `monitor`, `leader`, `scrubber`, `apply`: the parts above.
+//! * `driver`, `router`, `message_bus`, `monitor`, `leader`, `log_writer`, `scrubber`, `apply`: the
+//!   parts above.
 //! * `join`, `bootstrap`: what the thread does until the replica is a member.
 //! * `start`: starts the thread, loads the storage, and puts the parts together.
 //! * `shared`: all that other threads see, with its `status`, `lifecycle`, `state_lock` and
@@ -46,6 +48,7 @@ mod io_timers;
 mod join;
 mod leader;
 pub(crate) mod lifecycle;
+mod log_writer;
 mod message_bus;
 mod monitor;
 mod router;
@@ -53,6 +56,6 @@ mod scrubber;
 pub(crate) mod shared;
 mod simulated;
 pub(crate) mod start;
-mod state_lock;
+pub(crate) mod state_lock;
 pub(crate) mod status;
 pub(crate) mod subscription;

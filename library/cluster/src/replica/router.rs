@@ -505,6 +505,10 @@ impl Router {
         }
     }
 
+    pub(super) fn is_fenced(&self) -> bool {
+        self.bus.is_fenced()
+    }
+
     pub(super) fn has_known_a_leader(&self) -> bool {
         self.has_known_a_leader
     }
@@ -589,7 +593,7 @@ impl Router {
     /// Frees the compacted entries that no member needs, and keeps `bytes_for_absent` at most for those
     /// that are down. Followers keep as much as the leader, or each election would make a laggard
     /// start over.
-    pub(super) fn trim_log(&mut self, status: &Status, bytes_for_absent: usize) -> io::Result<()> {
+    pub(super) fn trim_log(&mut self, status: &Status, bytes_for_absent: usize) {
         let Router { bus, monitor, leader, wal, shared, .. } = self;
         let stored_at = |id| bus.local_member.marks().get(&id).map_or(0, |mark| mark.index);
         let mut others = status.membership.members();
@@ -608,8 +612,7 @@ impl Router {
         if is_keeping && shared.dir.as_ref().is_some_and(|dir| check_room(dir).is_err()) {
             retention = Retention::default();
         }
-        wal.with(|wal| wal.retain(retention)).transpose()?;
-        Ok(())
+        wal.with(|wal| wal.retain(retention));
     }
 }
 
@@ -618,6 +621,12 @@ impl Router {
     /// The proposals that the core should append now.
     pub(super) fn offer_proposals(&mut self, now: Instant) -> Vec<Transition> {
         self.leader.as_mut().map_or(Vec::new(), |leader| leader.offer(&self.shared, now))
+    }
+
+    pub(super) fn on_persisted(&mut self, now: Instant) {
+        if let Some(leader) = &mut self.leader {
+            leader.batcher.on_persisted(now);
+        }
     }
 
     pub(super) fn on_transition_state(&mut self, state: TransitionState) {

@@ -4,6 +4,7 @@
 //! if they went bad. But it still has all that was in them, and can write them again. So we often
 //! check that they exist. Now and then, and for each probe, we also verify their checksums.
 
+use super::log_writer::LogWriter;
 use super::shared::Shared;
 use crate::consistency::REST_FACTOR;
 use crate::storage::files::is_missing;
@@ -106,13 +107,14 @@ impl Scrubber {
 
     /// Does what is due. We have got as far as the entry `index`.
     pub(super) fn poll(
-        &mut self, repair_small_files: impl FnOnce() -> io::Result<()>, index: Index, now: Instant,
+        &mut self, log: &mut LogWriter, repair_small_files: impl FnOnce() -> io::Result<()>,
+        index: Index, now: Instant,
     ) -> io::Result<()> {
         let Some(files) = self.files.clone() else {
             self.files_checked = index;
             return Ok(());
         };
-        self.end_verification(now)?;
+        self.end_verification(log, now)?;
         if self.verification.is_some() || (now < self.look_at && !self.is_probed) {
             return Ok(());
         }
@@ -121,7 +123,7 @@ impl Scrubber {
         let has_lost_a_segment =
             self.wal.with(|wal| wal.check_dir().and_then(|()| wal.has_lost_a_segment()));
         if has_lost_a_segment.transpose()? == Some(true) {
-            rewrite_log(&self.shared, &self.wal)?;
+            log.rewrite()?;
         }
         repair_small_files()?;
 
@@ -176,7 +178,7 @@ impl Scrubber {
         }
     }
 
-    fn end_verification(&mut self, now: Instant) -> io::Result<()> {
+    fn end_verification(&mut self, log: &mut LogWriter, now: Instant) -> io::Result<()> {
         let Some(ended) = self.verification.take_if(|it| it.findings.get().is_some()) else {
             return Ok(());
         };
@@ -189,7 +191,7 @@ impl Scrubber {
             return Ok(());
         }
         if is_log_corrupt {
-            rewrite_log(&self.shared, &self.wal)?;
+            log.rewrite()?;
         }
         self.set_needs_snapshot(is_snapshot_bad);
         if !is_snapshot_bad {
@@ -207,15 +209,4 @@ impl Scrubber {
         self.needs_snapshot = needs_snapshot;
         self.shared.status.edit(|status| status.has_lost_snapshot = needs_snapshot);
     }
-}
-
-/// Writes the whole log again, from the copy that we have in memory.
-pub(super) fn rewrite_log(shared: &Shared, wal: &WalHandle) -> io::Result<()> {
-    let Some(log) = shared.log.lock().to_update() else { return Ok(()) };
-    wal.with(|wal| wal.rewrite(log)).transpose()?;
-    shared.mailbox.logger.warn(
-        "has found a file of its log missing or corrupt, and has written it again: check the \
-         disk, and what else uses its directory",
-    );
-    Ok(())
 }

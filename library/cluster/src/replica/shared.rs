@@ -280,7 +280,7 @@ impl Timed for Shared {
     fn tick(&self, now: Instant) -> Duration {
         let timeout = self.status.read(|status| status.lifecycle.timeout_error());
         self.update_calls(|calls, wakers| calls.expire(now, &timeout, wakers));
-        self.state.wake_tasks();
+        self.state.tick();
         if self.calls.lock().changes.has_waiting() {
             // A change takes several steps, and should not wait for a heartbeat before each.
             self.wake_for_calls();

@@ -4,9 +4,9 @@ use super::apply::mode::ApplyMode;
 use super::driver::{Driver, Files};
 use super::join::{Joined, join_group};
 use super::lifecycle::{IS_MISSING, Lifecycle, ReplicaStage};
+use super::log_writer::LogWriter;
 use super::message_bus::MessageBus;
 use super::router::Router;
-use super::scrubber::rewrite_log;
 use super::shared::Shared;
 use super::simulated::Simulated;
 use super::status::ReplicaStatus;
@@ -17,19 +17,18 @@ use crate::api::store::Position;
 use crate::consistency::replica::DigestVerifier;
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
-use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks, with_snapshot};
+use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks};
 use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
-use crate::storage::log::WalHandle;
-use crate::storage::replica_storage::{AnyStorage, OpenLog, ReplicaStorage};
+use crate::storage::replica_storage::{OpenLog, ReplicaStorage};
 use crate::transport::sender::PacketSender;
 use crate::util::stack::STACK_BYTES;
 use crate::util::ticker::{self, Timed};
-use little_raft::{Index, LogId, LogUpdate, Replica, Snapshot, Storage};
+use little_raft::{Index, LogUpdate, Replica};
 use little_raft_system as system;
-use little_raft_system::simulator::{Observation, observe, simulator};
+use little_raft_system::simulator::simulator;
 use little_raft_system::thread;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
@@ -84,7 +83,7 @@ pub(crate) fn start(
 /// Only returns the errors of the core, which logs them itself. All others go to [`Shared::fail`].
 fn run(shared: &Arc<Shared>, resources: Resources) -> io::Result<()> {
     match load(shared, resources) {
-        Ok(Some((driver, log_storage))) => return run_cores(shared, driver, log_storage),
+        Ok(Some(driver)) => return run_cores(shared, driver),
         Ok(None) => {}
         Err(error) => shared.fail(error),
     }
@@ -93,7 +92,7 @@ fn run(shared: &Arc<Shared>, resources: Resources) -> io::Result<()> {
 
 /// Waits until we are a member, loads the stored snapshot, and applies the log as far as the
 /// [`AppliedFile`] allows. Returns `None` if the replica has to stop first.
-fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver, Preloaded)>> {
+fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<Driver>> {
     let Resources { mut sender, mut storage, meta, .. } = resources;
     let Some(Joined { mut member_meta, log, has_bootstrapped }) =
         join_group(shared, &mut sender, &mut storage, meta)?
@@ -136,14 +135,15 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     if has_bootstrapped {
         router.on_bootstrap();
     }
-    let files = Files { snapshots: files, wal: wal.clone(), applied_file, crash_marker };
+    let snapshot = stored.as_ref().and_then(|stored| stored.snapshot.clone());
+    let log = LogWriter::new(shared.clone(), log_storage, wal.clone(), snapshot);
+    let files = Files { log, snapshots: files, wal, applied_file, crash_marker };
     let mut driver = Driver::new(shared.clone(), router, verifier, owner, shown, files)?;
     shared.update_calls(|calls, wakers| calls.bootstrap.on_member(wakers));
     if let Some(stored) = &stored {
         driver.replay(stored, resumed, applied_record.applied);
     }
-    let snapshot = stored.and_then(|stored| stored.snapshot);
-    Ok(Some((driver, Preloaded { log_storage, wal, snapshot, shared: shared.clone() })))
+    Ok(Some(driver))
 }
 
 /// Reports the command in which the previous run died, and begins to watch these entries.
@@ -208,21 +208,20 @@ fn resume_point(
 
 /// A core cannot change its ID. So if we get a new one, another core takes over the driver and the
 /// storage, and our store and our callers notice nothing.
-fn run_cores(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Result<()> {
+fn run_cores(shared: &Shared, driver: Driver) -> io::Result<()> {
     // The core never locks both of its mutexes at once, so they can be the same.
     let driver = Arc::new(Mutex::new(driver));
-    // The driver holds our directory, so it has to outlive the storage.
-    let log_storage = Arc::new(Mutex::new(log_storage));
     loop {
         let id = shared.mailbox.id();
-        run_core(shared, &driver, Lent { storage: log_storage.clone() })?;
+        run_core(shared, &driver)?;
         if shared.mailbox.id() == id || shared.mailbox.should_halt() {
             return Ok(());
         }
     }
 }
 
-fn run_core(shared: &Shared, driver: &Arc<Mutex<Driver>>, log_storage: Lent) -> io::Result<()> {
+fn run_core(shared: &Shared, driver: &Arc<Mutex<Driver>>) -> io::Result<()> {
+    let log_storage = driver.lock().unwrap_or_else(PoisonError::into_inner).storage();
     let core = Replica::new(
         shared.mailbox.id(),
         Vec::new(),
@@ -239,73 +238,5 @@ fn run_core(shared: &Shared, driver: &Arc<Mutex<Driver>>, log_storage: Lent) -> 
     match simulator() {
         Some(simulator) => simulator.run_replica(&mut Simulated::new(core, shared)),
         None => Ok(()),
-    }
-}
-
-/// A core owns its storage, but we need that back for the next one.
-struct Lent {
-    storage: Arc<Mutex<Preloaded>>,
-}
-
-impl Storage<Transition, SnapshotData> for Lent {
-    fn load(&mut self) -> io::Result<Option<Stored>> {
-        self.storage.lock().unwrap_or_else(PoisonError::into_inner).load()
-    }
-
-    fn persist(&mut self, update: Stored) -> io::Result<()> {
-        self.storage.lock().unwrap_or_else(PoisonError::into_inner).persist(update)
-    }
-}
-
-/// The storage as the core gets it. We had to load it before the core starts, to check it against
-/// the store and to replay it, so `load` hands over that copy instead of reading the disk again.
-/// `persist` times each write, and copies it to the log cache.
-struct Preloaded {
-    log_storage: AnyStorage,
-    wal: WalHandle,
-    /// The latest one. The log cache has the rest.
-    snapshot: Option<Snapshot<SnapshotData>>,
-    shared: Arc<Shared>,
-}
-
-impl Preloaded {
-    /// Tells the callers who are waiting for a snapshot that the storage has one up to `end`.
-    fn report_snapshot(&self, end: Option<LogId>) {
-        let Some(end) = end else { return };
-        self.shared.update_calls(|calls, wakers| calls.snapshots.on_stored(end.index, wakers));
-    }
-}
-
-fn snapshot_end(update: &Stored) -> Option<LogId> {
-    Some(update.snapshot.as_ref()?.last())
-}
-
-impl Storage<Transition, SnapshotData> for Preloaded {
-    fn load(&mut self) -> io::Result<Option<Stored>> {
-        self.report_snapshot(self.snapshot.as_ref().map(Snapshot::last));
-        Ok(self.shared.log.lock().to_update().map(|log| with_snapshot(log, self.snapshot.clone())))
-    }
-
-    fn persist(&mut self, update: Stored) -> io::Result<()> {
-        let new_snapshot = snapshot_end(&update);
-        self.snapshot = update.snapshot.clone().or(self.snapshot.take());
-        let cached = update.clone();
-        observe(Observation::Writing(&update));
-        let result = self.shared.timers.time_write(|| self.log_storage.persist(update));
-        self.shared.log.lock().on_update(cached);
-        match result {
-            Err(error) if error.kind() == ErrorKind::NotFound && self.shared.dir.is_some() => {
-                rewrite_log(&self.shared, &self.wal)?;
-            }
-            result => result?,
-        }
-        observe(Observation::Written);
-        if let Some(observer) = &mut *self.shared.write_observer.lock()
-            && let Some(write) = self.shared.timers.latest_write()
-        {
-            observer(write.time);
-        }
-        self.report_snapshot(new_snapshot);
-        Ok(())
     }
 }

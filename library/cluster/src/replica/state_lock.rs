@@ -1,47 +1,90 @@
 //! The user's store, which one thread modifies and any thread or task may read.
+//!
+//! The writer and the readers take turns. A reader that finds the writer there, or waiting, joins a
+//! queue. When the writer is done, it wakes the whole queue in order, and lets those readers finish
+//! before its next change. So a reader waits for one change, and a change for one round of readers.
+//! Threads and tasks share the queue, because a thread just blocks on the same future.
+//!
+//! We cannot simply hand the lock to a task, because nobody may ever poll that task again. So if no
+//! woken reader turns up for a moment, the writer goes ahead. A reader that was only late queues
+//! again, and the writer waits longer for it next time.
 
 use super::status::StatusWatch;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::Error;
+use crate::api::pending::Wakers;
 use little_raft::Index;
 use little_raft_system as system;
-use little_raft_system::sync::RwLockWriteGuard;
 use little_raft_system::sync::{Condvar, MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
+use little_raft_system::thread::block_on;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::io;
 use std::mem::take;
+use std::ops::Deref;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// How often a writer that waits for readers checks whether to give up. The value is arbitrary.
+/// If no read ends for this long, the writer checks whether to give up, and lets the queue go first,
+/// because a reader's closure may be waiting for another read. The value is arbitrary.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a busy writer waits for the tasks that it has woken. An executor needs far less, but a
-/// task may have been dropped.
-const TURN: Duration = Duration::from_millis(1);
+/// How long the writer waits for a reader that it has woken. An idle executor needs far less than
+/// the first, and the second is well below an election timeout.
+const MIN_GRACE: Duration = Duration::from_millis(1);
+const MAX_GRACE: Duration = Duration::from_millis(64);
 
 pub(crate) struct StateLock {
     /// It is only `None` once the handle has been dropped.
-    store: RwLock<Slot>,
+    store: RwLock<Option<Box<dyn DynStore>>>,
     /// Says whether users may read the store.
     status: StatusWatch,
     /// The last entry of which the store has applied any command. A `State` can be read in the
     /// middle of one.
     begun: AtomicUsize,
-    tasks: Mutex<Tasks>,
-    tasks_have_read: Condvar,
+    queue: Mutex<Queue>,
+    reader_left: Condvar,
 }
 
-/// The tasks that found the store locked. Unlike threads, they must not block on it.
 #[derive(Default)]
-struct Tasks {
-    waiting: Vec<Waker>,
-    /// How many we have woken, and are yet to read.
-    woken: usize,
+struct Queue {
+    /// Whether the writer has the store, or is waiting for it.
+    has_writer: bool,
+    /// The numbers of the turns of the readers that have the store.
+    reading: BTreeSet<u64>,
+    /// The readers that go after the writer, and those that go before it, by their ticket's number.
+    waiting: BTreeMap<u64, Waiter>,
+    woken: BTreeMap<u64, Waiter>,
+    next_number: u64,
 }
 
-type Slot = Option<Box<dyn DynStore>>;
-type ReadGuard<'a> = MappedRwLockReadGuard<'a, dyn DynStore>;
+struct Waiter {
+    waker: Waker,
+    grace: Duration,
+}
+
+/// A reader's place in the queue. It gets its number when it first has to wait.
+#[derive(Default)]
+pub(crate) struct Ticket {
+    number: Option<u64>,
+    grace: Duration,
+}
+
+pub(crate) struct ReadGuard<'a> {
+    store: MappedRwLockReadGuard<'a, dyn DynStore>,
+    _turn: ReadTurn<'a>,
+}
+
+/// These end a turn when they are dropped, even if the user's code panics.
+struct ReadTurn<'a> {
+    lock: &'a StateLock,
+    number: u64,
+}
+
+struct WriteTurn<'a> {
+    lock: &'a StateLock,
+}
 
 impl StateLock {
     pub(super) fn new(store: Box<dyn DynStore>, status: StatusWatch) -> StateLock {
@@ -49,8 +92,8 @@ impl StateLock {
             store: RwLock::new(Some(store)),
             status,
             begun: AtomicUsize::new(0),
-            tasks: Mutex::default(),
-            tasks_have_read: Condvar::default(),
+            queue: Mutex::default(),
+            reader_left: Condvar::default(),
         }
     }
 
@@ -65,62 +108,48 @@ impl StateLock {
         self.status.read(|status| status.applied).max(self.begun.load(Relaxed))
     }
 
-    /// Locks the store for a user's thread.
+    /// Blocks until it is this thread's turn to read.
     pub(crate) fn read(&self, deadline: Instant) -> Result<ReadGuard<'_>, Error> {
-        // A restore holds the lock for a long time, and there is no point in waiting for it.
-        self.check_current()?;
-        self.admit(self.store.try_read_until(deadline).ok_or(Error::Timeout)?)
+        let mut ticket = Ticket::default();
+        block_on(poll_fn(|context| self.poll_read(&mut ticket, deadline, context.waker())))
     }
 
-    /// Locks the store for a user's task, or arranges for the task to try again.
+    /// Locks the store for a user, or queues that reader.
     pub(crate) fn poll_read(
-        &self, deadline: Instant, waker: &Waker,
+        &self, ticket: &mut Ticket, deadline: Instant, waker: &Waker,
     ) -> Poll<Result<ReadGuard<'_>, Error>> {
-        self.check_current()?;
-        // We lock the list first, so that a writer that is just finishing cannot miss this task.
-        let mut tasks = self.tasks.lock();
-        match self.store.try_read() {
-            Some(store) => {
-                if tasks.woken > 0 {
-                    tasks.woken -= 1;
-                    self.tasks_have_read.notify_one();
-                }
-                Poll::Ready(self.admit(store))
+        // A restore holds the lock for a long time, and there is no point in waiting for it.
+        self.check_readable().inspect_err(|_| self.leave(ticket))?;
+        let Some(number) = self.queue.lock().enter(ticket, waker) else {
+            if system::now() < deadline {
+                return Poll::Pending;
             }
-            None if system::now() >= deadline => Poll::Ready(Err(Error::Timeout)),
-            None => {
-                tasks.waiting.push(waker.clone());
-                Poll::Pending
-            }
-        }
+            self.leave(ticket);
+            return Poll::Ready(Err(Error::Timeout));
+        };
+        let turn = ReadTurn { lock: self, number };
+        self.check_readable()?;
+        let store = RwLockReadGuard::try_map(self.store.read(), Option::as_deref);
+        Poll::Ready(Ok(ReadGuard { store: store.map_err(|_| Error::Stopped)?, _turn: turn }))
     }
 
-    fn admit<'a>(&self, store: RwLockReadGuard<'a, Slot>) -> Result<ReadGuard<'a>, Error> {
-        self.check_current()?;
-        RwLockReadGuard::try_map(store, Option::as_deref).map_err(|_| Error::Stopped)
+    /// Gives up a place in the queue.
+    pub(crate) fn leave(&self, ticket: &mut Ticket) {
+        let Some(number) = ticket.number.take() else { return };
+        let mut queue = self.queue.lock();
+        let _waiter = queue.waiting.remove(&number).or_else(|| queue.woken.remove(&number));
+        drop(queue);
+        self.reader_left.notify_one();
     }
 
-    fn check_current(&self) -> Result<(), Error> {
+    fn check_readable(&self) -> Result<(), Error> {
         self.status.read(|status| status.lifecycle.check_readable())
     }
 
-    /// Lets the waiting tasks try again, or notice their deadline.
-    pub(super) fn wake_tasks(&self) {
-        let mut tasks = self.tasks.lock();
-        let waiting = take(&mut tasks.waiting);
-        tasks.woken = waiting.len();
-        drop(tasks);
-        waiting.into_iter().for_each(Waker::wake);
-    }
-
-    /// Gives the waiting tasks a turn between two changes. A writer with a backlog would otherwise
-    /// have the lock again before any task that it has woken gets to run.
-    pub(super) fn let_tasks_read(&self) {
-        let mut tasks = self.tasks.lock();
-        if tasks.woken > 0 {
-            let deadline = Some(system::now() + TURN);
-            self.tasks_have_read.wait_while(&mut tasks, deadline, |tasks| tasks.woken > 0);
-        }
+    /// Lets the waiting readers notice their deadlines. They keep their places.
+    pub(super) fn tick(&self) {
+        let wakers = self.queue.lock().wakers();
+        drop(wakers);
     }
 
     /// Reads the store for the replica's own use, even if users may not.
@@ -134,31 +163,58 @@ impl StateLock {
         &self, should_give_up: impl Fn() -> bool,
         modify: impl FnOnce(&mut dyn DynStore) -> io::Result<R>,
     ) -> io::Result<R> {
-        let mut guard = self.wait_for_readers(should_give_up);
-        let Some(store) = guard.as_mut().and_then(|guard| guard.as_deref_mut()) else {
-            return Err(io::Error::other(Error::Stopped));
-        };
-        let result = modify(store);
-        drop(guard);
-        self.wake_tasks();
-        result
-    }
-
-    /// Waits for the readers, and returns whether they were done in time.
-    pub(super) fn is_unlocked_within(&self, patience: Duration) -> bool {
-        let is_unlocked = self.store.try_write_for(patience).is_some();
-        // We may have turned tasks away meanwhile.
-        self.wake_tasks();
-        is_unlocked
-    }
-
-    fn wait_for_readers(
-        &self, should_give_up: impl Fn() -> bool,
-    ) -> Option<RwLockWriteGuard<'_, Slot>> {
+        let stopped = || io::Error::other(Error::Stopped);
+        let mut patience = CHECK_INTERVAL;
+        let mut oldest_reader = None;
         loop {
-            let store = self.store.try_write_for(CHECK_INTERVAL);
-            if store.is_some() || should_give_up() {
-                return store;
+            if let Some(_turn) = self.wait_for_readers(patience)
+                && let Some(mut store) = self.store.try_write_for(CHECK_INTERVAL)
+            {
+                return modify(store.as_deref_mut().ok_or_else(stopped)?);
+            }
+            if should_give_up() {
+                return Err(stopped());
+            }
+            // If the reader in our way has finished, it was only slow. Slow readers that overlap
+            // would keep us out forever, unless we wait longer than they take.
+            let reading = &self.queue.lock().reading;
+            if oldest_reader.is_some_and(|number| !reading.contains(&number)) {
+                patience *= 2;
+            }
+            oldest_reader = reading.first().copied();
+        }
+    }
+
+    /// Waits for a thread that [inspects](Self::inspect) the store, and returns whether it was done
+    /// in time.
+    pub(super) fn is_unlocked_within(&self, patience: Duration) -> bool {
+        let _turn = self.queue_writer();
+        self.store.try_write_for(patience).is_some()
+    }
+
+    fn queue_writer(&self) -> WriteTurn<'_> {
+        self.queue.lock().has_writer = true;
+        WriteTurn { lock: self }
+    }
+
+    /// `None` if no read ends within `patience`.
+    fn wait_for_readers(&self, patience: Duration) -> Option<WriteTurn<'_>> {
+        let turn = self.queue_writer();
+        let mut queue = self.queue.lock();
+        loop {
+            if !queue.reading.is_empty() {
+                if !self.reader_left.wait(&mut queue, Some(system::now() + patience)) {
+                    return None;
+                }
+                continue;
+            }
+            // The oldest reader has missed the most turns.
+            let Some(oldest) = queue.woken.values().next() else { return Some(turn) };
+            let deadline = system::now() + oldest.grace;
+            if !self.reader_left.wait(&mut queue, Some(deadline)) && queue.reading.is_empty() {
+                let _absent = take(&mut queue.woken);
+                drop(queue);
+                return Some(turn);
             }
         }
     }
@@ -167,7 +223,61 @@ impl StateLock {
     /// ticker still refers to us. We cannot if a reader's closure is running, which may be our own
     /// caller.
     pub(crate) fn release(&self) {
-        let store = self.wait_for_readers(|| true).and_then(|mut store| store.take());
+        let store = self.store.try_write_for(CHECK_INTERVAL).and_then(|mut store| store.take());
         drop(store);
+    }
+}
+
+impl Queue {
+    /// Returns the number of this reader's turn, or queues the reader.
+    fn enter(&mut self, ticket: &mut Ticket, waker: &Waker) -> Option<u64> {
+        self.next_number += 1;
+        let woken = ticket.number.and_then(|number| self.woken.remove(&number));
+        if woken.is_some() || !self.has_writer {
+            ticket.number = None;
+            self.reading.insert(self.next_number);
+            return Some(self.next_number);
+        }
+        let number = *ticket.number.get_or_insert(self.next_number);
+        if !self.waiting.contains_key(&number) {
+            ticket.grace = (4 * ticket.grace).clamp(MIN_GRACE, MAX_GRACE);
+        }
+        self.waiting.insert(number, Waiter { waker: waker.clone(), grace: ticket.grace });
+        None
+    }
+
+    fn wakers(&self) -> Wakers {
+        let mut wakers = Wakers::default();
+        for waiter in self.waiting.values() {
+            wakers.push(waiter.waker.clone());
+        }
+        wakers
+    }
+}
+
+impl Deref for ReadGuard<'_> {
+    type Target = dyn DynStore;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.store
+    }
+}
+
+impl Drop for ReadTurn<'_> {
+    fn drop(&mut self) {
+        self.lock.queue.lock().reading.remove(&self.number);
+        self.lock.reader_left.notify_one();
+    }
+}
+
+impl Drop for WriteTurn<'_> {
+    fn drop(&mut self) {
+        let mut queue = self.lock.queue.lock();
+        let wakers = queue.wakers();
+        let mut waiting = take(&mut queue.waiting);
+        queue.woken.append(&mut waiting);
+        queue.has_writer = false;
+        drop(queue);
+        drop(wakers);
     }
 }

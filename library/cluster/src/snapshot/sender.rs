@@ -352,7 +352,7 @@ impl SnapshotSender {
                 && follower.batch.is_none()
                 && !follower.prefers_snapshot()
                 && compacted.contains(&follower.matched)
-                && let Some(read) = self.wal.with(|wal| wal.read_after(follower.matched))
+                && let Some(read) = self.wal.with(|wal| wal.read_after(follower.matched)).flatten()
             {
                 let (prev, entries) = read?;
                 follower.batch = Some(Batch { last: prev.index + entries.len(), sent_at });

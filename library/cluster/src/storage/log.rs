@@ -51,7 +51,7 @@ impl GroupStorage {
         let mut wal = Wal::open(&snapshots.dir.path, snapshots.dir.identity)?;
         // We don't know yet what the other members need.
         let everything = Keep { after: 0, max_bytes: u64::MAX };
-        wal.retain(Retention { for_all: everything, for_reachable: everything })?;
+        wal.retain(Retention { for_all: everything, for_reachable: everything });
         Ok(GroupStorage { wal: Arc::new(Mutex::new(wal)), snapshots, snapshot_bytes })
     }
 
@@ -79,12 +79,16 @@ impl Storage<Transition, SnapshotData> for GroupStorage {
     }
 
     fn persist(&mut self, mut update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
-        let Some(snapshot) = update.snapshot.take() else {
-            return self.wal.lock().persist(with_snapshot(update, None));
-        };
         // Whoever has written or fetched the snapshot has made its file durable.
-        self.wal.lock().persist(with_snapshot(update, None))?;
-        self.size_segments(Some(&snapshot));
-        self.snapshots.delete_before(snapshot.last())
+        let snapshot = update.snapshot.take();
+        let mut write = self.wal.lock().begin_write(with_snapshot(update, None))?;
+        write.make_durable()?;
+        self.wal.lock().end_write(write)?;
+        if let Some(snapshot) = snapshot {
+            self.size_segments(Some(&snapshot));
+            let deleted = self.snapshots.delete_before(snapshot.last())?;
+            self.wal.lock().close_later(deleted);
+        }
+        Ok(())
     }
 }

@@ -168,7 +168,7 @@ impl SnapshotFiles {
     }
 
     /// Deletes the snapshots that end before `last`, even those that have only partly arrived.
-    pub(crate) fn delete_before(&self, last: LogId) -> io::Result<()> {
+    pub(crate) fn delete_before(&self, last: LogId) -> io::Result<Vec<File>> {
         let is_older = |name: &str| last_of(name).is_some_and(|other| other.index < last.index);
         self.delete(|name| is_older(name) && !name.ends_with(".new"))
     }
@@ -179,15 +179,20 @@ impl SnapshotFiles {
         self.delete(|name| {
             let is_unfinished = name.ends_with(".new") && last_of(name).is_some();
             is_other(name) || is_unfinished || name.ends_with(".scratch")
-        })
+        })?;
+        Ok(())
     }
 
-    fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
+    /// Returns the files still open. Deleting a name is quick, but closing a large file is not.
+    fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<Vec<File>> {
         check_owner(&self.dir.path, self.dir.identity)?;
+        let mut deleted = Vec::new();
         for name in list_dir(&self.dir.path)?.iter().filter(|name| is_unwanted(name)) {
-            remove(&self.dir.path.join(name))?;
+            let path = self.dir.path.join(name);
+            deleted.extend(files().open(&path, Access::Read));
+            remove(&path)?;
         }
-        Ok(())
+        Ok(deleted)
     }
 
     pub(crate) fn path(&self, LogId { term, index }: LogId) -> PathBuf {
@@ -232,7 +237,7 @@ impl PartialFile {
     }
 
     pub(crate) fn discard(self) -> io::Result<()> {
-        self.files.delete(|name| name.ends_with(".part"))
+        self.files.delete(|name| name.ends_with(".part")).map(drop)
     }
 
     /// After a failed fsync, the file may show bytes that will never reach the disk, so we must not

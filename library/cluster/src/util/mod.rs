@@ -1,9 +1,11 @@
 //! Small tools that know nothing of Raft.
 //!
+//! * `background`: a thread that only exists while it has work.
 //! * `logger`: warnings that don't flood the log.
 //! * `stack`: threads with enough stack for the user's values.
 //! * `ticker`: the thread that keeps time for all replicas of a process.
 
+pub(crate) mod background;
 pub(crate) mod logger;
 pub(crate) mod stack;
 pub(crate) mod ticker;

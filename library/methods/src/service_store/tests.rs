@@ -235,7 +235,7 @@ impl<S: Service> Log<S> {
     }
 
     fn digest(&self) -> u64 {
-        self.store.scan().unwrap().unwrap().run(&|| false).unwrap().in_any_order
+        self.store.scan().unwrap().unwrap().run(&|| false).unwrap()
     }
 
     fn snapshot(&self) -> Vec<u8> {

@@ -45,6 +45,7 @@ fn hosts_keep_their_promises_under_rare_faults() {
         "failed bootstraps",
         "failed fsyncs",
         "faults during recovery",
+        "iterations during a write",
         "lasting faults",
         "lost directories",
         "panics in apply",
@@ -181,6 +182,21 @@ fn a_start_waits_for_its_name_and_leaves_no_warning_behind() {
 #[test]
 fn a_group_whose_fsyncs_all_take_a_second_elects_a_leader_and_keeps_it() {
     survive(Situation::SlowDisks, 3);
+}
+
+#[test]
+fn reads_do_not_wait_for_slow_fsyncs_and_a_hung_leader_still_gives_way() {
+    survive(Situation::CloudDisks, 3);
+}
+
+#[test]
+fn freeing_the_log_of_a_removed_member_holds_up_no_write() {
+    survive(Situation::SlowDeletions, 2);
+}
+
+#[test]
+fn awaited_reads_get_their_turn_beside_slow_commits() {
+    survive(Situation::AwaitedReads, 2);
 }
 
 #[test]

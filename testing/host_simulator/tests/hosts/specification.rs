@@ -49,7 +49,7 @@ fn number_replicas(records: &[Record]) -> (&[Record], BTreeMap<ReplicaID, Replic
     for (position, record) in records.iter().enumerate() {
         let entries = match &record.event {
             Event::Sent(Message { body: Body::Append { entries, .. }, .. }) => &entries[..],
-            Event::Writing(update) => &update.entries[..],
+            Event::Persisting(update) => &update.entries[..],
             _ => &[],
         };
         let memberships = entries.iter().filter_map(|entry| entry.membership.as_ref());
@@ -108,10 +108,17 @@ impl Validator<'_> {
             Event::Loaded => self.restart(id, record)?,
             Event::Received(message) => self.receive(id, message, record)?,
             Event::Sent(message) => return self.send(id, message, record),
+            Event::Persisting(update) => {
+                self.enter_term(id, update.term, update.voted_for);
+                return self.propose(id, update.first, &update.entries);
+            }
             Event::Writing(update) => return self.begin_write(id, update),
             Event::Written => return self.step(id, Step::EndWrite),
             // A lone voter wins after its write, and writes its first entry in the next iteration.
-            Event::Iterated => self.follow_core(id, record),
+            Event::Iterated => {
+                self.follow_core(id, record);
+                check(index(record.commit) <= self.state.node(id).durable(), "applying that")?;
+            }
         }
         self.compare(id, record)
     }
@@ -139,15 +146,18 @@ impl Validator<'_> {
     fn receive(&mut self, id: Replica, message: &HostMessage, record: &Record) -> Conformance {
         self.enter_term(id, record.term, record.voted_for);
         if let Some(received) = self.translate(message)? {
+            *self.counts.entry("messages that the library has changed").or_default() +=
+                usize::from(!self.state.net.contains(&received));
+            let received = self.original_of(id, received);
             let is_append = matches!(received.body, model::Body::Append { .. });
             let is_real = self.state.net.contains(&received);
             if is_real {
                 self.heard.entry(id).or_default().insert(received.clone());
             }
-            // A core without the initial state rejects everything. And while its store is behind, a
-            // core only gets heartbeats that the library has made from the real messages.
+            // A core without the initial state rejects everything. And the library makes heartbeats
+            // from real messages, after a write and while its store is behind. Neither is a step.
             if is_append && (!is_real || record.last.index == 0) {
-                self.respond_early(id, &received, record)?;
+                self.heard_append(id, received.term)?;
             } else {
                 check(is_real, &received)?;
                 self.try_step(id, Step::Accept { append: received.clone() });
@@ -160,26 +170,39 @@ impl Validator<'_> {
         Ok(())
     }
 
-    /// Responds to any append of this leader with an entry that is durable, and appends nothing.
-    fn respond_early(
-        &mut self, id: Replica, received: &model::Message, record: &Record,
-    ) -> Conformance {
-        let model::Body::Append { prev, .. } = received.body else { return Ok(()) };
-        if received.term < record.term {
-            return Ok(());
-        }
-        let is_append = |it: &&model::Message| {
-            (it.from, it.term) == (received.from, received.term)
-                && matches!(it.body, model::Body::Append { .. })
+    /// The library may have lowered a number to what is on its disk. The specification gets the
+    /// closest message that was really sent, and so may commit more than the core does.
+    fn original_of(&self, id: Replica, received: model::Message) -> model::Message {
+        use model::Body::{Append, AppendResponse};
+        let implies = |sent: &model::Body| match (sent, &received.body) {
+            (
+                Append { prev, entries, commit, .. },
+                Append { prev: own_prev, entries: own_entries, commit: own_commit, .. },
+            ) => {
+                // The second delivery leaves out the entries, because the core has them.
+                let is_repeated = own_entries.is_empty()
+                    && own_prev.index == prev.index + entries.len()
+                    && self.state.node(id).log.contains(*own_prev);
+                (is_repeated || (prev, entries) == (own_prev, own_entries)) && commit >= own_commit
+            }
+            (AppendResponse { last, .. }, AppendResponse { last: own, .. }) => {
+                last.term == own.term && last.index >= own.index
+            }
+            _ => false,
         };
+        let mut sent =
+            self.state.net.iter().filter(|it| (it.from, it.term) == (received.from, received.term));
+        sent.find(|it| implies(&it.body)).cloned().unwrap_or(received)
+    }
+
+    /// Delivers some append of this term's leader, and returns it.
+    fn heard_append(&mut self, id: Replica, term: usize) -> Conformance<model::Message> {
+        let is_append =
+            |it: &&model::Message| it.term == term && matches!(it.body, model::Body::Append { .. });
         let append = self.state.net.iter().find(is_append).cloned();
-        let append = append.ok_or_else(|| format!("nobody has sent {received:?}"))?;
+        let append = append.ok_or_else(|| format!("nobody has sent an append in term {term}"))?;
         self.heard.entry(id).or_default().insert(append.clone());
-        if record.last.index > 0 {
-            *self.counts.entry("entries held back").or_default() += 1;
-        }
-        let index = if record.last.index == 0 { 0 } else { prev.index };
-        self.step(id, Step::RespondEarly { append, index })
+        Ok(append)
     }
 
     fn enter_term(&mut self, id: Replica, term: usize, voted_for: Option<ReplicaID>) {
@@ -225,8 +248,6 @@ impl Validator<'_> {
     fn begin_write(
         &mut self, id: Replica, update: &LogUpdate<Transition, SnapshotData>,
     ) -> Conformance {
-        self.enter_term(id, update.term, update.voted_for);
-        self.propose(id, update.first, &update.entries)?;
         let entries = Vec::from_iter(update.entries.iter().map(|entry| self.entry(entry)));
         let log = &self.state.node(id).log;
         check(log.entries.get(index(update.first - 1)..) == Some(&entries), "this write")?;
@@ -260,6 +281,12 @@ impl Validator<'_> {
                     id,
                     Step::Replicate { prev: prev.index, last, commit: *commit, stamp: 0 },
                 )?;
+            }
+            model::Body::AppendResponse { last, .. } if sent.term == node.term => {
+                *self.counts.entry("responses during a write").or_default() +=
+                    usize::from(node.stored() != node.disk);
+                let append = self.heard_append(id, sent.term)?;
+                self.step(id, Step::RespondEarly { append, index: last.index })?;
             }
             // The code skips a write that would change nothing.
             _ if node.stored() == node.disk => {
@@ -341,7 +368,13 @@ impl Validator<'_> {
 #[test]
 fn what_hosts_send_follows_the_specification() {
     let seeds = std::env::var("TRACE_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
-    let events = ["messages", "old entries from disk", "snapshots announced", "entries held back"];
+    let events = [
+        "messages",
+        "old entries from disk",
+        "snapshots announced",
+        "messages that the library has changed",
+        "responses during a write",
+    ];
     let mut counts = Counts::new();
     for seed in 0..seeds + 200 {
         let (report, records) = Run::new(seed).record();

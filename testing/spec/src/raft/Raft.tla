@@ -128,6 +128,7 @@ EndWrite(i) ==
     /\ UNCHANGED <<node, won, committed>>
 
 \* `next_to_apply` and `take_restore`: the state machine may reflect the first k entries.
+\* During a slow write, log_writer.rs keeps the commit index of the core at Durable(i) or below.
 MayApply(i, k) == k <= node[i].commit /\ Rule("ApplyDurable", k <= Durable(i))
 
 \* `load`, after a crash. The commit index comes from a snapshot, or from a state machine on disk.
@@ -210,7 +211,8 @@ Accept(i, m) ==
           THEN Respond([n EXCEPT !.log = log, !.commit = commit], Last(theirs))
           ELSE Respond(n, Last(n.log))
 
-\* A follower that holds entries back answers with a position that is already durable.
+\* A follower answers with a position that is already durable. The core never does, but
+\* little_raft_cluster does during a slow write (log_writer.rs), and while it holds entries back.
 RespondEarly(i, m, k) ==
     /\ IsFromLeader(i, m) /\ k <= Len(node[i].log)
     /\ Rule("EarlyOnlyDurable", k <= Durable(i))

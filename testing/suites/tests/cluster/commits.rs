@@ -7,8 +7,10 @@ use little_raft_cluster::store::Scan;
 use little_raft_cluster::{Batch, Error, Handle, Position, SnapshotWriter, Store, StoreResult};
 use parking_lot::Mutex;
 use std::io::Read;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Waker};
 
 /// As with LMDB through heed 0.23, whose keys have at most 511 bytes.
 const MAX_KEY_BYTES: usize = 511;
@@ -133,6 +135,26 @@ fn entries_that_wait_for_the_store_share_a_commit_and_nobody_is_answered_before_
     calls.into_iter().for_each(|call| call.wait().unwrap());
     // Two would do, but a batch also ends if its thread has been kept waiting.
     assert!(store.commit.calls() - commits < 25);
+}
+
+fn poll<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
+    Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+#[test]
+fn a_read_that_is_never_polled_again_holds_up_no_write() {
+    let disks = quiet_disks(1);
+    let ([store], [replica]) = start_with_a_key(&disks);
+    let mut forgotten = replica.read_at(replica.bookmark(), Keys::all);
+    let commits = store.commit.calls();
+    let gate = store.commit.gate.lock();
+    let second = replica.submit("second".into());
+    wait_until("the commit", || store.commit.calls() > commits);
+    assert!(poll(&mut forgotten).is_pending());
+    drop(gate);
+    second.wait().unwrap();
+    replica.submit("third".into()).wait().unwrap();
+    assert_eq!(forgotten.wait().unwrap(), ["first", "second", "third"]);
 }
 
 /// Puts a bad key between good ones in one entry, and lets the replica fail twice.

@@ -549,11 +549,7 @@ impl Applier {
         self.digest_thread = self.in_background(
             "raft digest",
             |store| store.scan(),
-            |shared, scan| {
-                let digest =
-                    scan.map(|scan| scan.run(&|| shared.mailbox.should_halt())).transpose()?;
-                Ok(digest.map(|digest| digest.in_any_order))
-            },
+            |shared, scan| scan.map(|scan| scan.run(&|| shared.mailbox.should_halt())).transpose(),
             move |result| {
                 let cost = system::now() - began;
                 let outcome = outcome_of_scan(&shared, result.map(|it| it.or(stored)));

@@ -180,7 +180,6 @@ fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
             }
             // The replica has a new status to publish, and may have room for more.
             shared.mailbox.wake();
-            shared.state.let_tasks_read();
         }
     });
 }

@@ -3,14 +3,15 @@
 use super::identity::{check_owner, read_identity, write_identity};
 use super::index::{EntryIndex, Place, Retention};
 use super::record::{RecordOwner, SECTOR, has_bad_sector, read_record, write_record};
-use super::segment::Segment;
+use super::segment::{Append, Segment};
 use crate::protocol::identity::Identity;
 use crate::protocol::packet::{BATCH_BYTES, encode_sized, encoded_size};
 use crate::storage::files::{Lock, corrupt, explain, is_missing, lock_dir, lock_for_reading};
 use crate::storage::files::{numbered_files, open_patiently, remove, sync_dir};
+use crate::util::background::Background;
 use little_raft::{Entry, Index, LogId, LogUpdate, Snapshot, Storage};
 use little_raft_system::files;
-use little_raft_system::files::Access;
+use little_raft_system::files::{Access, File};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,6 +19,7 @@ use std::io::{self, BufWriter, ErrorKind, Read, Seek, SeekFrom};
 use std::marker::PhantomData;
 use std::mem::{replace, take};
 use std::path::{Path, PathBuf, absolute};
+use std::sync::Arc;
 
 /// A segment is full at this many bytes. The value is a compromise: we free space a whole segment
 /// at a time, but each new segment costs an fsync of the directory.
@@ -39,8 +41,10 @@ pub struct Wal<T, D = Vec<u8>> {
     dir: PathBuf,
     identity: Identity,
     owner: RecordOwner,
+    /// Frees the space of old files, which can take seconds.
+    deleter: Background,
     /// Held while the directory is in use.
-    lock: Option<Lock>,
+    lock: Option<Arc<Lock>>,
     segment_size: u64,
     /// The segments, oldest first. We append to the last one.
     segments: VecDeque<Segment>,
@@ -64,6 +68,27 @@ struct Payload<T, D> {
     /// file of its own, not in `update`.
     snapshot: Option<u64>,
     update: LogUpdate<T, D>,
+}
+
+/// An update on its way to the disk. It does not borrow the log, so nobody has to hold the log's
+/// mutex during an fsync.
+pub(crate) struct Write<T, D> {
+    append: Append,
+    path: PathBuf,
+    /// Set if the record begins a segment, whose name has to be durable first.
+    unsynced_dir: Option<PathBuf>,
+    update: LogUpdate<T, D>,
+    last: Index,
+    has_snapshot: bool,
+}
+
+impl<T, D> Write<T, D> {
+    pub(crate) fn make_durable(&mut self) -> io::Result<()> {
+        if let Some(dir) = &self.unsynced_dir {
+            sync_dir(dir)?;
+        }
+        self.append.write().map_err(|error| explain(error, "write", &self.path))
+    }
 }
 
 /// While we read the records, their entries accumulate, and all else comes from the latest.
@@ -97,7 +122,7 @@ impl<T, D> Wal<T, D> {
             if !is_missing(&self.dir.join("lock")) || !self.segments.back().is_some_and(is_ours) {
                 return Err(error);
             }
-            self.lock = Some(lock_dir(&self.dir)?);
+            self.lock = Some(Arc::new(lock_dir(&self.dir)?));
         }
         if is_missing(&self.dir.join(super::identity::NAME)) {
             write_identity(&self.dir, self.identity)?;
@@ -135,9 +160,16 @@ impl<T, D> Wal<T, D> {
     }
 
     /// From now on, keeps these compacted entries, and frees the others.
-    pub(crate) fn retain(&mut self, retention: Retention) -> io::Result<()> {
+    pub(crate) fn retain(&mut self, retention: Retention) {
         self.retention = retention;
-        self.free_segments()
+        self.free_segments();
+    }
+
+    /// Closes these deleted files on another thread, because that is when their space is freed.
+    pub(crate) fn close_later(&mut self, deleted: Vec<File>) {
+        if !deleted.is_empty() {
+            self.deleter.run(|| drop(deleted));
+        }
     }
 
     /// We can read all entries after this index.
@@ -151,7 +183,8 @@ impl<T, D> Wal<T, D> {
 
     fn new(dir: PathBuf, identity: Identity, lock: Option<Lock>) -> Wal<T, D> {
         Wal {
-            lock,
+            deleter: Background::new("raft deleter"),
+            lock: lock.map(Arc::new),
             dir,
             identity,
             owner: RecordOwner::of(identity),
@@ -218,17 +251,26 @@ impl<T, D> Wal<T, D> {
 
     /// Deletes the unused segments, except for one of the usual size, which we are going to reuse.
     /// This needs no fsync, because it does no harm if a power cut brings some of them back.
-    fn free_segments(&mut self) -> io::Result<()> {
+    fn free_segments(&mut self) {
         self.index.trim(self.retention);
         for remaining in (0..self.unused_segments()).rev() {
             let is_spare = remaining == 0
                 && self.segments[0].end <= self.segment_size.saturating_add(SPARE_EXCESS);
             if !is_spare && let Some(segment) = self.pop_segment() {
-                self.check_dir()?;
-                remove(&segment.path)?;
+                self.delete_later(segment.path);
             }
         }
-        Ok(())
+    }
+
+    fn delete_later(&mut self, path: PathBuf) {
+        let Some(lock) = self.lock.clone() else { return };
+        let dir = self.dir.clone();
+        self.deleter.run(move || {
+            // If a copy was mounted over our directory, that copy may still need its segment.
+            if let Err(error) = lock.check_not_replaced(&dir).and_then(|()| remove(&path)) {
+                log::warn!("an unused log segment stays until the next start: {error}");
+            }
+        });
     }
 
     /// Starts the next segment, reusing the file of an unused one if possible.
@@ -241,7 +283,7 @@ impl<T, D> Wal<T, D> {
             _ => Segment::open(&self.dir, self.next_record, Access::Create)?,
         };
         self.push_segment(segment);
-        sync_dir(&self.dir)
+        Ok(())
     }
 
     fn snapshot_path(&self, number: u64) -> PathBuf {
@@ -291,13 +333,24 @@ where
     D: Serialize + DeserializeOwned,
 {
     fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>> {
+        self.deleter.wait();
         let loaded = self.read_all(Access::Write)?;
         self.resume()?;
         self.is_ready = true;
         Ok(loaded)
     }
 
-    fn persist(&mut self, mut update: LogUpdate<T, D>) -> io::Result<()> {
+    fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()> {
+        let mut write = self.begin_write(update)?;
+        write.make_durable()?;
+        self.end_write(write)
+    }
+}
+
+impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D> {
+    /// The first of the three steps of `persist`. Until the last, you may read and free old
+    /// entries, but not write.
+    pub(crate) fn begin_write(&mut self, mut update: LogUpdate<T, D>) -> io::Result<Write<T, D>> {
         // If we return early, we no longer know what is in the files, so the flag stays cleared.
         let was_ready = replace(&mut self.is_ready, false);
         if !was_ready {
@@ -322,37 +375,41 @@ where
             }
             self.begin_segment()?;
         }
-        let Some(segment) = self.segments.back_mut() else {
-            return Err(io::Error::other("there is no segment to write to"));
-        };
-        let start = segment.end;
-        let growth = growth(start + record.len() as u64, self.segment_size);
-        segment.append(self.owner, self.next_record, &record, growth)?;
+        let segment = self.segments.back_mut().expect("a log without a segment counts as full");
+        let growth = growth(segment.end + record.len() as u64, self.segment_size);
+        Ok(Write {
+            append: segment.begin_append(self.owner, self.next_record, &record, growth)?,
+            path: segment.path.clone(),
+            unsynced_dir: is_full.then(|| self.dir.clone()),
+            update: payload.update,
+            last,
+            has_snapshot: snapshot.is_some(),
+        })
+    }
+
+    pub(crate) fn end_write(&mut self, write: Write<T, D>) -> io::Result<()> {
+        let Write { append, update, last, has_snapshot, .. } = write;
+        let segment = self.segments.back_mut().expect("the newest segment is never freed");
+        let bytes = segment.end_append(append);
         segment.max_index = segment.max_index.max(last);
-        let place = Place {
-            segment: segment.first_record,
-            record: self.next_record,
-            bytes: start..segment.end,
-        };
+        let place = Place { segment: segment.first_record, record: self.next_record, bytes };
         self.next_record += 1;
         // An open file keeps working without its name, but the next start would not find it.
         if segment.is_lost()? {
             self.check_dir()?;
             return Err(self.lost_segment());
         }
-        self.add_to_index(&payload.update, place)?;
-        if replace(&mut self.base, payload.update.base.index) != self.base {
-            self.free_segments()?;
+        self.add_to_index(&update, place)?;
+        if replace(&mut self.base, update.base.index) != self.base {
+            self.free_segments();
         }
-        if snapshot.is_some() {
+        if has_snapshot {
             self.delete_old_snapshots()?;
         }
         self.is_ready = true;
         Ok(())
     }
-}
 
-impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D> {
     /// Writes the whole log into a new segment, because one of the others is lost.
     pub(crate) fn rewrite(&mut self, log: LogUpdate<T, D>) -> io::Result<()> {
         self.check_dir()?;
@@ -367,10 +424,16 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         old.iter().try_for_each(|segment| remove(&segment.path))
     }
 
-    /// Reads about a batch of the compacted entries after an index, which must be at least our
-    /// [`start`](Self::start). Also returns the ID of the entry at that index.
-    pub(crate) fn read_after(&mut self, index: Index) -> io::Result<(LogId, Vec<Entry<T>>)> {
-        self.try_read_after(index).inspect_err(|_| self.index.forget_compacted())
+    /// Reads about a batch of the compacted entries after an index, and returns them with the ID of
+    /// the entry at that index. `None` if we don't have them. A caller cannot know that in advance,
+    /// because another thread may compact the log at any moment.
+    pub(crate) fn read_after(
+        &mut self, index: Index,
+    ) -> Option<io::Result<(LogId, Vec<Entry<T>>)>> {
+        if !(self.start()?..self.base).contains(&index) {
+            return None;
+        }
+        Some(self.try_read_after(index).inspect_err(|_| self.index.forget_compacted()))
     }
 
     fn try_read_after(&self, after: Index) -> io::Result<(LogId, Vec<Entry<T>>)> {
@@ -557,7 +620,40 @@ fn decode<V: DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
 
 #[cfg(test)]
 mod tests {
-    use super::growth;
+    use super::super::index::Keep;
+    use super::*;
+
+    /// The log's own thread can drop entries just after a leader has decided to send them.
+    #[test]
+    fn entries_that_are_gone_are_not_replaced_by_later_ones() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let identity = Identity { cluster: 1.into(), replica: 1 };
+        write_identity(dir.path(), identity)?;
+        let mut wal = Wal::<u8, ()>::open(&dir, identity)?;
+        wal.load()?;
+        let keep = Keep { after: 0, max_bytes: 20_000 };
+        wal.retain(Retention { for_all: keep, for_reachable: keep });
+        for first in 1..20_usize {
+            let index = first.saturating_sub(2);
+            wal.persist(LogUpdate {
+                term: 1,
+                voted_for: None,
+                base: LogId { term: index.min(1), index },
+                membership: Arc::default(),
+                first,
+                entries: vec![Entry {
+                    term: 1,
+                    transitions: vec![0; 5000].into(),
+                    membership: None,
+                }],
+                snapshot: None,
+            })?;
+        }
+        assert!(wal.read_after(5).is_none());
+        let (prev, entries) = wal.read_after(16).expect("the last ones are kept")?;
+        assert_eq!((prev.index, entries.len()), (16, 1));
+        Ok(())
+    }
 
     #[test]
     fn a_file_doubles_in_whole_sectors_but_not_beyond_its_segment() {

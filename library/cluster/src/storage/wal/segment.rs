@@ -7,6 +7,7 @@ use little_raft::Index;
 use little_raft_system::files;
 use little_raft_system::files::{Access, File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// An fsync is slower when the file's length has changed, so we fill a file with zeros ahead of the
@@ -63,8 +64,8 @@ impl Segment {
         self.file = None;
     }
 
-    fn file(&mut self) -> io::Result<&mut File> {
-        self.file.as_mut().ok_or_else(|| io::Error::other("this segment is full"))
+    fn take_file(&mut self) -> io::Result<File> {
+        self.file.take().ok_or_else(|| io::Error::other("this segment is full"))
     }
 
     /// Whether somebody has deleted, replaced or shortened the file.
@@ -87,20 +88,24 @@ impl Segment {
         Segment::open(dir, first_record, Access::Write)
     }
 
-    /// Appends a record and makes it durable. If the record does not fit, we extend the file by an
-    /// extra `growth` bytes, because an fsync is slower when the file's length has changed.
-    pub(crate) fn append(
+    /// Prepares to append a record. If the record does not fit, we extend the file by an extra
+    /// `growth` bytes, because an fsync is slower when the file's length has changed.
+    pub(crate) fn begin_append(
         &mut self, owner: RecordOwner, number: u64, content: &[u8], growth: u64,
-    ) -> io::Result<()> {
+    ) -> io::Result<Append> {
         let mut bytes = Vec::with_capacity(record_length(content));
         write_record(&mut bytes, owner, number, content)?;
-        let end = self.end + bytes.len() as u64;
-        let zeros = if end > self.length { growth } else { 0 };
-        self.write(self.end, &bytes, zeros).map_err(|error| explain(error, "write", &self.path))?;
-        self.length = self.length.max(end + zeros);
-        self.last_record_at = self.end;
-        self.end = end;
-        Ok(())
+        let zeros = if self.end + bytes.len() as u64 > self.length { growth } else { 0 };
+        Ok(Append { file: self.take_file()?, offset: self.end, bytes, zeros })
+    }
+
+    /// Takes the file back once the record is durable, and returns where the record is.
+    pub(crate) fn end_append(&mut self, append: Append) -> Range<u64> {
+        self.file = Some(append.file);
+        self.last_record_at = append.offset;
+        self.end = append.offset + append.bytes.len() as u64;
+        self.length = self.length.max(self.end + append.zeros);
+        append.offset..self.end
     }
 
     /// Reads all records. Only the last one may be torn.
@@ -139,26 +144,41 @@ impl Segment {
     /// Prepares a segment that we have just read for appending.
     pub(crate) fn resume(&mut self) -> io::Result<()> {
         // Cut off any torn write. The next record gets the same number, so their sectors could mix.
-        let Segment { end, last_record_at, .. } = *self;
-        self.file()?.set_len(end)?;
+        let mut file = self.take_file()?;
+        file.set_len(self.end)?;
         self.length = self.end;
         // Write the last record again, because it may only exist in the page cache. If the previous
         // run's fsync failed, the kernel considers those pages clean, and another fsync would skip
         // them.
-        let mut record = vec![0; (self.end - self.last_record_at) as usize];
-        self.file()?.seek(SeekFrom::Start(last_record_at))?;
-        self.file()?.read_exact(&mut record)?;
-        self.write(self.last_record_at, &record, 0)?;
-        self.file()?.sync_all()
+        let mut bytes = vec![0; (self.end - self.last_record_at) as usize];
+        file.seek(SeekFrom::Start(self.last_record_at))?;
+        file.read_exact(&mut bytes)?;
+        let mut append = Append { file, offset: self.last_record_at, bytes, zeros: 0 };
+        append.write()?;
+        append.file.sync_all()?;
+        self.end_append(append);
+        Ok(())
     }
+}
 
-    /// Writes `bytes` at `offset`, followed by `zeros` zero bytes, and fsyncs the file.
-    fn write(&mut self, offset: u64, bytes: &[u8], zeros: u64) -> io::Result<()> {
-        self.file()?.seek(SeekFrom::Start(offset))?;
-        self.file()?.write_all(bytes)?;
-        for written in (0..zeros as usize).step_by(ZEROS.len()) {
-            self.file()?.write_all(&ZEROS[..ZEROS.len().min(zeros as usize - written)])?;
+/// A record on its way to the disk, and the zeros that follow it. It has the segment's file
+/// meanwhile.
+pub(crate) struct Append {
+    file: File,
+    offset: u64,
+    bytes: Vec<u8>,
+    zeros: u64,
+}
+
+impl Append {
+    /// Writes the record, and fsyncs the file.
+    pub(crate) fn write(&mut self) -> io::Result<()> {
+        let zeros = self.zeros as usize;
+        self.file.seek(SeekFrom::Start(self.offset))?;
+        self.file.write_all(&self.bytes)?;
+        for written in (0..zeros).step_by(ZEROS.len()) {
+            self.file.write_all(&ZEROS[..ZEROS.len().min(zeros - written)])?;
         }
-        self.file()?.sync_data()
+        self.file.sync_data()
     }
 }

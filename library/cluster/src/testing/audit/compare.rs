@@ -53,7 +53,7 @@ impl Hashes {
 
 pub(super) fn run_scan(scan: Option<Scan>) -> StoreResult<Option<u64>> {
     let Some(scan) = scan else { return Ok(None) };
-    Ok(Some(scan.run(&|| false)?.in_any_order))
+    Ok(Some(scan.run(&|| false)?))
 }
 
 /// The store that we compare the others with, at one moment.

@@ -26,6 +26,8 @@ pub struct Disk {
     /// Until `slow_until`, they take this much longer.
     pub slowdown: Duration,
     pub slow_until: Time,
+    /// How long it takes to delete a segment of the log.
+    pub segment_removal: Duration,
     pub hung_until: Time,
     pub full_until: Time,
     /// Until then, it has room for a log, but for nothing large.
@@ -221,6 +223,10 @@ impl FileSystem for Files {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.metadata(path)?;
+        let time = with_own(|disk| Ok(disk.segment_removal))?;
+        if !time.is_zero() && path.extension() == Some("segment".as_ref()) {
+            wait_until(now() + time);
+        }
         perform(Call::Remove, |disk| disk.volume.remove(path))?;
         trace!("deleted {}", path.display());
         Ok(())

@@ -1,0 +1,91 @@
+//! A thread that only exists while it has work, so that idle groups cost none.
+
+use little_raft_system::sync::{Condvar, Mutex};
+use little_raft_system::{self as system, thread};
+use std::collections::VecDeque;
+use std::fmt;
+use std::mem::replace;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The thread ends after this long without a job. The value is arbitrary.
+const IDLE_TIME: Duration = Duration::from_secs(2);
+
+/// Runs jobs on another thread, one after the other. Dropping it waits for all of them.
+pub(crate) struct Background {
+    name: &'static str,
+    queue: Arc<Queue>,
+}
+
+#[derive(Default)]
+struct Queue {
+    jobs: Mutex<Jobs>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Jobs {
+    waiting: VecDeque<Box<dyn FnOnce() + Send>>,
+    /// Also counts the job that is running.
+    unfinished: usize,
+    has_thread: bool,
+    is_closed: bool,
+}
+
+impl Background {
+    pub(crate) fn new(name: &'static str) -> Background {
+        Background { name, queue: Arc::default() }
+    }
+
+    /// `job` must not panic. If the process cannot have another thread, the job runs on this one.
+    pub(crate) fn run(&mut self, job: impl FnOnce() + Send + 'static) {
+        let mut jobs = self.queue.jobs.lock();
+        jobs.waiting.push_back(Box::new(job));
+        jobs.unfinished += 1;
+        let has_thread = replace(&mut jobs.has_thread, true);
+        drop(jobs);
+        if has_thread {
+            return self.queue.changed.notify_all();
+        }
+        let queue = self.queue.clone();
+        if thread::spawn(self.name, move || queue.work(IDLE_TIME)).is_err() {
+            self.queue.work(Duration::ZERO);
+        }
+    }
+
+    /// Blocks until all jobs are done.
+    pub(crate) fn wait(&self) {
+        let Queue { jobs, changed } = &*self.queue;
+        changed.wait_while(&mut jobs.lock(), None, |jobs| jobs.unfinished > 0);
+    }
+}
+
+impl Queue {
+    fn work(&self, idle_time: Duration) {
+        let mut jobs = self.jobs.lock();
+        while let Some(job) = jobs.waiting.pop_front() {
+            drop(jobs);
+            job();
+            jobs = self.jobs.lock();
+            jobs.unfinished -= 1;
+            self.changed.notify_all();
+            let is_idle = |jobs: &Jobs| jobs.waiting.is_empty() && !jobs.is_closed;
+            self.changed.wait_while(&mut jobs, Some(system::now() + idle_time), is_idle);
+        }
+        jobs.has_thread = false;
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        self.queue.jobs.lock().is_closed = true;
+        self.queue.changed.notify_all();
+        self.wait();
+    }
+}
+
+impl fmt::Debug for Background {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Background").field("name", &self.name).finish_non_exhaustive()
+    }
+}
