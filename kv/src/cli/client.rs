@@ -143,6 +143,10 @@ impl Client {
         Ok(client)
     }
 
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.address.clone()).collect()
+    }
+
     /// One client for each of the nodes.
     pub(crate) fn each(&self) -> impl Iterator<Item = Client> {
         let only = |node| Client { nodes: vec![node], preferred: Arc::default(), ..self.clone() };

@@ -5,6 +5,7 @@ use crate::cli::failure::{Failure, Kind};
 use crate::cli::output::{Output, spinner, table};
 use aws_lc_rs::digest::{Context, SHA256};
 use clap::{Args, Subcommand};
+use futures_util::future::join_all;
 use kv::api::NO_LEADER;
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -14,6 +15,7 @@ use kv::proto::etcdserverpb::{
 };
 use kv::proto::kv::operator_client::OperatorClient;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,17 +33,20 @@ async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
     Ok(listing.await?.members)
 }
 
+async fn quick_status(client: &Client) -> Result<StatusResponse, Failure> {
+    let mut client = client.clone();
+    client.timeout = client.timeout.min(STATUS_TIMEOUT);
+    client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::status).await
+}
+
 /// Asks each member for its status, which is `None` if it does not answer.
 async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, Failure> {
     let mut responses = Vec::new();
     let mut denial = None;
     for member in list(client).await? {
         let mut status = None;
-        if let Ok(mut client) = client.only(&member.client_ur_ls) {
-            client.timeout = client.timeout.min(STATUS_TIMEOUT);
-            let asking =
-                client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::status);
-            match asking.await {
+        if let Ok(client) = client.only(&member.client_ur_ls) {
+            match quick_status(&client).await {
                 Ok(response) => status = Some(response),
                 Err(failure) if failure.kind == Kind::Usage => denial = Some(failure),
                 Err(_) => {}
@@ -59,10 +64,7 @@ async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, F
 /// Asks the first node that answers why it cannot serve. We fall back on this when we cannot get
 /// the member list, as with nodes that are still empty.
 async fn first_notice(client: &Client) -> Option<String> {
-    let mut client = client.clone();
-    client.timeout = client.timeout.min(STATUS_TIMEOUT);
-    let asking = client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::status);
-    asking.await.ok()?.errors.into_iter().find(|error| error != NO_LEADER)
+    quick_status(client).await.ok()?.errors.into_iter().find(|error| error != NO_LEADER)
 }
 
 pub(crate) async fn keep(client: &Client, output: Output) -> Result<(), Failure> {
@@ -83,8 +85,34 @@ pub(crate) async fn keep_state(client: &Client, output: Output) -> Result<(), Fa
     })?)
 }
 
+/// Fails if the endpoints belong to different clusters. Each would look healthy by itself.
+async fn check_same_cluster(client: &Client) -> Result<(), Failure> {
+    let answers = client.each().map(async |node| {
+        Some((quick_status(&node).await.ok()?.header?.cluster_id, node.addresses()))
+    });
+    let mut clusters = BTreeMap::<u64, Vec<String>>::new();
+    for (cluster, addresses) in join_all(answers).await.into_iter().flatten() {
+        clusters.entry(cluster).or_default().extend(addresses);
+    }
+    // A node that is still empty belongs to no cluster.
+    clusters.remove(&0);
+    if clusters.len() < 2 {
+        return Ok(());
+    }
+    let parts =
+        clusters.iter().map(|(id, addresses)| format!("{id:x} at {}", addresses.join(", ")));
+    let message = format!(
+        "the endpoints belong to different clusters ({}), which share no data; check the \
+         addresses, or choose one cluster and add the other nodes to it with empty directories",
+        Vec::from_iter(parts).join("; ")
+    );
+    Err(Failure::usage(message))
+}
+
 pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failure> {
-    let nodes = match ask(client).await {
+    let (same_cluster, nodes) = tokio::join!(check_same_cluster(client), ask(client));
+    same_cluster?;
+    let nodes = match nodes {
         Ok(nodes) => nodes,
         Err(failure) if failure.kind == Kind::Unavailable => {
             let explained = |notice| Failure::new(Kind::Unavailable, "unavailable", notice);

@@ -52,6 +52,15 @@ impl Ran {
 }
 
 #[tokio::test]
+async fn status_fails_if_the_endpoints_belong_to_different_clusters() {
+    let (one, other) = tokio::join!(Processes::start(1, ""), Processes::start(1, ""));
+    let both = format!("{},{}", one.addresses(), other.addresses());
+    run(&both, &["status"]).fails(2, "different clusters");
+    let with_a_dead_node = format!("{},{}", one.addresses(), free_address());
+    assert_eq!(run(&with_a_dead_node, &["status"]).code, 0);
+}
+
+#[tokio::test]
 async fn keys_locks_and_elections() {
     let cluster = Processes::start(1, "").await;
     let nodes = &cluster.addresses();

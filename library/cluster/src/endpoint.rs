@@ -2,7 +2,7 @@
 //! this module.
 //!
 //! Get an [`Endpoint`] from a [`TcpNetwork`] or a [`ChannelNetwork`], and pass it to your
-//! [`Replica`](little_raft::Replica). `examples/counter/examples/tcp.rs`  in the repository is a
+//! [`Replica`](little_raft::Replica). `examples/counter/examples/tcp.rs` in the repository is a
 //! whole program.
 
 // The core sends messages to IDs, and the transport sends bytes to addresses. This module only
@@ -26,15 +26,16 @@ use crate::transport::memory::ChannelNetwork;
 use crate::transport::sender::{Dropped, PacketSender};
 use crate::transport::tcp::Multiplexer;
 use crate::transport::tcp::transport::Transport;
-use crossbeam_channel::Receiver;
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Role, Status, Storage, Term};
+use little_raft::{RejectionReason, Request};
 use little_raft_codec::{decode, encode};
 use little_raft_system as system;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,6 +45,8 @@ use std::{fmt, io};
 const MAGIC: u8 = 0xff;
 /// How often a replica without a leader introduces itself. Arbitrary, but about one election.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a [`Control`] looks whether its change is complete. The value is arbitrary.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The start of a packet. A message follows, encoded by name, unless the packet is an introduction.
 #[derive(Serialize, Deserialize)]
@@ -228,20 +231,22 @@ impl AddressBook {
 /// use std::sync::{Arc, Mutex};
 ///
 /// let endpoint = ChannelNetwork::default().endpoint(1);
-/// // Keep this, to watch and stop the replica.
+/// // Keep this, to watch the replica, change the members, and stop it.
 /// let control = endpoint.control();
 /// // Pass these to `Replica::start` and `Replica::new`.
 /// let recv_msg = endpoint.notifications();
 /// let cluster = Arc::new(Mutex::new(endpoint));
 /// ```
-///
-/// It only carries messages and hints. To change the members or transfer the leadership, wrap it in
-/// a `Cluster` of your own that passes on all calls, including `register_status`, and also
-/// implements `get_pending_requests`.
 pub struct Endpoint {
     sender: PacketSender,
     addresses: AddressBook,
     status: StatusWriter,
+    /// The two ends of the channel for the requests of a [`Control`].
+    send_request: Sender<(Request, Reply)>,
+    requests: Receiver<(Request, Reply)>,
+    /// For the requests that the core has taken, in order.
+    replies: VecDeque<Reply>,
+    requests_handled: usize,
     next_introduction: Instant,
     /// As in `Packet`.
     group_id: GroupID,
@@ -257,10 +262,13 @@ pub struct Endpoint {
     unreadable_leader: Option<(ReplicaID, Term)>,
 }
 
-/// Lets other threads watch and stop the replica that uses an [`Endpoint`].
+type Reply = Sender<Result<(), RejectionReason>>;
+
+/// Lets other threads watch, reconfigure and stop the replica that uses an [`Endpoint`].
 #[derive(Clone)]
 pub struct Control {
     mailbox: Arc<Mailbox>,
+    send_request: Sender<(Request, Reply)>,
     latest: Arc<Mutex<LatestStatus>>,
 }
 
@@ -268,6 +276,9 @@ struct LatestStatus {
     status: Option<Status>,
     reported_at: Instant,
     election_timeout: Duration,
+    /// How many requests have been sent, and how many of them `status` reflects.
+    requests_sent: usize,
+    requests_shown: usize,
 }
 
 /// The endpoint's side of a [`Control`]. It withdraws the status however the replica ends.
@@ -285,9 +296,20 @@ impl Endpoint {
     fn new(sender: PacketSender, group_id: GroupID, addresses: AddressBook) -> Endpoint {
         let now = system::now();
         let election_timeout = Duration::from_millis(500);
-        let latest = LatestStatus { status: None, reported_at: now, election_timeout };
+        let latest = LatestStatus {
+            status: None,
+            reported_at: now,
+            election_timeout,
+            requests_sent: 0,
+            requests_shown: 0,
+        };
+        let (send_request, requests) = unbounded();
         Endpoint {
             sender,
+            send_request,
+            requests,
+            replies: VecDeque::new(),
+            requests_handled: 0,
             addresses,
             status: StatusWriter { latest: Arc::new(Mutex::new(latest)) },
             next_introduction: now,
@@ -326,7 +348,11 @@ impl Endpoint {
 
     /// Returns a [`Control`] for this endpoint's replica.
     pub fn control(&self) -> Control {
-        Control { mailbox: self.sender.mailbox.clone(), latest: self.status.latest.clone() }
+        Control {
+            mailbox: self.sender.mailbox.clone(),
+            send_request: self.send_request.clone(),
+            latest: self.status.latest.clone(),
+        }
     }
 
     /// Tells the configured peers where we are. Joiners and learners never speak first, so a leader
@@ -451,6 +477,7 @@ where
         let mut latest = self.status.latest.lock();
         latest.status = Some(status);
         latest.reported_at = now;
+        latest.requests_shown = self.requests_handled;
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {
@@ -460,9 +487,94 @@ where
         }
         hints
     }
+
+    fn get_pending_requests(&mut self) -> Vec<Request> {
+        let (requests, replies) = self.requests.try_iter().unzip();
+        self.replies = replies;
+        requests
+    }
+
+    fn register_request_result(&mut self, result: Result<(), RejectionReason>) {
+        if let Some(reply) = self.replies.pop_front() {
+            self.requests_handled += 1;
+            // The caller may have given up.
+            let _ = reply.send(result);
+        }
+    }
 }
 
 impl Control {
+    /// Changes the members to exactly these voters and learners (§6), and blocks until the change is
+    /// committed. Call it at the leader. Start a new replica with
+    /// [`joining`](little_raft::Replica::joining) first. We add it as a learner, and then give it
+    /// its vote as soon as a quorum of the new voters has caught up (thesis §4.2.1).
+    ///
+    /// # Errors
+    /// [`RejectionReason::NotLeader`] unless this replica leads. After `timeout`, the error says what
+    /// stood in the way. A part of the change may still happen, and the call is safe to repeat.
+    pub fn change_members(
+        &self, voters: &[ReplicaID], learners: &[ReplicaID], timeout: Duration,
+    ) -> Result<(), RejectionReason> {
+        let voters = BTreeSet::from_iter(voters.iter().copied());
+        let learners = &BTreeSet::from_iter(learners.iter().copied()) - &voters;
+        self.request_until_done(timeout, |Status { membership, is_changing, .. }| {
+            if !is_changing && membership.voters == voters && membership.learners == learners {
+                return None;
+            }
+            let newcomers = &voters - &membership.members();
+            Some(if newcomers.is_empty() {
+                Request::ChangeMembers { voters: voters.clone(), learners: learners.clone() }
+            } else {
+                let learners = &membership.learners | &newcomers;
+                Request::ChangeMembers { voters: membership.voters.clone(), learners }
+            })
+        })
+    }
+
+    /// Makes another voter the leader (thesis §3.10), and blocks until it leads. Call it at the leader.
+    ///
+    /// # Errors
+    /// [`RejectionReason::InvalidTransferee`] if `to` is no voter, and otherwise as for
+    /// [`change_members`](Self::change_members).
+    pub fn transfer_leadership(
+        &self, to: ReplicaID, timeout: Duration,
+    ) -> Result<(), RejectionReason> {
+        self.request_until_done(timeout, |status| {
+            (status.leader != Some(to)).then_some(Request::TransferLeadership(to))
+        })
+    }
+
+    /// Keeps making the request that `next` derives from the status, until there is none.
+    fn request_until_done(
+        &self, timeout: Duration, next: impl Fn(&Status) -> Option<Request>,
+    ) -> Result<(), RejectionReason> {
+        use RejectionReason::{ChangeInProgress, InvalidTransferee, NotLeader};
+        let began = system::now();
+        let id = self.mailbox.id();
+        let mut status = self.status().filter(|it| it.leader == Some(id)).ok_or(NotLeader)?;
+        let (reply, results) = unbounded();
+        let mut obstacle = ChangeInProgress;
+        while let Some(request) = next(&status) {
+            if status.leader.is_some_and(|leader| leader != id) {
+                return Err(NotLeader);
+            }
+            if obstacle == InvalidTransferee || system::now() - began > timeout {
+                return Err(obstacle);
+            }
+            if !status.is_changing {
+                self.latest.lock().requests_sent += 1;
+                self.send_request.send((request, reply.clone())).or(Err(NotLeader))?;
+                self.mailbox.wake();
+            }
+            system::thread::sleep(POLL_INTERVAL);
+            status = self.status().ok_or(NotLeader)?;
+            for result in results.try_iter() {
+                obstacle = result.err().unwrap_or(ChangeInProgress);
+            }
+        }
+        Ok(())
+    }
+
     /// Tells the replica to stop at the end of its current iteration.
     pub fn halt(&self) {
         self.mailbox.halt();
@@ -475,6 +587,8 @@ impl Control {
     pub fn status(&self) -> Option<Status> {
         let latest = self.latest.lock();
         let mut status = latest.status.clone()?;
+        // Otherwise a call that undoes a request which has timed out would seem to be done already.
+        status.is_changing |= latest.requests_shown < latest.requests_sent;
         if system::now() - latest.reported_at > latest.election_timeout {
             status.leader = None;
             status.role = Role::Follower;

@@ -77,6 +77,7 @@ pub mod macros {
     pub use crate::replicated::Caller;
     pub use crate::service::{Methods, Migrate, NoResult, Reply, decode};
     pub use crate::state::{Durable, InMemory, KeyTable, OnDisk, Records, WriteSnapshot};
+    pub use crate::state_dir::SCRATCH_PREFIX;
     pub use crate::timers::{DueTime, TimerResult};
     pub use serde_bytes::ByteBuf;
 }

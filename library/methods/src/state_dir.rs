@@ -5,7 +5,7 @@
 //! says that it is not complete yet:
 //!
 //! ```text
-//! lock   1/   2/   2.incomplete
+//! 1/   2/   2.incomplete
 //! ```
 
 use crate::service::Service;
@@ -18,6 +18,9 @@ use std::path::{Path, PathBuf, absolute};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+/// A state may have temporary directories beside its own, if their names begin like this. The next
+/// start deletes those that a crash has left.
+pub const SCRATCH_PREFIX: &str = "scratch-";
 const MARKER: &str = "incomplete";
 /// A replica that was just stopped may need a moment to let go of its state.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,7 +71,11 @@ impl StateDir {
         sync_dir(&state_dir.path)?;
         let mut numbers = Vec::new();
         for entry in fs::read_dir(&state_dir.path)? {
-            numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            numbers.extend(name.parse::<u64>());
+            if name.starts_with(SCRATCH_PREFIX) {
+                fs::remove_dir_all(state_dir.path.join(name))?;
+            }
         }
         for number in &numbers {
             if !state_dir.marker(*number).try_exists()? {
@@ -124,7 +131,8 @@ impl StateDir {
 }
 
 fn lock(dir: &Path) -> io::Result<File> {
-    let file = File::create(dir.join("lock"))?;
+    // As for the directory of a host.
+    let file = if cfg!(unix) { File::open(dir)? } else { File::create(dir.join("lock"))? };
     let began = Instant::now();
     loop {
         match file.try_lock() {
@@ -169,8 +177,9 @@ mod tests {
         assert_eq!(state, "old");
         state_dir.replace(&mut state, write("new")).unwrap();
         drop(state_dir);
+        fs::create_dir(dir.path().join("scratch-1")).unwrap();
         let (_, state) = StateDir::open(dir.path(), read).unwrap();
         assert_eq!(state, "new");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "the lock and one generation");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1 + usize::from(cfg!(windows)));
     }
 }

@@ -119,7 +119,7 @@ impl<S: Subject> Simulation<S> {
         // Most iterations only handle a heartbeat, so a crash usually waits for a better one.
         let may_crash = persists || self.random.random_ratio(1, 10);
         let crash = self.nodes[id].crash.take_if(|_| may_crash);
-        let crashes = crash == Some(CrashPoint::BeforeFsync) || (crash.is_some() && !persists);
+        let crashes = crash == Some(CrashPoint::BeforeWrite) || (crash.is_some() && !persists);
         if self.replay_until_fsync(id, &mut replica, crashes)? == Crashes {
             self.counters.crashes_before_fsync += 1;
             self.crash(id, replica, "before it persists");

@@ -1,7 +1,7 @@
 //! The nemesis: it injects faults, and makes the requests of clients and operators.
 
 use crate::clock::{Time, nanos};
-use crate::node::CrashPoint::{self, AfterFsync, BeforeFsync, InFsync};
+use crate::node::CrashPoint::{self, AfterFsync, BeforeWrite, InFsync};
 use crate::node::Proposal;
 use crate::simulation::{Event, Simulation, note};
 use crate::subject::Subject;
@@ -27,7 +27,7 @@ const RECURRING: [Event; 9] = [
 
 /// A replica makes most of its calls after the fsync, so that is where most crashes are.
 const CRASH_POINTS: [CrashPoint; 7] =
-    [BeforeFsync, BeforeFsync, InFsync, AfterFsync, AfterFsync, AfterFsync, AfterFsync];
+    [BeforeWrite, BeforeWrite, InFsync, AfterFsync, AfterFsync, AfterFsync, AfterFsync];
 
 impl<S: Subject> Simulation<S> {
     pub(crate) fn schedule_faults(&mut self) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Where in an iteration a replica crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CrashPoint {
-    BeforeFsync,
+    BeforeWrite,
     InFsync,
     AfterFsync,
 }

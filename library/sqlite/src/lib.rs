@@ -23,8 +23,8 @@ mod redo;
 mod rules;
 mod sandbox;
 mod schema;
-mod scrub;
 mod store;
+mod vacuum;
 mod wal;
 
 pub use database::Database;

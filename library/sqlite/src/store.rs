@@ -1,7 +1,7 @@
 //! The database as a `Durable` state: its file, its checkpoints, its migrations, and its copies.
 //! The free functions here are what `durable!` forwards to.
 //!
-//! A copy is always made of pages, never of SQL text. A dump would create indexes and triggers in
+//! A copy is never made of SQL text. A dump would create indexes and triggers in
 //! another order, which changes the order in which they fire, and it would lose the rowids.
 
 use crate::database::{Database, Place, Program};
@@ -11,22 +11,23 @@ use crate::functions::Inputs;
 use crate::redo::{self, Step};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use crate::scrub::Pages;
-use crate::{acceptance, digest, native, schema, wal};
+use crate::{acceptance, digest, native, schema, vacuum, wal};
 use little_raft_methods::StoreResult;
-use little_raft_methods::macros::{Records, WriteSnapshot, migration_target};
+use little_raft_methods::macros::{Records, SCRATCH_PREFIX, WriteSnapshot, migration_target};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
+use tempfile::TempDir;
 
 const FILE: &str = "db.sqlite";
 const LOG_FILE: &str = "db.sqlite-wal";
 const INDEX_FILE: &str = "db.sqlite-shm";
-/// How the names of the temporary files of snapshots begin.
-const SNAPSHOT_PREFIX: &str = "export-";
+/// We fsync a copy after this many bytes, so that one large fsync does not hold up those of the log.
+const STEP_BYTES: i32 = 4 << 20;
 
 /// The oldest SQLite that we test, which is the one in rusqlite 0.42.
 const OLDEST_SQLITE: i32 = 3_054_001;
@@ -36,8 +37,8 @@ const SHRINK: &str = "PRAGMA auto_vacuum = FULL";
 
 /// `FULL` makes a commit durable before it returns. A cache of 32 MB holds what a busy second
 /// changes, so that no page is written twice, and a log that a large migration has blown up shrinks
-/// back to twice that. `wal.rs` explains why we turn off the automatic checkpoint, and `scrub.rs`
-/// what `secure_delete` is for.
+/// back to twice that. `wal.rs` explains why we turn off the automatic checkpoint. `secure_delete`
+/// overwrites most of what is deleted, where that costs no extra write.
 const SETTINGS: &str = "
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = FULL;
@@ -304,8 +305,6 @@ fn pragma(connection: &Connection, name: &str) -> rusqlite::Result<i64> {
 fn copy_pages(
     from: &Connection, to: &mut Connection, between_steps: impl Fn() -> io::Result<()>,
 ) -> StoreResult<()> {
-    /// Small enough that an fsync of one step does not hold up those of the node's log.
-    const STEP_BYTES: i32 = 4 << 20;
     let page_size: i32 = from.pragma_query_value(None, "page_size", |row| row.get(0))?;
     let backup = Backup::new(from, to)?;
     loop {
@@ -336,13 +335,6 @@ pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
 
 /// Like [`open`], for a program that has extensions.
 pub fn open_with(dir: &Path, migrations: Migrations, extend: Extend) -> StoreResult<Database> {
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        // A crash during a snapshot left this behind.
-        if entry.file_name().to_string_lossy().starts_with(SNAPSHOT_PREFIX) {
-            fs::remove_file(entry.path())?;
-        }
-    }
     wal::rewrite(&dir.join(LOG_FILE))?;
     wal::invalidate_index(&dir.join(INDEX_FILE))?;
     let mut database =
@@ -380,37 +372,25 @@ pub fn checkpoint(database: &mut Database, records: &Records) -> StoreResult<()>
     Ok(())
 }
 
-/// The snapshot is a SQLite file. SQLite can only copy pages to another database, so they take a
-/// detour through a temporary file.
+/// The snapshot is a compacted SQLite file. `VACUUM INTO` cannot run in the transaction that keeps
+/// a view at its checkpoint, so the pages take a detour through a temporary copy.
 pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
     if has_lost_a_file(database) {
         return rescue(database);
     }
-    let snapshot = database.snapshot()?;
-    // We open all files now, because the node may delete the directory before the snapshot is
-    // written.
-    let file = tempfile::Builder::new().prefix(SNAPSHOT_PREFIX).tempfile_in(database.dir()?)?;
-    let mut copy = Connection::open(file.path())?;
-    copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
+    let view = database.snapshot()?;
+    let dir = database.dir()?.clone();
     Ok(Box::new(move |to| {
-        let connection = &snapshot.sandbox.connection;
-        check_structure(connection).map_err(|reason| {
+        check_structure(&view.sandbox.connection).map_err(|reason| {
             format!(
                 "this node's database is damaged or unreadable ({reason}): see \"A damaged \
                  database\" in the documentation of little_raft_sqlite"
             )
         })?;
-        let pages = Pages::of(connection)?;
-        copy_pages(connection, &mut copy, || {
-            file.as_file().sync_data()?;
-            check_room(file.path())
-        })?;
-        // SQLite's log cannot start over while a snapshot is open.
-        drop((snapshot, copy));
-        // The copy need not be durable, but only an fsync reports pages that the disk has lost. We
-        // would otherwise read back garbage, and the node would give it a valid checksum.
-        file.as_file().sync_data()?;
-        Ok(pages.copy_scrubbed(BufReader::new(file), to)?)
+        let copy = TemporaryCopy::of(&view, &dir)?;
+        // SQLite's log cannot start over while a view is open.
+        drop(view);
+        copy.write_compacted(to)
     }))
 }
 
@@ -419,18 +399,83 @@ pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
 fn rescue(database: &Database) -> StoreResult<WriteSnapshot> {
     let dir = database.dir()?;
     fs::create_dir_all(dir)?;
-    let file = tempfile::Builder::new().prefix(SNAPSHOT_PREFIX).tempfile_in(dir)?;
-    let mut copy = Connection::open(file.path())?;
-    copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     database.restore_transaction()?;
     let connection = &database.sandbox.connection;
-    let pages = Pages::of(connection)?;
     connection.execute_batch("COMMIT")?;
-    let copied = copy_pages(connection, &mut copy, || check_room(file.path()));
+    let copy = TemporaryCopy::of(database, dir);
     connection.execute_batch("BEGIN IMMEDIATE")?;
-    copied?;
-    file.as_file().sync_data()?;
-    Ok(Box::new(move |to| Ok(pages.copy_scrubbed(BufReader::new(file), to)?)))
+    let copy = copy?;
+    Ok(Box::new(move |to| copy.write_compacted(to)))
+}
+
+/// Its files need not be durable, but only an fsync reports pages that the disk has lost. We would
+/// otherwise read back garbage, and the node would give it a valid checksum.
+struct TemporaryCopy {
+    dir: TempDir,
+    extend: Extend,
+}
+
+impl TemporaryCopy {
+    /// The copy goes beside the database's directory, because a restore may delete that meanwhile.
+    fn of(database: &Database, beside: &Path) -> StoreResult<TemporaryCopy> {
+        let parent = beside.parent().unwrap_or(beside);
+        let dir = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(parent)?;
+        let path = dir.path().join(FILE);
+        let file = create_private(&path)?;
+        let mut copy = Connection::open(&path)?;
+        copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
+        copy_pages(&database.sandbox.connection, &mut copy, || end_step(&file, &path))?;
+        file.sync_data()?;
+        Ok(TemporaryCopy { dir, extend: database.program.extend })
+    }
+
+    fn write_compacted(self, to: &mut dyn Write) -> StoreResult<()> {
+        let source = self.dir.path().join(FILE);
+        let mut copy = Sandbox::new(native::open(&source, OpenFlags::default())?)?;
+        Extensions::install(&copy.connection, self.extend)?;
+        copy.connection.execute_batch("PRAGMA synchronous = OFF")?;
+
+        let target = self.dir.path().join("compacted.sqlite");
+        let file = create_private(&target)?;
+        let failure = write_in_steps(&mut copy.connection, file.try_clone()?, target.clone())?;
+        let result = vacuum::compact(&copy, &target);
+        if let Ok(error) = failure.try_recv() {
+            return Err(error.into());
+        }
+        result?;
+        drop(copy);
+        fs::remove_file(source)?;
+        file.sync_data()?;
+        io::copy(&mut BufReader::with_capacity(256 << 10, File::open(target)?), to)?;
+        Ok(())
+    }
+}
+
+fn end_step(file: &File, path: &Path) -> io::Result<()> {
+    file.sync_data()?;
+    check_room(path)
+}
+
+/// Ends a step whenever the connection has added enough to this file. If that fails, SQLite is
+/// interrupted, and the channel has the reason.
+fn write_in_steps(
+    connection: &mut Connection, file: File, path: PathBuf,
+) -> rusqlite::Result<Receiver<io::Error>> {
+    /// About 200 rows.
+    const INSTRUCTIONS: i32 = 1000;
+    let (send_failure, failure) = channel();
+    let mut synced = 0;
+    let mut step = move || {
+        let length = file.metadata()?.len();
+        if length < synced + STEP_BYTES as u64 {
+            return Ok(());
+        }
+        synced = length;
+        end_step(&file, &path)
+    };
+    let should_interrupt = move || step().map_err(|error| send_failure.send(error)).is_err();
+    connection.progress_handler(INSTRUCTIONS, Some(should_interrupt))?;
+    Ok(failure)
 }
 
 /// See `Durable::files`.
@@ -442,7 +487,7 @@ fn has_lost_a_file(database: &Database) -> bool {
     files(database).iter().any(|file| !file.exists())
 }
 
-/// A snapshot has at least as many bytes as the database's file.
+/// A snapshot is usually about as large as the database's file.
 pub fn size_hint(database: &Database) -> u64 {
     let Ok(dir) = database.dir() else { return 0 };
     dir.join(FILE).metadata().map_or(0, |file| file.len())
@@ -607,13 +652,12 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
 /// Copies a database from elsewhere, without what was deleted from it, into a file that shrinks.
 /// Unlike a plain `VACUUM`, this keeps the rowids.
 fn copy_compacted(source: &Sandbox, path: &Path) -> StoreResult<()> {
-    source.allow_quoted_strings(true)?;
     // If the source does not shrink at all, this only affects the copy. Otherwise it would be a
     // write.
     if pragma(&source.connection, "auto_vacuum")? == 0 {
         source.connection.execute_batch(SHRINK)?;
     }
-    source.connection.execute("VACUUM INTO ?", [path.to_str().ok_or("the path is not UTF-8")?])?;
+    vacuum::vacuum_into(source, path)?;
     Ok(native::open(path, OpenFlags::default())?.execute_batch(SHRINK)?)
 }
 

@@ -259,8 +259,7 @@ pub(crate) fn lost_files() {
         // Until the replica has noticed, an audit would rightly fail.
         disk::with(victim, |disk| disk.traps.clear());
         let ending = dice::one_of([
-            ".segment", ".segment", ".state", ".state", "meta", "identity", "g0/lock", "g0/data",
-            "manifest",
+            ".segment", ".segment", ".state", ".state", "meta", "identity", "g0/data", "manifest",
         ]);
         let mut files = disk::with(victim, |disk| disk.volume.files(Path::new("/")));
         files.retain(|(path, _)| path.to_string_lossy().ends_with(ending));

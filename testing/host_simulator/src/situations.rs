@@ -249,25 +249,28 @@ pub(crate) fn hung_leader_store() {
 
 /// A bit flips in the snapshots of an idle leader, so it has to make a new one for a learner.
 pub(crate) fn corrupt_snapshot() {
+    // By then, the leader has no other reason to write a snapshot.
+    scheduler::sleep(seconds(12));
     let leader = leader_of(0);
-    let files = disk::with(leader, |disk| disk.volume.files(&group_dir(0)));
-    let flip_bits = || {
-        for (_, file) in files.iter().filter(|(path, _)| path.extension() == Some("state".as_ref()))
-        {
-            disk::with(leader, |disk| {
-                let bytes = disk.volume.bytes(*file);
-                let middle = bytes.len() / 2;
-                disk.volume.write(*file, middle, &[bytes[middle] ^ 1]);
-                disk.volume.finish_sync(*file, u64::MAX);
-            });
-        }
-    };
-    // The audits expect intact disks, so they have to wait until we have flipped the bits back.
+    let list_files = || disk::with(leader, |disk| disk.volume.files(&group_dir(0)));
+    let mut files = list_files();
+    files.retain(|(path, _)| path.extension() == Some("state".as_ref()));
+    // The audits expect intact disks, so they have to wait until the leader has repaired its own.
     disk::with(leader, |disk| disk.traps.clear());
-    flip_bits();
+    for (_, file) in &files {
+        disk::with(leader, |disk| {
+            let bytes = disk.volume.bytes(*file);
+            let middle = bytes.len() / 2;
+            disk.volume.write(*file, middle, &[bytes[middle] ^ 1]);
+            disk.volume.finish_sync(*file, u64::MAX);
+        });
+    }
     add_spare(0);
     time_of(SPARE, 0, |client| client.read_one());
-    flip_bits();
+    // The learner has told the leader, which has to replace the file that its next start needs.
+    scheduler::sleep(seconds(1));
+    let is_kept = list_files().iter().any(|file| files.contains(file));
+    check!(!is_kept, IN_TIME, "the leader keeps its corrupt snapshot");
 }
 
 /// Some of machine 2's packets only reach machine 1 after machine 1 has lost the leadership and won

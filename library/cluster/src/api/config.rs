@@ -45,8 +45,10 @@ pub struct Config {
     /// leads if it has to. Default: 0.
     pub leader_priority: i32,
     /// The replica takes a snapshot when the log has grown by about this many bytes, or the size of
-    /// the previous snapshot if that is more. It keeps about twice as much of the log in memory,
-    /// and up to five times as much on disk. For a store that keeps its
+    /// the previous snapshot if that is more. The log then takes two to three times as much memory, and
+    /// about five times as much disk space. After a burst, it shrinks back by itself.
+    ///
+    /// For a store that keeps its
     /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 1 MiB.
     pub snapshot_bytes: usize,
     /// While a member is down or behind, the others keep up to this many bytes of their compacted

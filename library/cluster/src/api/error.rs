@@ -222,7 +222,7 @@ impl fmt::Display for Error {
                     f,
                     "this replica cannot read a command or a snapshot ({reason}): upgrade its \
                      program. If you have just done that, go back, and see \"Changing your types\" \
-                     in the guide"
+                     in docs/upgrades.md"
                 );
             }
             Error::Diverged { index } => {
@@ -341,7 +341,7 @@ impl fmt::Display for NotMemberReason {
             NotMemberReason::Lost => f.write_str(
                 "the group's directory is missing on this host: put it back and restart, or run \
                  `add-voter` at another member. If a restore was interrupted, repeat it. To \
-                 bootstrap an empty group, erase the group and its store here first",
+                 bootstrap an empty group, first erase the group here and move its store aside",
             ),
             NotMemberReason::Moved { from } => write!(
                 f,

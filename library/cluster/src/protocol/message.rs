@@ -61,6 +61,8 @@ pub(crate) enum PeerMessage {
     Note(NoteUpdate),
     /// How the members are doing, according to the leader of `term`.
     GroupHealth { term: Term, group_health: GroupHealth },
+    /// Asks the leader of an idle group for an empty entry, after which the sender can compact its log.
+    EntryRequest,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -241,6 +241,9 @@ impl Driver {
             return;
         }
         self.warn_of_stalls();
+        if self.snapshot_policy.needs_entry(self.queued, now) {
+            self.router.send_to_leader(PeerMessage::EntryRequest);
+        }
         self.check_files(status, now).unwrap_or_else(|error| self.shared.fail(error));
         let snapshots_fail =
             self.snapshot_policy.cannot_serve_followers() || !self.verifier.trusts_state();
@@ -302,6 +305,7 @@ impl Driver {
                         self.router.send(from, PeerMessage::DigestReport(report));
                     }
                 }
+                ForDriver::Damage => self.scrubber.on_damage(),
                 ForDriver::SnapshotAnnounced(index) => self.verifier.on_receiving_snapshot(index),
                 // The core ignores a snapshot that its log has no need for.
                 ForDriver::SnapshotComplete(snapshot) => {
@@ -542,7 +546,7 @@ impl Driver {
         }
         let is_catching_up = self.router.is_catching_up_followers();
         if let Some(encoder) =
-            self.snapshot_policy.begin_snapshot(self.queued, &self.verifier, is_catching_up)
+            self.snapshot_policy.begin_snapshot(self.queued, &self.verifier, is_catching_up, now)
         {
             self.worker.push(Work::Snapshot(encoder));
         }

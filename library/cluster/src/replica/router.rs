@@ -71,6 +71,8 @@ pub(super) enum ForDriver {
     /// The leader is about to send us its state as of this index.
     SnapshotAnnounced(Index),
     SnapshotComplete(Snapshot<SnapshotData>),
+    /// A snapshot or a segment that we wanted to send is damaged.
+    Damage,
 }
 
 /// What we may only act on once a quorum has confirmed that we still lead. The core does that for
@@ -325,6 +327,11 @@ impl Router {
             PeerMessage::Corrupt(snapshot) => {
                 if let Some(leader) = &mut self.leader {
                     leader.snapshot_sender.on_corrupt(snapshot);
+                }
+            }
+            PeerMessage::EntryRequest => {
+                if let Some(leader) = self.leader.as_mut().filter(|it| it.proposals.is_empty()) {
+                    leader.proposals.push(Transition::Noop);
                 }
             }
 
@@ -704,6 +711,9 @@ impl Router {
             Err(error) => self.shared.mailbox.logger.warn(&format!(
                 "cannot read old entries, so a follower that is behind needs a snapshot: {error}"
             )),
+        }
+        if leader.snapshot_sender.take_has_found_damage() {
+            self.for_driver.push(ForDriver::Damage);
         }
     }
 

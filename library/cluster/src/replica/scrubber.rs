@@ -2,7 +2,8 @@
 //!
 //! A running replica hardly reads its files, so it would not notice if somebody deleted them, or
 //! if they went bad. But it still has all that was in them, and can write them again. So we often
-//! check that they exist. Now and then, and for each probe, we also verify their checksums.
+//! check that they exist. Now and then, for each probe, and when a follower reports damage, we also
+//! verify their checksums.
 
 use super::log_writer::LogWriter;
 use super::shared::Shared;
@@ -37,6 +38,8 @@ pub(super) struct Scrubber {
     verify_at: Instant,
     is_slow: bool,
     is_probed: bool,
+    /// Whether somebody else has found damage since our last verification began.
+    is_damaged: bool,
     verification: Option<Verification>,
     /// Whether our snapshot is missing or corrupt, and we have written no other yet.
     needs_snapshot: bool,
@@ -73,6 +76,7 @@ impl Scrubber {
             verify_at: now + VERIFY_INTERVAL,
             is_slow: false,
             is_probed: false,
+            is_damaged: false,
             verification: None,
             needs_snapshot: false,
             files_checked: 0,
@@ -93,6 +97,12 @@ impl Scrubber {
     }
 
     pub(super) fn on_probe(&mut self) {
+        self.is_probed = true;
+    }
+
+    /// Verifies the files at once, however long that takes.
+    pub(super) fn on_damage(&mut self) {
+        self.is_damaged = true;
         self.is_probed = true;
     }
 
@@ -138,7 +148,7 @@ impl Scrubber {
             snapshot.map_or(has_store == Some(false), |last| is_missing(&files.path(last)));
         if is_lost {
             self.set_needs_snapshot(true);
-        } else if now >= self.verify_at || (is_probed && !self.is_slow) {
+        } else if now >= self.verify_at || self.is_damaged || (is_probed && !self.is_slow) {
             self.verify(files, snapshot, index, now);
         } else if self.is_slow && !self.needs_snapshot {
             self.files_checked = index;
@@ -173,6 +183,7 @@ impl Scrubber {
         };
         // If we get no thread, we try again when we next look.
         self.verify_at = now;
+        self.is_damaged = false;
         if thread::spawn("raft scrub", read).is_ok() {
             self.verification = Some(verification);
         }

@@ -18,6 +18,7 @@ use little_raft::{Body, Index, Membership, Progress, ReplicaID, Snapshot};
 use little_raft_system::Limit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -52,6 +53,8 @@ pub(crate) struct SnapshotSender {
     /// corrupt.
     latest: Option<OfferedSnapshot>,
     corrupt: Option<SnapshotID>,
+    /// Whether we or a follower have found one of our files damaged, and the driver has yet to hear.
+    has_found_damage: bool,
     wal: WalHandle,
     /// We have all entries after this index.
     start: Index,
@@ -124,6 +127,7 @@ impl SnapshotSender {
             offer: None,
             latest: None,
             corrupt: None,
+            has_found_damage: false,
             wal,
             start: 0,
             fetchers: BTreeSet::new(),
@@ -203,10 +207,14 @@ impl SnapshotSender {
 
     /// Withdraws a snapshot that cannot be read, or whose checksum a follower has found wrong.
     pub(crate) fn on_corrupt(&mut self, id: SnapshotID) {
-        self.corrupt = Some(id);
+        self.has_found_damage |= self.corrupt.replace(id) != Some(id);
         for offer in [&mut self.offer, &mut self.latest] {
             offer.take_if(|offer| SnapshotID::of(&offer.snapshot) == id);
         }
+    }
+
+    pub(crate) fn take_has_found_damage(&mut self) -> bool {
+        take(&mut self.has_found_damage)
     }
 
     /// The size beyond which a new snapshot is of no use, because the log is smaller.
@@ -354,7 +362,7 @@ impl SnapshotSender {
                 && compacted.contains(&follower.matched)
                 && let Some(read) = self.wal.with(|wal| wal.read_after(follower.matched)).flatten()
             {
-                let (prev, entries) = read?;
+                let (prev, entries) = read.inspect_err(|_| self.has_found_damage = true)?;
                 follower.batch = Some(Batch { last: prev.index + entries.len(), sent_at });
                 follower.meter = None;
                 messages.push((*id, Body::Append { prev, entries, commit, sent_at }));

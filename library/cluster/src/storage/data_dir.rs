@@ -1,6 +1,6 @@
 //! The top of a data directory. Its *manifest* has what must outlive a group's own directory.
 
-use super::files::{Lock, create_dir, lock_dir, sync_dir};
+use super::files::{Lock, create_dir, lock_dir, lock_file_in, sync_dir};
 use super::format::{is_damaged, read_value, write_value};
 use super::wal::identity::create_empty;
 use crate::protocol::meta::GroupID;
@@ -23,6 +23,7 @@ pub(crate) struct DataDir {
     written: Mutex<Arc<Manifest>>,
     /// The names of the groups that are running or being erased.
     reserved: Mutex<BTreeSet<String>>,
+    _file_lock: Option<Lock>,
     lock: Lock,
 }
 
@@ -48,9 +49,10 @@ impl DataDir {
     pub(crate) fn open(path: &Path, cluster: &str) -> io::Result<DataDir> {
         let path = absolute(path)?;
         let file = path.join(MANIFEST);
-        // The first read keeps our lock file out of other people's directories.
+        // The first read keeps us from locking other people's directories.
         let is_new = read_value::<Manifest>(&file, MAGIC)?.is_none();
         let lock = if is_new { create(&path)? } else { lock_dir(&path)? };
+        let _file_lock = cfg!(unix).then(|| lock_file_in(&path)).transpose()?;
         settle(&path)?;
         let manifest: Arc<Manifest> = Arc::new(read_value(&file, MAGIC)?.unwrap_or_default());
         // Until a group has data here, a mistyped name can still be corrected.
@@ -67,6 +69,7 @@ impl DataDir {
             manifest: Mutex::new(manifest.clone()),
             written: Mutex::new(manifest),
             reserved: Mutex::default(),
+            _file_lock,
             lock,
         };
         data_dir.edit(|manifest| manifest.cluster = cluster.into())?;

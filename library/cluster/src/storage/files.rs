@@ -5,7 +5,7 @@ use little_raft_system::{files, now, thread};
 use std::fmt::Display;
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind};
-use std::path::{Path, absolute};
+use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
 /// Opens a file or a directory, and waits if the process has run out of file descriptors. A burst
@@ -125,7 +125,7 @@ impl Lock {
     /// write would tell us. But the next start goes by the path, and would find none of those
     /// writes.
     pub(crate) fn check_not_replaced(&self, dir: &Path) -> io::Result<()> {
-        let path = dir.join("lock");
+        let path = lock_path(dir);
         match files().metadata(&path) {
             Ok(found) if found.id == self.id => return Ok(()),
             Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -149,19 +149,32 @@ impl Drop for Lock {
     }
 }
 
+/// We lock the directory itself, because then systemd-tmpfiles leaves everything in it alone, and
+/// there is no lock file that anybody could delete. Windows can only lock a file.
+fn lock_path(dir: &Path) -> PathBuf {
+    if cfg!(unix) { dir.into() } else { dir.join("lock") }
+}
+
 /// Locks a directory, and fails if it is locked already.
 pub(crate) fn lock_dir(dir: &Path) -> io::Result<Lock> {
-    let path = dir.join("lock");
-    let lock = files().open(&path, Access::WriteOrCreate);
-    let lock = lock.map_err(|error| explain(error, "open", &path))?;
+    if cfg!(unix) { lock(dir, dir, Access::Read) } else { lock_file_in(dir) }
+}
+
+/// A network file system may only tell other machines about the locks on files.
+pub(crate) fn lock_file_in(dir: &Path) -> io::Result<Lock> {
+    lock(dir, &dir.join("lock"), Access::WriteOrCreate)
+}
+
+fn lock(dir: &Path, path: &Path, access: Access) -> io::Result<Lock> {
+    let lock = files().open(path, access).map_err(|error| explain(error, "open", path))?;
     let result = lock.try_lock();
     locked(dir, lock, result, "another replica: stop that one, or choose another directory")
 }
 
 /// Takes a shared lock, so that no replica starts while we read the directory. Returns `None` if
-/// there is no lock file, in which case no replica is using the directory either.
+/// there is nothing to lock, in which case no replica is using the directory either.
 pub(crate) fn lock_for_reading(dir: &Path) -> io::Result<Option<Lock>> {
-    let Ok(lock) = files().open(&dir.join("lock"), Access::Read) else { return Ok(None) };
+    let Ok(lock) = files().open(&lock_path(dir), Access::Read) else { return Ok(None) };
     let result = lock.try_lock_shared();
     locked(dir, lock, result, "a running replica, and can only be read once that has stopped")
         .map(Some)

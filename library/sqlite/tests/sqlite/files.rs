@@ -315,6 +315,40 @@ fn a_snapshot_has_no_trace_of_deleted_rows() {
 }
 
 #[test]
+fn a_snapshot_is_about_as_large_as_the_data_and_keeps_the_rowids() {
+    let mut replica = Replica::new(&["CREATE TABLE jobs (payload)"]);
+    let fill = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE x < 5000)
+        INSERT INTO jobs (rowid, payload) SELECT 3 * x, zeroblob(1000) FROM c";
+    replica.sql.run(statements(fill)).unwrap();
+    assert!(replica.snapshot().len() > 5_000_000);
+    replica.sql.run(statements("UPDATE jobs SET payload = NULL")).unwrap();
+    assert!(replica.snapshot().len() < 100_000);
+    assert_eq!(replica.copy().sql.query("SELECT max(rowid) FROM jobs").unwrap(), "15000");
+}
+
+/// With this index, `VACUUM INTO` of SQLite 3.55.0 numbers the rows from 1.
+#[test]
+fn a_snapshot_fails_rather_than_changing_a_rowid() {
+    let mut replica = Replica::new(&["CREATE TABLE t (a); INSERT INTO t (rowid) VALUES (5), (9);
+        CREATE INDEX i ON t (a) WHERE 1 OR raise(ignore)"]);
+    replica.checkpoint();
+    let error = replica.sql.snapshot().unwrap()(&mut Vec::new()).unwrap_err();
+    assert!(error.to_string().contains("would change the row IDs of t"), "{error}");
+}
+
+/// `VACUUM INTO` of SQLite 3.55.0 changes both.
+#[test]
+fn a_snapshot_keeps_the_order_of_the_schema_and_an_unused_sequence_table() {
+    let mut replica = Replica::new(&["CREATE TABLE gone (id INTEGER PRIMARY KEY AUTOINCREMENT);
+        CREATE VIEW v AS SELECT 1; CREATE TABLE a (x UNIQUE, y); CREATE INDEX i ON a (y);
+        CREATE TABLE b (x); DROP TABLE gone"]);
+    let copy = replica.copy();
+    let query = "SELECT group_concat(rowid || name) FROM sqlite_schema";
+    assert_eq!(copy.sql.query(query).unwrap(), replica.sql.query(query).unwrap());
+    assert_eq!(copy.sql.digest(), replica.sql.digest());
+}
+
+#[test]
 fn the_file_shrinks_while_the_node_runs_even_if_it_was_packed() {
     for mode in ["NONE", "INCREMENTAL"] {
         let mut replica = Replica::new(MAIL_SCHEMA);

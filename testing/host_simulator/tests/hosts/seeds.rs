@@ -341,7 +341,7 @@ fn a_follower_that_diverges_notices_even_if_it_is_new_or_slow() {
 fn a_bad_release_spreads_nothing_and_leaves_nobody_stuck() {
     survive(Situation::LaggardInRollout, 2);
     survive(Situation::BadRelease, 2);
-    assert!(survive(Situation::BadReleaseEverywhere, 4).contains("states that were kept"));
+    assert!(survive(Situation::BadReleaseEverywhere, 8).contains("states that were kept"));
     survive(Situation::PanicAfterDivergence, 2);
     assert!(survive(Situation::RetiredCommands, 8).contains("clean stops"));
 }

@@ -47,7 +47,9 @@ macro_rules! state {
             fn apply(&mut self, edit: Edit) {
                 let $state = self;
                 match edit {
-                    Edit::Add($key) => _ = $add,
+                    Edit::Add($key) => {
+                        let _ = $add;
+                    }
                     Edit::Remove($key) => _ = $remove,
                 }
             }

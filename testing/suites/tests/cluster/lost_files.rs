@@ -6,6 +6,7 @@ use little_raft_cluster::Handle;
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::SeqCst;
 
 /// In the order of their names.
 fn files(group: &Group, ending: &str) -> Vec<PathBuf> {
@@ -38,7 +39,7 @@ fn a_write_is_not_acknowledged_into_a_segment_that_was_deleted() {
 #[test]
 fn a_probe_only_succeeds_once_the_replica_could_start_again() {
     let (group, mut replica) = start();
-    for ending in [".state", ".segment", "meta", "identity", "lock", "applied"] {
+    for ending in [".state", ".segment", "meta", "identity", "applied"] {
         fs::remove_file(files(&group, ending).pop().unwrap()).unwrap();
         fs::remove_file(group.disks.dir(1).join("manifest")).unwrap();
         insist(|| replica.probe_voters().wait());
@@ -89,4 +90,52 @@ fn compacted_segments_are_freed_at_once_and_nobody_misses_them() {
     write();
     drop(replica);
     assert_eq!(rows_at(&group.start(1)), 26);
+}
+
+/// Version 252 skips a directory on which somebody holds a `flock`.
+#[test]
+#[cfg(target_os = "linux")]
+fn systemd_tmpfiles_leaves_a_running_host_alone() {
+    let (group, replica) = start();
+    let dir = group.disks.dir(1);
+    let [inside, beside] = [dir.join("unused"), dir.with_file_name("unused")];
+    let rule = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&rule, format!("d {} - - - 0", dir.parent().unwrap().display())).unwrap();
+    fs::write(&inside, "").unwrap();
+    fs::write(&beside, "").unwrap();
+    if std::process::Command::new("systemd-tmpfiles")
+        .arg("--clean")
+        .arg(rule.path())
+        .status()
+        .is_err()
+    {
+        return test_support::skip("systemd-tmpfiles is missing");
+    }
+    assert!(inside.exists() && !beside.exists());
+    assert_eq!(rows_at(&replica), 3);
+}
+
+/// The core only compacts its log up to the previous snapshot, so this takes two more snapshots,
+/// and an entry between them.
+#[test]
+fn a_log_that_has_grown_during_a_slow_or_failed_snapshot_shrinks_without_further_writes() {
+    for fails in [false, true] {
+        let mut group = Group::new(1, 0, false);
+        group.disks.config.snapshot_bytes = 64 << 10;
+        group.disks.config.consistency_check_interval = None;
+        let [replica] = group.bootstrap();
+        let snapshots = &group.machine(1).snapshot;
+        let gate = snapshots.gate.lock();
+        snapshots.fails.store(fails, SeqCst);
+        // One large command makes only one snapshot due. `Rows` does not keep these.
+        let count = if fails { 1 } else { 8 };
+        for _ in 0..count {
+            replica.submit("#".repeat((4 << 20) / count)).wait().unwrap();
+        }
+        let size = |path: &PathBuf| fs::metadata(path).map_or(0, |file| file.len());
+        let log_bytes = || files(&group, ".segment").iter().map(size).sum::<u64>();
+        assert!(log_bytes() > 4 << 20);
+        drop(gate);
+        wait_until("the space", || log_bytes() < 1 << 20);
+    }
 }

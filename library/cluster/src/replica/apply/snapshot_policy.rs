@@ -3,6 +3,9 @@
 //! If a snapshot has to write out all data, the next one is due when the log has grown by the size
 //! of the last, which keeps the cost of snapshots proportional to the cost of the log.
 //!
+//! The core keeps the entries between its last two snapshots. If there are far more of those than
+//! usual, as after a slow snapshot, a failed one or many restarts, another snapshot is due at once.
+//!
 //! A small state is also saved once it is quiet, and a check has agreed with it. If all replicas crash
 //! and come back with a new build, that build then has no commands to apply by its own rules.
 //!
@@ -21,6 +24,7 @@ use crate::replica::shared::Shared;
 use crate::snapshot::sender::Supply;
 use little_raft::{Index, LogId, Snapshot};
 use little_raft_system as system;
+use little_raft_system::Limit;
 use std::io::{self, ErrorKind};
 use std::mem::take;
 use std::ops::RangeInclusive;
@@ -35,6 +39,12 @@ const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
 const RETAINED_FRACTION: usize = 32;
 /// Up to this size, a quiet state is worth a snapshot after each check. That takes a few milliseconds.
 const SMALL_STATE_BYTES: usize = 1 << 20;
+/// A log usually spans up to two intervals, and a little more. Beyond this many, it is oversized.
+const MAX_INTERVALS: usize = 3;
+/// After a failed snapshot, we try to shrink such a log again after this many election timeouts.
+const RETRY_IN_ELECTIONS: u32 = 30;
+/// Less than this is not worth an extra entry. It must be more than that entry takes itself.
+const MIN_RECLAIMED_BYTES: Limit = Limit::new("bytes that are worth an entry", 1 << 20, 4096);
 /// A log that is shorter than this is not worth a warning.
 const LONG_LOG_BYTES: usize = 64 << 20;
 /// Each attempt at a snapshot for a follower may fill the disk that the log needs too, so we double
@@ -46,13 +56,16 @@ pub(crate) struct SnapshotPolicy {
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
-    /// After a restart, our latest checkpoint is the start of the log, so the next one drops
-    /// nothing.
-    is_at_base: bool,
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
     /// The same since the last one that has succeeded.
     uncompacted_bytes: usize,
+    /// How many bytes of the log the core keeps before that snapshot.
+    earlier_bytes: usize,
+    /// Until then, we do nothing about an oversized log, unless our latest attempt succeeds.
+    paused_until: Option<Instant>,
+    /// When we next ask for the entry that another snapshot needs.
+    ask_at: Option<Instant>,
     /// Each replica draws at how many percent of the interval it takes its next snapshot, so that
     /// they don't all pause at once.
     due_percent: usize,
@@ -93,7 +106,9 @@ impl SnapshotPolicy {
             shared,
             latest: LogId::default(),
             latest_size: 0,
-            is_at_base: false,
+            earlier_bytes: 0,
+            paused_until: None,
+            ask_at: None,
             log_bytes: 0,
             uncompacted_bytes: 0,
             due_percent: draw(50..=100),
@@ -135,21 +150,21 @@ impl SnapshotPolicy {
 
     /// Counts the log from the snapshot that we start with, or from one that the leader has sent.
     pub(crate) fn on_restored(&mut self, snapshot: &Snapshot<SnapshotData>) {
-        self.set_latest(snapshot);
         self.log_bytes = 0;
-        self.is_at_base = !snapshot.data.has_bytes();
+        self.set_latest(snapshot);
     }
 
-    /// Our log has this many bytes before the snapshot that we start with. A clean stop compacts
-    /// nothing, so without this, a replica that restarts often would keep its whole log.
+    /// Our log has this many bytes before the snapshot that we start with.
     pub(crate) fn count_earlier_bytes(&mut self, bytes: usize) {
-        self.count_bytes(bytes.saturating_sub(self.interval(false)));
+        self.earlier_bytes = bytes;
     }
 
     fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
         self.record_success(snapshot);
         self.latest = snapshot.last();
-        self.uncompacted_bytes = 0;
+        self.earlier_bytes = self.uncompacted_bytes - self.log_bytes;
+        self.uncompacted_bytes = self.log_bytes;
+        self.paused_until = None;
         self.latest_size = snapshot.data.size.try_into().unwrap_or(usize::MAX);
     }
 
@@ -168,7 +183,7 @@ impl SnapshotPolicy {
     /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued
     /// right after the entry `queued`.
     pub(crate) fn begin_snapshot(
-        &mut self, queued: LogId, verifier: &DigestVerifier, is_catching_up: bool,
+        &mut self, queued: LogId, verifier: &DigestVerifier, is_catching_up: bool, now: Instant,
     ) -> Option<Encoder> {
         let stage = self.shared.status.stage();
         if self.is_taking || queued.index == 0 || !stage.is_applying() {
@@ -188,7 +203,8 @@ impl SnapshotPolicy {
         let due_at = (self.interval(is_catching_up) / 100).saturating_mul(self.due_percent);
         let can_wait =
             verifier.awaits_first_round() && !self.is_durable && self.excess_bytes().is_none();
-        let has_grown = self.log_bytes >= due_at && queued > self.latest && !can_wait;
+        let is_long = self.log_bytes >= due_at || self.is_oversized(is_catching_up, now);
+        let has_grown = is_long && queued > self.latest && !can_wait;
         let is_small = !self.is_durable && self.latest_size <= SMALL_STATE_BYTES;
         let is_unsaved = |changed_at| changed_at > self.latest.index.max(self.begun_at);
         let is_quiet = is_small && verifier.quiet_since().is_some_and(is_unsaved);
@@ -201,12 +217,27 @@ impl SnapshotPolicy {
         if is_wanted {
             self.requested_at = queued.index;
         }
-        // Otherwise a replica that restarts often would never compact its log.
-        if !take(&mut self.is_at_base) {
-            self.log_bytes = 0;
-        }
+        self.log_bytes = 0;
         self.is_taking = true;
         Some(self.encoder)
+    }
+
+    fn is_oversized(&self, is_catching_up: bool, now: Instant) -> bool {
+        let bytes = self.earlier_bytes.saturating_add(self.uncompacted_bytes);
+        bytes / MAX_INTERVALS > self.interval(is_catching_up)
+            && self.paused_until.is_none_or(|until| now >= until)
+    }
+
+    /// Whether to ask the leader for an entry. The core takes no second snapshot at the same index,
+    /// so an idle group would keep an oversized log.
+    pub(crate) fn needs_entry(&mut self, queued: LogId, now: Instant) -> bool {
+        let is_worthwhile = self.earlier_bytes > MIN_RECLAIMED_BYTES.get();
+        if queued > self.latest || !is_worthwhile || !self.is_oversized(false, now) {
+            self.ask_at = None;
+            return false;
+        }
+        self.ask_at.get_or_insert(now + self.shared.config.shortest_election_timeout());
+        self.ask_at.take_if(|at| now >= *at).is_some()
     }
 
     /// Makes the next snapshot due at once.
@@ -278,6 +309,8 @@ impl SnapshotPolicy {
     /// Returns the new snapshot, unless it has failed or one from the leader has overtaken it.
     pub(crate) fn on_taken(&mut self, taken: Taken) -> Option<Snapshot<SnapshotData>> {
         self.is_taking = false;
+        let pause = self.shared.config.longest_election_timeout() * RETRY_IN_ELECTIONS;
+        self.paused_until = Some(system::now() + pause);
         match taken {
             Taken::Done(snapshot) if snapshot.last() > self.latest => {
                 self.set_latest(&snapshot);

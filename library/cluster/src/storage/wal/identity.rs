@@ -33,7 +33,7 @@ fn content(identity: Identity) -> String {
 /// the caller is going to write last, with [`write_atomically`].
 pub(crate) fn create_empty(dir: &Path, identity_file: &str) -> io::Result<Lock> {
     create_dir(dir)?;
-    // The first check keeps our lock file out of other people's directories. The second one settles
+    // The first check keeps us from locking other people's directories. The second one settles
     // a race between two processes.
     check_unused(dir, identity_file)?;
     let lock = lock_dir(dir)?;

@@ -113,16 +113,11 @@ impl<T, D> Wal<T, D> {
         self.segment_size = bytes.max(1);
     }
 
-    /// Fails if the directory has been moved, deleted or mounted over. If only its lock or its
-    /// identity is missing, we put that back.
-    pub(crate) fn check_dir(&mut self) -> io::Result<()> {
-        let is_ours = |segment: &Segment| segment.is_lost().is_ok_and(|is_lost| !is_lost);
-        if let Some(Err(error)) = self.lock.as_ref().map(|lock| lock.check_not_replaced(&self.dir))
-        {
-            if !is_missing(&self.dir.join("lock")) || !self.segments.back().is_some_and(is_ours) {
-                return Err(error);
-            }
-            self.lock = Some(Arc::new(lock_dir(&self.dir)?));
+    /// Fails if the directory has been moved, deleted or mounted over. If only its identity is
+    /// missing, we put that back.
+    pub(crate) fn check_dir(&self) -> io::Result<()> {
+        if let Some(lock) = &self.lock {
+            lock.check_not_replaced(&self.dir)?;
         }
         if is_missing(&self.dir.join(super::identity::NAME)) {
             write_identity(&self.dir, self.identity)?;
