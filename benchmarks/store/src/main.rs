@@ -1,4 +1,4 @@
-//! Runs the guide's redb store in four processes, on Linux:
+//! Runs `examples/redb_store` in four processes, on Linux:
 //!
 //! ```text
 //! cargo run --release -p store -- [MEGABYTES] [WRITES_PER_SECOND]

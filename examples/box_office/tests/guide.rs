@@ -1,17 +1,12 @@
 //! `docs/guide.md` shows the code of this package. Its commands print what it says, and so do those
-//! of `docs/runbook.md`.
+//! of `docs/runbook.md` and `docs/upgrades.md`.
 
 use test_support::{code_blocks, follow};
 
 const GUIDE: &str = include_str!("../../../docs/guide.md");
 const RUNBOOK: &str = include_str!("../../../docs/runbook.md");
-
-fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
-    // That chapter shows `examples/redb_store`.
-    let (before, rest) = GUIDE.split_once("## A store of your own").unwrap();
-    let (_, after) = rest.split_once("\n## ").unwrap();
-    code_blocks(before, language).chain(code_blocks(after, language))
-}
+const UPGRADES: &str = include_str!("../../../docs/upgrades.md");
+const SCALING: &str = include_str!("../../../docs/scaling.md");
 
 #[test]
 fn the_guide_has_the_whole_program_and_no_other_code() {
@@ -23,7 +18,7 @@ fn the_guide_has_the_whole_program_and_no_other_code() {
     .concat();
     let words = |code: &str| Vec::from_iter(code.split_whitespace()).join(" ");
     let mut rest = words(&program);
-    for block in blocks("rust").map(words) {
+    for block in code_blocks(&[GUIDE, UPGRADES, SCALING].concat(), "rust").map(words) {
         assert!(
             rest.contains(&block) || words(include_str!("../src/tests.rs")).contains(&block),
             "{block}"
@@ -38,11 +33,17 @@ const PROGRAMS: &[(&str, &str)] = &[("target/debug/box_office", env!("CARGO_BIN_
 #[test]
 #[cfg(unix)]
 fn the_commands_print_what_the_guide_says() {
-    follow(blocks("console"), PROGRAMS);
+    follow(code_blocks(GUIDE, "console"), PROGRAMS);
 }
 
 #[test]
 #[cfg(unix)]
 fn the_procedures_of_the_runbook_work() {
     follow(code_blocks(RUNBOOK, "console"), PROGRAMS);
+}
+
+#[test]
+#[cfg(unix)]
+fn the_steps_of_an_upgrade_and_a_rollback_work() {
+    follow(code_blocks(UPGRADES, "console"), PROGRAMS);
 }

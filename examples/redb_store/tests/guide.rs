@@ -1,12 +1,10 @@
-//! The chapter of `docs/guide.md` about stores shows the code of this package, and a little of `stores`.
+//! `docs/stores.md` shows the code of this package, and a little of `stores`.
 
-const GUIDE: &str = include_str!("../../../docs/guide.md");
+const PAGE: &str = include_str!("../../../docs/stores.md");
 const GLUE: &str = include_str!("../src/db.rs");
 
 #[test]
-fn the_guide_shows_all_of_the_glue_and_no_code_from_elsewhere() {
-    let (_, rest) = GUIDE.split_once("## A store of your own").unwrap();
-    let (chapter, _) = rest.split_once("\n## ").unwrap();
+fn the_page_shows_all_of_the_glue_and_no_code_from_elsewhere() {
     let words = |code: &str| Vec::from_iter(code.split_whitespace()).join(" ");
     let others = [
         include_str!("../src/main.rs"),
@@ -15,11 +13,11 @@ fn the_guide_shows_all_of_the_glue_and_no_code_from_elsewhere() {
         include_str!("../../stores/src/rocks.rs"),
     ];
     let program = words(&(others.concat() + GLUE));
-    for block in chapter.split("```rust").skip(1) {
+    for block in PAGE.split("```rust").skip(1) {
         let (code, _) = block.split_once("```").unwrap();
         assert!(program.contains(&words(code)), "{code}");
     }
-    assert!(words(chapter).contains(&words(GLUE)));
+    assert!(words(PAGE).contains(&words(GLUE)));
     let code = GLUE.lines().filter(|line| !line.is_empty() && !line.starts_with("use "));
     assert!(code.count() <= 60);
 }

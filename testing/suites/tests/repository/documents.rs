@@ -136,3 +136,12 @@ fn the_index_of_the_examples_has_them_all() {
         assert!(is_listed || name == "README.md", "add `{name}` to examples/README.md");
     }
 }
+
+#[test]
+fn the_index_of_the_manual_has_all_pages() {
+    let index = read("docs/README.md");
+    for page in files(&root().join("docs"), ".md") {
+        let name = page.file_name().unwrap().to_str().unwrap();
+        assert!(index.contains(&format!("]({name})")) || name == "README.md", "{name} is missing");
+    }
+}

@@ -44,7 +44,7 @@ use std::{slice, thread};
 use views::Frozen;
 
 /// We take this many of the test's commands, and try this many random histories. That is enough for
-/// the types that `docs/guide.md` lists.
+/// the types that `docs/testing.md` lists.
 pub(super) const MAX_COMMANDS: usize = 1024;
 const HISTORIES: usize = 8;
 /// A `Store` gets fewer, because each command may cost it a dozen fsyncs.
