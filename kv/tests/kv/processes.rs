@@ -434,7 +434,7 @@ async fn all_nodes_can_move_at_once_even_if_some_have_joined_later() {
     processes.kill(0);
     processes.kill(1);
     std::fs::rename(root.join("data"), root.join("old")).unwrap();
-    run("", &["recover", "--quorum", &first, &backup]).fails(5, "no quorum");
+    run("", &["recover", "--quorum", &first, &backup]).fails(5, "not a quorum");
     assert_eq!(run("", &["recover", "--quorum", &first, &second, &backup]).code, 0);
     processes.spawn_all();
     assert_eq!(run(&http, &["bootstrap", "--from", &backup]).code, 0, "{}", processes.logs());

@@ -32,7 +32,7 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Creates the cluster. Run it once, at one of the seeds, while all of those are waiting
+    /// Creates the cluster. Run this once, at one of the seeds, while all seeds are waiting
     Bootstrap {
         /// Starts with the data of this backup. Keep the old nodes off
         #[arg(long, value_name = "FILE")]
@@ -42,33 +42,37 @@ enum Command {
     Status,
     /// Fails unless this replica is serving (a readiness probe)
     Health {
-        /// Only fails if it is stuck or has stopped (a liveness probe)
+        /// Only fails if the replica is stuck or has stopped (a liveness probe)
         #[arg(long)]
         live: bool,
     },
-    /// Waits until all voters are serving and have been compared, so that it is safe to take one down
+    /// Waits until all voters are serving and have been compared, so that it is safe to take one
+    /// voter down
     Wait {
         /// How long to wait before failing
         seconds: u64,
     },
-    /// Adds a voter. It replaces a member that had the same address or the same directory
+    /// Adds a voter. The new voter replaces a member that had the same address or the same
+    /// directory
     AddVoter { address: String },
     /// Adds a member that serves calls, but has no vote
     AddLearner { address: String },
     /// Removes a voter or a learner
     Remove { address: String },
-    /// Transfers the leadership. That replica keeps it until the next election, if it stays healthy
+    /// Transfers the leadership. The new leader stays in place until the next election, if it stays
+    /// healthy
     MakeLeader { address: String },
     /// Compares the data of all members now, and fails unless they agree
     Check,
-    /// Replaces this replica's data with that of a healthy member, after it has diverged
+    /// Replaces this replica's data with that of a healthy member, after this replica has diverged
     ReplaceData,
     /// Lets a diverged replica serve the state that it has, if no member is healthy
     ///
-    /// This is the last resort, because that state may contradict answers that clients have had.
-    /// Try the previous build first. Run this at one replica, and `replace-data` at the others.
+    /// This is the last resort, because that state may contradict answers that clients have
+    /// received. Try the previous build first. Run this at one replica, and `replace-data` at the
+    /// others.
     KeepState,
-    /// Lets an obsolete group serve again. Stop the restored group that has replaced it first
+    /// Lets an obsolete group serve again. First stop the restored group that replaced it
     KeepGroup,
     /// Writes the state of a group to a file on this machine, or with `-` to standard output
     Backup { file: PathBuf },
@@ -79,18 +83,19 @@ enum Command {
     Restore { file: PathBuf },
     /// Writes a backup from the directories of stopped replicas
     ///
-    /// With those of a quorum, it has every write that was ever acknowledged. If the program
-    /// implements `Store` itself, this may modify the store of one directory, so work on copies.
+    /// With the directories of a quorum, the backup has every write that was ever acknowledged. If
+    /// the program implements `Store` itself, this may modify the store of one directory, so work
+    /// on copies.
     Recover {
         /// The backup to write
         file: PathBuf,
         /// All directories that are left
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// Does without a quorum, and loses the writes that only reached the other replicas
+        /// Recovers without a quorum, and loses the writes that only reached the other replicas
         #[arg(long)]
         accept_loss: bool,
-        /// Leaves out the command that kills every replica, and all later ones
+        /// Leaves out the command that kills every replica, and all later commands
         #[arg(long)]
         before_fatal_command: bool,
     },

@@ -42,7 +42,8 @@ pub(crate) fn restore<S: Store>(
 
     bar.show("loading the backup as a test".into(), None);
     if backup::verify(&copy).is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
-        let text = "this is no backup, or it is damaged, cut off or still compressed: check it";
+        let text = "this file is not a backup, or it is damaged, truncated or still compressed: \
+             check the file";
         return Err(text.into());
     }
     let test_dir = admin_dir.scratch()?;
@@ -61,10 +62,13 @@ fn check_restorable(dir: &Path, group: &str) -> StoreResult<()> {
     }
     let owned = fs::metadata(dir.join("admin")).or_else(|_| fs::metadata(dir));
     if geteuid().is_root() && owned.is_ok_and(|metadata| metadata.uid() != 0) {
-        return Err("belongs to a user who could not read root's files: run this as them".into());
+        return Err(
+            "belongs to a user who could not read root's files: run this command as that user"
+                .into(),
+        );
     }
     if has_data(dir, group).map_err(|error| format!("cannot have this group: {error}"))? {
-        let advice = "move that away first, because a restore never replaces any";
+        let advice = "move that data away first, because a restore never replaces existing data";
         return Err(format!("has data of {group}: {advice}").into());
     }
     Ok(())

@@ -50,7 +50,7 @@ pub fn ask(dir: impl AsRef<Path>, request: &impl Serialize) -> StoreResult<Strin
     match client.request(&AdminRequest::Custom(serde_json::to_value(request)?))? {
         AdminResponse::Answer(answer) => Ok(answer),
         AdminResponse::Failed(error) => Err(error.into()),
-        other => Err(format!("the program has answered {other:?}").into()),
+        other => Err(format!("the program sent the unexpected response {other:?}").into()),
     }
 }
 
@@ -75,15 +75,16 @@ impl Client<'_> {
         exchange().map_err(|error: io::Error| {
             let advice = match error.kind() {
                 ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
-                    "no program is running there. Start it, check the path, or try `inspect`"
+                    "no program is running there. Start the program, check the path, or try \
+                     `inspect`"
                 }
                 ErrorKind::PermissionDenied => "only the directory's owner may give commands",
                 _ if matches!(request, AdminRequest::Health) => {
-                    "its program has not answered. Check that it is still running"
+                    "the program has not answered. Check that it is still running"
                 }
                 _ => {
-                    "its program has not answered, so the command may or may not have taken effect. \
-                     Check that it is still running, and see `status`"
+                    "the program has not answered, so the command may or may not have taken \
+                     effect. Check that the program is still running, and see `status`"
                 }
             };
             let dir = self.dir.display();
@@ -94,7 +95,7 @@ impl Client<'_> {
     fn all_healths(&self) -> StoreResult<Healths> {
         match self.request(&AdminRequest::Health)? {
             AdminResponse::Health(healths) => Ok(healths),
-            other => Err(format!("the program has answered {other:?}").into()),
+            other => Err(format!("the program sent the unexpected response {other:?}").into()),
         }
     }
 
@@ -220,8 +221,14 @@ impl Client<'_> {
             let max_idle = if is_unreachable { MAX_UNREACHABLE } else { MAX_IDLE };
             if seen_at.elapsed() > MAX_ABSENCE || promotion.is_some_and(|it| it.idle > max_idle) {
                 let outlook = match promotion {
-                    Some(_) => "it makes no progress, but still gets its vote once it is ready",
-                    None => "it was interrupted or called off, and is safe to repeat",
+                    Some(_) => {
+                        "the new member makes no progress, but will still get its vote \
+                         once it is ready"
+                    }
+                    None => {
+                        "the promotion was interrupted or called off, and this command is \
+                         safe to repeat"
+                    }
                 };
                 return Err(format!("{outlook}\n{}", describe_health(group, &health)).into());
             }
@@ -236,7 +243,7 @@ impl Client<'_> {
             healths.retain(|_, health| health.phase.needs_operator());
         }
         if healths.is_empty() {
-            return Err("no group has diverged here: name the one to replace with --group".into());
+            return Err("no group has diverged here: name the group to replace with --group".into());
         }
         healths.retain(|_, health| !is_healthy(health));
         if healths.is_empty() {
@@ -285,10 +292,13 @@ impl Client<'_> {
                 _ => false,
             };
             if differs_again {
-                return fail("its new data differs again: check its build");
+                return fail("this replica's new data differs again: check its build");
             }
             if active_at.elapsed() > MAX_UNREACHABLE {
-                return fail("its data has not arrived yet: repeat this command to keep watching");
+                return fail(
+                    "this replica's new data has not arrived yet: repeat this command to keep \
+                     watching",
+                );
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -319,7 +329,9 @@ impl Client<'_> {
             }
             self.act(group, &Action::KeepState, None)?;
         }
-        Ok(Report::done("this replica keeps its state: run `replace-data` at the others".into()))
+        Ok(Report::done(
+            "this replica keeps its state: run `replace-data` at the other replicas".into(),
+        ))
     }
 
     pub(crate) fn keep_group(&self) -> StoreResult<Report> {
@@ -327,7 +339,7 @@ impl Client<'_> {
             self.act(group, &Action::KeepGroup, None)
                 .map_err(|error| format!("{group}: {error}"))?;
         }
-        Ok(Report::done("the group goes on".into()))
+        Ok(Report::done("the group was kept".into()))
     }
 
     pub(crate) fn check(&self) -> StoreResult<Report> {
@@ -409,7 +421,9 @@ impl Client<'_> {
         let (bytes, mut connection) = match self.exchange(&request)? {
             (AdminResponse::Stream(bytes), connection) => (bytes, connection),
             (AdminResponse::Failed(reason), _) => return Err(reason.into()),
-            (other, _) => return Err(format!("the program has answered {other:?}").into()),
+            (other, _) => {
+                return Err(format!("the program sent the unexpected response {other:?}").into());
+            }
         };
         let mut rest = connection.by_ref().take(bytes);
         let copied = io::copy(&mut rest, out).and_then(|_| out.flush());
@@ -438,7 +452,7 @@ impl Client<'_> {
         }
         let health = self.healths().ok().and_then(|mut healths| healths.remove(group));
         let status = describe_health(group, &health.ok_or(Error::OutcomeUnknown)?);
-        Err(format!("it is not done yet, and safe to repeat\n{status}").into())
+        Err(format!("the command is not done yet, and is safe to repeat\n{status}").into())
     }
 
     /// Shows the progress meanwhile. Returns false if the call has timed out.
@@ -455,7 +469,7 @@ impl Client<'_> {
             AdminResponse::Unfinished(_) => Ok(false),
             AdminResponse::Failed(reason) => Err(reason.into()),
             AdminResponse::Health(_) | AdminResponse::Answer(_) | AdminResponse::Stream(_) => {
-                Err("the program has misunderstood us".into())
+                Err("the program sent an unexpected response".into())
             }
         }
     }

@@ -12,7 +12,8 @@ use std::path::PathBuf;
 const MAX_LINE_BYTES: u64 = 64 << 20;
 
 /// The reason in the health of a group that has a directory, but no running replica.
-pub(crate) const NOT_RUNNING: &str = "the program is still starting it, or has dropped it";
+pub(crate) const NOT_RUNNING: &str =
+    "the program is still starting this replica, or has dropped it";
 
 /// By the name of the group.
 pub(crate) type Healths = BTreeMap<String, Health>;

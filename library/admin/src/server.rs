@@ -126,13 +126,13 @@ impl Admin {
         spawn("raft signals", stop).map(drop)
     }
 
-    /// The host that it was opened with.
+    /// The host that this `Admin` was opened with.
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// From now on, `handle` answers the requests that are sent with [`ask`](crate::ask). Each runs
-    /// on a thread of its own, and may take as long as it needs.
+    /// From now on, `handle` answers the requests that are sent with [`ask`](crate::ask). Each
+    /// request runs on a thread of its own, and may take as long as it needs.
     pub fn on_request<R: DeserializeOwned>(
         &self, handle: impl Fn(R) -> StoreResult<String> + Send + Sync + 'static,
     ) {
@@ -141,7 +141,7 @@ impl Admin {
     }
 
     /// From now on, the command `bootstrap` first calls `check` with the name of the group and the
-    /// backup, if there is one, and does nothing if that fails.
+    /// backup, if there is one, and does nothing if `check` fails.
     pub fn before_bootstrap(
         &self, check: impl Fn(&str, Option<&Path>) -> StoreResult<()> + Send + Sync + 'static,
     ) {
@@ -158,9 +158,9 @@ impl Admin {
     /// the commands that would change all groups.
     ///
     /// # Errors
-    /// As for [`Host::start`] and [`backup::restore`]. It also fails if it would bootstrap this
-    /// group without a backup while another one waits to be restored, because the operator has then
-    /// most likely mistyped its name, or forgotten it.
+    /// As for [`Host::start`] and [`backup::restore`]. This method also fails if it would bootstrap
+    /// this group without a backup while another group waits to be restored, because the operator
+    /// has then most likely mistyped this group's name, or forgotten to restore it.
     pub fn start<S: Store>(
         &self, group: &str, mut config: Config, mut store: S,
     ) -> io::Result<Arc<Handle<S>>> {
@@ -175,8 +175,8 @@ impl Admin {
                 }
                 Err(error) => {
                     let text = format!(
-                        "cannot restore {}: {error}. Start the release that has written it, or \
-                         delete it",
+                        "cannot restore {}: {error}. Start the release that wrote the backup, or \
+                         delete the file",
                         backup.display()
                     );
                     return Err(io::Error::new(error.kind(), text));
@@ -444,7 +444,7 @@ fn finish_bootstrap(replica: &dyn DynHandle, result: Result<(), Error>) -> Admin
         let needs_operator = phase == Phase::Stopped || (phase == Phase::Waiting && commit > 0);
         if needs_operator || active_at.elapsed() > SERVING_TIMEOUT {
             return AdminResponse::Failed(format!(
-                "the group exists now, but does not serve: {reason}"
+                "the group exists now, but is not serving: {reason}"
             ));
         }
         thread::sleep(SERVING_POLL_INTERVAL);

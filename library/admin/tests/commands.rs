@@ -321,7 +321,7 @@ fn a_backup_replaces_no_other_file() {
     let program = machines.start(0);
     program.replica.submit(42).wait().unwrap();
     for name in ["manifest", "groups/main/meta", "admin/socket"] {
-        assert!(machines.fail(0, &format!("backup {dir}/{name}")).contains("no backup"));
+        assert!(machines.fail(0, &format!("backup {dir}/{name}")).contains("not a backup"));
     }
     machines.run(0, &format!("backup {backup}"));
     drop(program);

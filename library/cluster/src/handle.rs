@@ -30,12 +30,13 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-/// A running replica. Any number of threads and tasks may call it at once. Dropping it stops the
-/// replica, and drops its store.
+/// A running replica. Any number of threads and tasks may call it at once. Dropping the handle
+/// stops the replica, and drops its store.
 ///
-/// All calls work at any member, whether it leads or not. They return right away, with a value that
-/// you can `.wait()` for or `.await`. A call waits out an election if it has to, but gives up after
-/// [`Config::call_timeout`](crate::Config::call_timeout), no matter what the replica is busy with.
+/// All calls work at any member, whether it leads or not. Calls return right away, with a value
+/// that you can `.wait()` for or `.await`. A call waits out an election if it has to, but gives up
+/// after [`Config::call_timeout`](crate::Config::call_timeout), no matter what the replica is busy
+/// with.
 ///
 /// ```
 /// use little_raft_cluster::{Config, Host};
@@ -62,12 +63,13 @@ pub struct Handle<S: Store> {
     store: PhantomData<fn() -> S>,
 }
 
-/// What [`Handle::stop`] has achieved.
+/// The result of [`Handle::stop`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stopped {
-    /// Whether the next start begins with the state that the replica had. If not, that start applies
-    /// the latest commands again, so make it with the same build. The log says why nothing was saved.
+    /// Whether the next start begins with the state that the replica had. If not, that start
+    /// applies the latest commands again, so restart with the same build. The log says why nothing
+    /// was saved.
     pub has_saved: bool,
 }
 
@@ -92,8 +94,8 @@ impl<S: Store> Handle<S> {
         Handle { shared, store: PhantomData }
     }
 
-    /// Submits a command. It resolves with the outcome once the command is committed, and this
-    /// replica has applied it.
+    /// Submits a command. The call resolves with the outcome once the command is committed, and
+    /// this replica has applied it.
     ///
     /// The command is applied at most once, even if the leader changes or a connection breaks. The
     /// commands that succeed at one handle are applied in the order in which you submitted them.
@@ -141,17 +143,17 @@ impl<S: Store> Handle<S> {
 
     /// From now on, whenever this replica leads, it puts the command that `stamp` returns in front
     /// of the commands of each entry. So all replicas can get the time, or a random seed, from one
-    /// source, and it is taken after the callers have submitted their commands.
+    /// source, and the value is taken after the callers have submitted their commands.
     ///
     /// `stamp` runs on the replica's thread, so it must be quick, and must not use this handle.
-    /// Some of its results are never applied. One that cannot be encoded is left out.
+    /// Some of its results are never applied. A command that cannot be encoded is left out.
     pub fn stamp_entries(&self, mut stamp: impl FnMut() -> S::Command + Send + 'static) {
         *self.shared.stamp.lock() = Some(Box::new(move || stamp().encode().ok()));
     }
 
-    /// Reads the local state once that has got as far as `bookmark`, without asking anybody. If a
-    /// client remembers the [`bookmark`](Self::bookmark) after each of its calls, it
-    /// always sees its own writes and never an older state, whichever replica it turns to.
+    /// Reads the local state once it has reached `bookmark`, without asking another replica. If a
+    /// client remembers the [`bookmark`](Self::bookmark) after each of its calls, it always sees
+    /// its own writes and never an older state, whichever replica it turns to.
     ///
     /// # Errors
     /// As for [`read`](Self::read), or [`Error::ForeignBookmark`].
@@ -166,15 +168,16 @@ impl<S: Store> Handle<S> {
         Bookmark { group: self.group_id().unwrap_or_default(), index }
     }
 
-    /// The index of the [`bookmark`](Self::bookmark). It only means something within this group.
+    /// The index of the [`bookmark`](Self::bookmark). The index only means something within this
+    /// group.
     pub fn applied_index(&self) -> Index {
         self.shared.state.shown()
     }
 
-    /// Reads the local state without asking anybody, so this also works without a quorum, and after
-    /// the replica has stopped. The state may lag behind the group's, but it is never older than
-    /// what this replica has shown before, not even after a restart. It blocks while a command is
-    /// being applied.
+    /// Reads the local state without asking another replica, so this also works without a quorum,
+    /// and after the replica has stopped. The state may lag behind the group's, but it is never
+    /// older than what this replica has shown before, not even after a restart. This method blocks
+    /// while a command is being applied.
     ///
     /// # Errors
     /// [`Error::NotCurrent`] while a snapshot is being restored, and after a start until the
@@ -192,8 +195,8 @@ impl<S: Store> Handle<S> {
     }
 
     /// Creates the group, with the [seeds](crate::Config::seeds) as its voters and this replica's
-    /// initial state. Call it at one of them. The others must be running without data, and either
-    /// [consent](crate::Config::consent) or make the same offer.
+    /// initial state. Call this at one of the seeds. The other seeds must be running without data,
+    /// and either [consent](crate::Config::consent) or make the same offer.
     ///
     /// This blocks until the group exists, which is just before its first election. We listen for
     /// an earlier group for an election timeout, and then wait for the other seeds for up to
@@ -214,7 +217,7 @@ impl<S: Store> Handle<S> {
     /// earlier group's members off.
     ///
     /// We verify the file first, and only [load](Store::restore_backup) it once all seeds have
-    /// agreed. If the store then fails, we [restore](Store::restore) what it had before. If a crash
+    /// agreed. If the store then fails, we [restore](Store::restore) its previous data. If a crash
     /// prevents that, the replica counts as [lost](crate::error::NotMemberReason::Lost): it still
     /// takes part in a restore, but not in a plain bootstrap.
     ///
@@ -224,19 +227,22 @@ impl<S: Store> Handle<S> {
         bootstrap::call(&self.shared, Some(backup.as_ref()))
     }
 
-    /// Makes the replica at `address` a voter. Start it first, because we ask it who it is. It
-    /// joins as a learner, and gets its vote only once it is [ready](crate::health::MemberHealth::is_ready)
-    /// (thesis §4.2.1). If that takes longer than this call, the group finishes the
-    /// [promotion](crate::health::MemberHealth::promotion) by itself, whoever leads or restarts.
-    /// [`add_learner`](Self::add_learner) and [`remove_member`](Self::remove_member) call it off.
+    /// Makes the replica at `address` a voter. Start that replica first, because we ask it for its
+    /// identity. The replica joins as a learner, and gets its vote only once it is
+    /// [ready](crate::health::MemberHealth::is_ready) (thesis §4.2.1). If that takes longer than
+    /// this call, the group finishes the [promotion](crate::health::MemberHealth::promotion) by
+    /// itself, whoever leads or restarts. [`add_learner`](Self::add_learner) and
+    /// [`remove_member`](Self::remove_member) cancel the promotion.
     ///
-    /// It then replaces the member that had the same address, and the one whose directory it has.
-    /// So this is also how you repair a lost disk, and how you move a member with its data.
+    /// The new voter then replaces the member that had the same address, and the member whose
+    /// directory it has. So this is also how you repair a lost disk, and how you move a member with
+    /// its data.
     ///
     /// # Errors
-    /// [`Error::WrongAddress`] if nothing answers there, if it belongs to another group, or if somebody
-    /// removes it in the meantime. [`Error::NotPromoted`] if it cannot use the data. After any other
-    /// error, it may have become a learner already. The call is always safe to repeat.
+    /// [`Error::WrongAddress`] if nothing answers there, if the replica there belongs to another
+    /// group, or if somebody removes it in the meantime. [`Error::NotPromoted`] if the replica
+    /// cannot use the data. After any other error, the replica may have become a learner already.
+    /// The call is always safe to repeat.
     pub fn add_voter(&self, address: &str) -> Pending<()> {
         self.shared.add(address, true)
     }
@@ -250,21 +256,22 @@ impl<S: Store> Handle<S> {
         self.shared.add(address, false)
     }
 
-    /// Removes the voter or learner at `address`. If it is the leader, it hands over to another
-    /// voter first. It is [fenced](crate::error::FenceReason) as soon as it finds out, even if it
-    /// is off right now.
+    /// Removes the voter or learner at `address`. If that member is the leader, it hands over to
+    /// another voter first. The removed replica is [fenced](crate::error::FenceReason) as soon as
+    /// it finds out, even if it is down right now.
     ///
     /// # Errors
-    /// [`Error::WrongAddress`] if it is no member. [`Error::NotReady`] if too few voters would be
-    /// left, or if it is healthy and too few of the others become ready in time, or
-    /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe
-    /// to repeat.
+    /// [`Error::WrongAddress`] if no member has this address. [`Error::NotReady`] if too few voters
+    /// would be left, or if the member is healthy and too few of the other voters become ready in
+    /// time, or [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is
+    /// always safe to repeat.
     pub fn remove_member(&self, address: &str) -> Pending<()> {
         self.shared.change(parse(address).map(Change::Remove))
     }
 
     /// Changes the membership to exactly these voters and learners (§6), all of which must be
-    /// members already. The others are removed. A learner has to be ready before it gets a vote.
+    /// members already. All other members are removed. A learner has to be ready before it gets a
+    /// vote.
     ///
     /// # Errors
     /// As for [`remove_member`](Self::remove_member).
@@ -273,31 +280,32 @@ impl<S: Store> Handle<S> {
     }
 
     /// Makes the voter at `address` the leader (thesis §3.10). Commands have to wait during the
-    /// transfer. Until the next election, it then only hands over if it is unhealthy, whatever its
-    /// [priority](crate::Config::leader_priority), and however many groups its host leads.
+    /// transfer. Until the next election, the new leader only hands over if it is unhealthy,
+    /// whatever its [priority](crate::Config::leader_priority), and however many groups its host
+    /// leads.
     ///
     /// # Errors
-    /// [`Error::WrongAddress`] if it is no voter, [`Error::NotReady`] unless it becomes ready in
-    /// time, or [`Error::TransferFailed`].
+    /// [`Error::WrongAddress`] if no voter has this address, [`Error::NotReady`] unless the voter
+    /// becomes ready in time, or [`Error::TransferFailed`].
     pub fn transfer_leadership(&self, address: &str) -> Pending<()> {
         self.shared.change(parse(address).map(Change::Transfer))
     }
 
     /// Has every voter write an empty entry, and verify or repair the files that its next start
-    /// needs. It succeeds once all have done so. An idle replica
-    /// cannot notice that its disk has hung, so call this before you take a voter down on the word
-    /// of [`Health::can_spare_a_voter`].
+    /// needs. The call succeeds once all voters have done so. An idle replica cannot notice that
+    /// its disk has hung, so call this before you take a voter down based on
+    /// [`Health::can_spare_a_voter`].
     ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`] if some voter does not manage it in time. [`health`](Self::health)
-    /// then says which.
+    /// [`Error::OutcomeUnknown`] if some voter does not finish in time. [`health`](Self::health)
+    /// then shows which voter.
     pub fn probe_voters(&self) -> Pending<()> {
         self.shared.change(Ok(Change::Probe))
     }
 
-    /// Has the replicas compare their states now, with a [scan](Store::scan) if they have one.
-    /// It resolves once the leader has the request, and
-    /// the results then show in each member's [`last_check`](crate::health::MemberHealth::last_check).
+    /// Has the replicas compare their states now, with a [scan](Store::scan) if the store has one.
+    /// The call resolves once the leader has the request, and the results then show in each
+    /// member's [`last_check`](crate::health::MemberHealth::last_check).
     ///
     /// # Errors
     /// The call is always safe to repeat.
@@ -305,15 +313,15 @@ impl<S: Store> Handle<S> {
         self.shared.change(Ok(Change::Check))
     }
 
-    /// **Replaces this replica's data with the leader's.** Use it if the replica has
+    /// **Replaces this replica's data with the leader's.** Use this if the replica has
     /// [diverged](Error::Diverged), and going back to the previous build has not helped. It also
     /// works if the replica's latest check has found a difference that no quorum could settle.
-    /// Otherwise it does nothing.
+    /// Otherwise the call does nothing.
     ///
-    /// It resolves once the replica has begun. From then on the replica counts as diverged, until it
-    /// has the new data. If it leads, it hands over first, so some other voter has to be healthy.
-    /// [`health`](Self::health) shows how far it has got. Repeat the call if the replica restarts
-    /// in the meantime.
+    /// The call resolves once the replica has begun. From then on the replica counts as diverged,
+    /// until it has the new data. If the replica leads, it hands over first, so some other voter
+    /// has to be healthy. [`health`](Self::health) shows the progress. Repeat the call if the
+    /// replica restarts in the meantime.
     ///
     /// # Errors
     /// The call is always safe to repeat.
@@ -321,13 +329,13 @@ impl<S: Store> Handle<S> {
         self.shared.decide(Decision::ReplaceData)
     }
 
-    /// **Lets a [diverged](Error::Diverged) replica serve the state that it has,** although that is
-    /// not what a quorum agreed on, and may contradict answers that callers have had. This is the
-    /// last resort for a group without a healthy member, and it needs no quorum. Call it at one
-    /// replica, and [`replace_data`](Self::replace_data) at the others.
+    /// **Lets a [diverged](Error::Diverged) replica serve the state that it has,** although that
+    /// state is not what a quorum agreed on, and may contradict answers that callers have received.
+    /// This is the last resort for a group without a healthy member, and it needs no quorum. Call
+    /// this at one replica, and [`replace_data`](Self::replace_data) at the others.
     ///
-    /// It does nothing if the replica has not diverged. If a quorum has another state, the replica
-    /// diverges again at the next check.
+    /// The call does nothing if the replica has not diverged. If a quorum has a different state,
+    /// the replica diverges again at the next check.
     ///
     /// # Errors
     /// [`Error::Outdated`] if the replica cannot apply the log to its state. The call is always safe
@@ -336,8 +344,8 @@ impl<S: Store> Handle<S> {
         self.shared.decide(Decision::KeepState)
     }
 
-    /// Lets all members of an [obsolete](Error::Obsolete) group serve again. It needs a quorum.
-    /// **The restored group goes on too,** so stop that first.
+    /// Lets all members of an [obsolete](Error::Obsolete) group serve again. The call needs a
+    /// quorum. **The restored group keeps running too,** so stop that group first.
     ///
     /// # Errors
     /// The call is always safe to repeat.
@@ -346,17 +354,18 @@ impl<S: Store> Handle<S> {
     }
 
     /// Takes a snapshot of this replica's state now. The replica never decodes the commands before
-    /// it again. After a start, this waits until the replica has caught up with what it had shown.
+    /// the snapshot again. After a start, this waits until the replica has caught up with the state
+    /// that readers saw before the restart.
     ///
     /// # Errors
-    /// [`Error::SnapshotFailed`], [`Error::Diverged`], or [`Error::OutcomeUnknown`] if it
+    /// [`Error::SnapshotFailed`], [`Error::Diverged`], or [`Error::OutcomeUnknown`] if the snapshot
     /// takes too long. The call is always safe to repeat.
     pub fn snapshot(&self) -> Pending<()> {
         self.shared.snapshot()
     }
 
     /// Writes a backup with every command that was applied anywhere before this call, and blocks
-    /// until it is durable. The replica carries on meanwhile, and shows its
+    /// until the file is durable. The replica carries on meanwhile, and shows its
     /// [progress](Health::progress). An existing backup is replaced atomically, but two calls for
     /// one path must not overlap.
     ///
@@ -368,8 +377,9 @@ impl<S: Store> Handle<S> {
         write_from(file.as_ref(), writer, &self.shared.mailbox.meters)
     }
 
-    /// Tells an operator how this replica and its group are doing. It asks nobody, so it also
-    /// answers while the replica is stuck, and after it has stopped.
+    /// Tells an operator how this replica and its group are doing. This method only uses local
+    /// information, so it also answers while the replica is stuck, and after the replica has
+    /// stopped.
     pub fn health(&self) -> Health {
         let mut health = self.shared.health();
         let hook = self.shared.health_hook.lock().clone();
@@ -380,24 +390,25 @@ impl<S: Store> Handle<S> {
     }
 
     /// From now on, `amend` can add to each [`health`](Self::health), which is what an operator's
-    /// `status`, probes and metrics show. The group's own decisions are not affected. It runs on the
-    /// caller's thread, and must not wait for the store.
+    /// `status`, probes and metrics show. The group's own decisions are not affected. `amend` runs
+    /// on the caller's thread, and must not wait for the store.
     pub fn amend_health(&self, amend: impl Fn(&mut Health) + Send + Sync + 'static) {
         *self.shared.health_hook.lock() = Some(Arc::new(amend));
     }
 
     /// From now on, calls `observe` with the duration of each write to the log, including its
-    /// fsync. It runs on the replica's thread, so it must be quick, like recording a histogram.
+    /// fsync. `observe` runs on the replica's thread, so it must be quick, like recording a
+    /// histogram.
     pub fn observe_log_writes(&self, observe: impl FnMut(Duration) + Send + 'static) {
         *self.shared.write_observer.lock() = Some(Box::new(observe));
     }
 
-    /// Replaces this replica's note, which all members can see in their [`notes`](Self::notes). It
-    /// bypasses the log, and is forgotten at a restart. Use it for a version, a reading of your
-    /// clock, or the address of your own API.
+    /// Replaces this replica's note, which all members can see in their [`notes`](Self::notes). The
+    /// note bypasses the log, and is forgotten at a restart. Use it for a version, a reading of
+    /// your clock, or the address of your own API.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if it has more than 4 KiB.
+    /// [`Error::Invalid`] if the note is larger than 4 KiB.
     pub fn publish_note(&self, note: impl Into<Vec<u8>>) -> Result<(), Error> {
         let note = note.into();
         if note.len() > MAX_NOTE_BYTES {
@@ -408,19 +419,19 @@ impl<S: Store> Handle<S> {
         Ok(())
     }
 
-    /// The latest [note](Self::publish_note) that we have of each member, including this one.
+    /// The latest [note](Self::publish_note) that we have of each member, including this replica.
     pub fn notes(&self) -> BTreeMap<ReplicaID, Note> {
         self.shared.notes()
     }
 
-    /// The ID by which a [`Status`] refers to this replica. A host draws it at random. It only
+    /// The ID by which a [`Status`] refers to this replica. A host draws the ID at random. It only
     /// changes if a volume [comes back](crate::Config::replacing) that was replaced.
     pub fn id(&self) -> ReplicaID {
         self.shared.mailbox.id()
     }
 
-    /// The number that tells this group from any other of the same name, such as one restored from
-    /// its backup. It is `None` until this replica is a member.
+    /// The number that distinguishes this group from any other group of the same name, such as one
+    /// restored from its backup. It is `None` until this replica is a member.
     pub fn group_id(&self) -> Option<u64> {
         self.shared.status.read(|status| status.group_id)
     }
@@ -442,14 +453,14 @@ impl<S: Store> Handle<S> {
         self.shared.status.read(|status| status.leader(system::now()))
     }
 
-    /// The latest status of the replica's core, or `None` once it has stopped. If the replica has
-    /// been stuck for an election timeout, for example on its disk, this shows a follower without a
-    /// leader. For people, [`health`](Self::health) is more useful.
+    /// The latest status of the replica's core, or `None` once the replica has stopped. If the
+    /// replica has been stuck for an election timeout, for example on its disk, this shows a
+    /// follower without a leader. For people, [`health`](Self::health) is more useful.
     pub fn status(&self) -> Option<Status> {
         self.shared.core_status()
     }
 
-    /// Stops the replica cleanly, and blocks until it has let go of its network and its storage.
+    /// Stops the replica cleanly, and blocks until it has released its network and its storage.
     ///
     /// The replica saves its state first, in a snapshot or by making its store durable. The next
     /// start then has no commands to apply again, so a new build cannot change what they did. Call
@@ -458,8 +469,9 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// As for [`wait_until_stopped`](Self::wait_until_stopped), or [`io::ErrorKind::TimedOut`] if
     /// the disk or your store's code has not returned within
-    /// [`Config::stop_timeout`](field@crate::Config::stop_timeout). The replica then keeps its directory
-    /// until that changes, so end the process. Nothing is lost either way.
+    /// [`Config::stop_timeout`](field@crate::Config::stop_timeout). The replica then keeps its
+    /// directory until the disk or the store returns, so end the process. Nothing is lost either
+    /// way.
     pub fn stop(&self) -> io::Result<Stopped> {
         self.shared.stop().map(|has_saved| Stopped { has_saved })
     }

@@ -25,9 +25,9 @@ const MAX_NAME_BYTES: usize = 64;
 
 /// A process's data directory and address, on which it runs its replicas of one or more groups.
 ///
-/// Most programs have one group. One that has outgrown a single leader splits its data among
-/// several. Each takes one thread, or two for a [`Store`], and can be started, stopped and erased
-/// while the others run. Hosts spread the leaders of their groups evenly.
+/// Most programs have one group. A program that has outgrown a single leader splits its data among
+/// several groups. Each group takes one thread, or two for a [`Store`], and can be started, stopped
+/// and erased while the others run. Hosts spread the leaders of their groups evenly.
 ///
 /// ```
 /// use little_raft_cluster::{Config, Host};
@@ -52,7 +52,7 @@ const MAX_NAME_BYTES: usize = 64;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// Clones refer to the same host. The port and the directory are released once they are all
+/// Clones refer to the same host. The port and the directory are released once all clones are
 /// dropped, and all groups have stopped. **Without TLS, anybody who can reach the port can pose as
 /// a replica.**
 #[derive(Clone, Debug)]
@@ -66,16 +66,16 @@ impl Host {
     /// Opens a data directory, which is created if necessary, and starts listening.
     ///
     /// `cluster` is a name of 1 to 64 bytes that all your hosts share. Hosts with different names
-    /// don't talk to each other, so give production and staging one each.
+    /// don't talk to each other, so give production and staging different names.
     ///
-    /// `address` is the `host:port` at which the others reach this process, and it is part of its
-    /// replicas' identity. A DNS name is best, because the IP behind it may change. Case and a
+    /// `address` is the `host:port` at which the other hosts reach this process, and it is part of
+    /// its replicas' identity. A DNS name is best, because the IP behind it may change. Case and a
     /// final dot make no difference. Port 0 stands for a free port, so it gives you a new address
     /// each time. If the name does not resolve to this machine yet, we wait for up to five minutes.
     ///
     /// # Errors
     /// If the directory is in use, has other files or belongs to another cluster, or if the address
-    /// is malformed, is one like `0.0.0.0:7000`, or cannot be bound.
+    /// is malformed, is a wildcard like `0.0.0.0:7000`, or cannot be bound.
     pub fn open(dir: impl AsRef<Path>, cluster: &str, address: &str) -> io::Result<Host> {
         Host::open_with(dir, cluster, address, Transport::tcp())
     }
@@ -103,8 +103,8 @@ impl Host {
     /// 1 to 64 lowercase letters, digits, hyphens and underscores.
     ///
     /// Use the same call at the first start and at every later one. A replica that has its data
-    /// simply resumes. Any other one waits until it has [bootstrapped](Config::bootstrapping) the
-    /// group or was [added](Handle::add_voter), and meanwhile its log and its
+    /// simply resumes. Any other replica waits until it has [bootstrapped](Config::bootstrapping)
+    /// the group or was [added](Handle::add_voter), and meanwhile its log and its
     /// [errors](crate::error::NotMemberReason) say what is missing. If the replica is
     /// [fenced](crate::error::FenceReason), you still get a handle, whose calls say so.
     ///
@@ -114,11 +114,11 @@ impl Host {
     /// still be restoring a snapshot or replaying the log when this returns.
     ///
     /// # Errors
-    /// If the group is running already, if its files are corrupt, if they or the store belong to
-    /// another group, if a seed is malformed, if `initial_state` cannot be serialized and read
-    /// back, or if the timeouts do not satisfy 0 < heartbeat < shortest ≤ longest election timeout.
-    /// The error is [`ErrorKind::QuotaExceeded`] if the process could run out of file descriptors.
-    /// It needs eight for each group, and 64 to spare.
+    /// If the group is running already, if its files are corrupt, if those files or the store
+    /// belong to another group, if a seed is malformed, if `initial_state` cannot be serialized and
+    /// read back, or if the timeouts do not satisfy 0 < heartbeat < shortest ≤ longest election
+    /// timeout. The error is [`ErrorKind::QuotaExceeded`] if the process could run out of file
+    /// descriptors. The process needs eight for each group, and 64 to spare.
     pub fn start<S: Store>(
         &self, group: &str, config: Config, initial_state: S,
     ) -> io::Result<Handle<S>> {
@@ -141,13 +141,15 @@ impl Host {
         start(config, resources, store)
     }
 
-    /// **Deletes this host's data of a group,** even if it is damaged. Nothing else ever does that.
-    /// If you start the group here again, it is a new replica. The other members are not told, so
-    /// [remove](Handle::remove_member) this one first if the group is to go on without it.
+    /// **Deletes this host's data of a group,** even if the data is damaged. Nothing else ever
+    /// deletes the data. If you start the group here again, it is a new replica. The other members
+    /// are not told, so [remove](Handle::remove_member) this member first if the group is to go on
+    /// without it.
     ///
-    /// To delete a group, stop it on every host, and then erase it on each. That frees its name. A
-    /// member that was off can be erased when it comes back. Until then, it cannot harm a new
-    /// group of that name, but no replica that hears from it bootstraps one.
+    /// To delete a group, stop it on every host, and then erase it on each host. That frees its
+    /// name. A member that was down can be erased when it comes back. Until then, that member
+    /// cannot harm a new group of that name, but no replica that hears from it bootstraps such a
+    /// group.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] if the group is running, or any error of the disk. The call is
@@ -161,8 +163,8 @@ impl Host {
         GroupDir::reserve(&self.data_dir, group)
     }
 
-    /// The address by which the others know this host. If you asked for port 0, it has the real
-    /// one.
+    /// The address by which the other hosts know this host. If you asked for port 0, the address
+    /// has the actual port.
     pub fn address(&self) -> &str {
         self.network.own_address().as_str()
     }
@@ -183,7 +185,8 @@ impl Host {
     /// or at a further port of yours, and returns at once.
     ///
     /// # Errors
-    /// If no thread can be started for the stream. It is dropped then, and the peer dials again.
+    /// If no thread can be started for the stream. The stream is then dropped, and the peer dials
+    /// again.
     pub fn accept(&self, stream: impl Stream + 'static) -> io::Result<()> {
         self.network.accept(stream)
     }

@@ -38,12 +38,13 @@ pub struct Call<R> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// It has every write that has returned anywhere before the read began. This needs a quorum.
+    /// The read sees every write that returned anywhere before the read began. This needs a quorum.
     #[default]
     Linearizable,
-    /// It has the log up to this [bookmark](Handle::bookmark).
+    /// The read sees the log up to this [bookmark](Handle::bookmark).
     AtLeast(Bookmark),
-    /// It is whatever this node has, which is never older than what that has shown before.
+    /// The read sees whatever state this node has, which is never older than what the node has
+    /// shown before.
     Stale,
 }
 

@@ -54,7 +54,7 @@ pub(crate) enum Step {
 
 /// What has become of a command.
 pub enum Outcome {
-    /// It was not a call, and has been applied.
+    /// The command was not a call, and has been applied.
     Applied,
     /// What the method has returned.
     Returned(Box<dyn Reply>),
@@ -62,9 +62,10 @@ pub enum Outcome {
     Remembered(Bytes),
     /// The call has no result.
     Failed(CallError),
-    /// It has done nothing, because the state is new or frozen, or because the time is unknown.
+    /// The command had no effect, because the state is new or frozen, or because the time is
+    /// unknown.
     TooEarly,
-    /// It has done nothing, because its key is new, and its caller had no room for new ones.
+    /// The command had no effect, because its key is new, and its caller had no room for new keys.
     NoRoomForKey,
 }
 

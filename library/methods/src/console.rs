@@ -7,12 +7,14 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Console<S> {
-    /// It runs like a method with `&self`, and must refuse a statement that writes.
+    /// The statement runs like a method with `&self`, and this function must refuse a statement
+    /// that writes.
     pub query: fn(&S, &str) -> Result<Table, String>,
-    /// Runs a statement that writes, and undoes it. It must end when it
-    /// [should yield](crate::should_yield), which is how we keep an endless one out of the log.
+    /// Runs a statement that writes, and undoes it. The statement must end when it
+    /// [should yield](crate::should_yield), which is how we keep an endless statement out of the
+    /// log.
     pub dry_run: fn(&mut S, &str) -> Result<(), String>,
-    /// It runs on every node, like a method with `&mut self`.
+    /// The statement runs on every node, like a method with `&mut self`.
     pub execute: fn(&mut S, &str) -> Result<Table, String>,
 }
 
@@ -23,7 +25,7 @@ pub struct Table {
     pub columns: Vec<String>,
     /// Each has a value for each column.
     pub rows: Vec<Vec<Value>>,
-    /// How many rows it has inserted, updated or deleted.
+    /// How many rows the statement inserted, updated or deleted.
     pub changed: u64,
 }
 

@@ -78,14 +78,15 @@ pub(crate) fn system_time(microseconds: u64) -> SystemTime {
 /// The cluster time. In a write, it is the same on every node, so use this instead of
 /// `SystemTime::now`.
 ///
-/// - From one write to the next, it never goes backwards, even when the leader changes, unless an
-///   operator resets it.
+/// - From one write to the next, the time never goes backwards, even when the leader changes,
+///   unless an operator resets it.
 /// - A read sees the time of the latest log entry. If a linearizable read asks for the time, and
-///   that entry is more than 100 ms old, we append an empty one and run the read again.
-/// - It is the time that a quorum of the nodes' clocks has reached, so one wrong clock out of three
-///   has no effect. A node that is down counts as a clock that is behind.
+///   that entry is more than 100 ms old, we append an empty entry and run the read again.
+/// - The cluster time is the time that a quorum of the nodes' clocks has reached, so one wrong
+///   clock out of three has no effect. A node that is down counts as a clock that is behind.
 /// - If the clocks of a quorum were ahead and get corrected, the time continues from where it was,
-///   and runs 1% slower than the clocks until they catch up. If they were behind, it jumps ahead.
+///   and runs 1% slower than the clocks until they catch up. If the clocks were behind, the time
+///   jumps ahead.
 ///
 /// Outside a node, this returns the machine's clock, or the time that a test has set with [`at`].
 pub fn now() -> SystemTime {
@@ -93,8 +94,8 @@ pub fn now() -> SystemTime {
     peek_at_time()
 }
 
-/// Like [`now`], but for code that may turn out not to need the time. If it does, it must call
-/// `now` too, or a read could get an old time.
+/// Like [`now`], but for code that may turn out not to need the time. If the code does need the
+/// time, it must call `now` too, or a read could get an old time.
 pub fn peek_at_time() -> SystemTime {
     NOW.get().unwrap_or_else(SystemTime::now)
 }
@@ -137,7 +138,8 @@ pub fn version() -> u32 {
     VERSION.get()
 }
 
-/// Runs a function with [`version`] set to the given one, so that you can test the older behaviour.
+/// Runs a function with [`version`] set to the given version, so that you can test the older
+/// behaviour.
 pub fn at_version<R>(version: u32, run: impl FnOnce() -> R) -> R {
     with(&VERSION, version, run)
 }
@@ -153,16 +155,17 @@ pub(crate) fn migrating_to<R>(target: u32, run: impl FnOnce() -> R) -> R {
 }
 
 /// The term of the log entry that this method is being called for. In a read, it is the term of the
-/// latest entry. It never decreases, so you can use it as a [fencing
-/// token](crate#work-at-the-leader). Terms are counted from the time at which the cluster was
-/// created or restored, in milliseconds, so they also grow in a restore if the clocks are right.
+/// latest entry. The term never decreases, so you can use it as a
+/// [fencing token](crate#work-at-the-leader). Terms are counted from the time at which the cluster
+/// was created or restored, in milliseconds, so they also grow in a restore if the clocks are
+/// right.
 ///
 /// Outside a node, this returns 0, or the term that a test has set with [`at_term`].
 pub fn term() -> usize {
     TERM.get()
 }
 
-/// Runs a function with [`term`] set to the given one, for tests.
+/// Runs a function with [`term`] set to the given term, for tests.
 pub fn at_term<R>(term: usize, run: impl FnOnce() -> R) -> R {
     with(&TERM, term, run)
 }
@@ -170,12 +173,12 @@ pub fn at_term<R>(term: usize, run: impl FnOnce() -> R) -> R {
 /// Handles errors that only concern this machine, such as a full disk under a database.
 ///
 /// You must not panic on such an error, because a panic counts as the call's result, and has to
-/// happen on every node. `or_stop` stops the node instead, and records no result. The others
+/// happen on every node. `or_stop` stops the node instead, and records no result. The other nodes
 /// carry on, and this node runs the call again after a restart.
 ///
-/// Never use it for an error that the arguments or the data can cause, such as a duplicate key or a
-/// value that is too large. Every node would stop at that call, and would stop again after each
-/// restart.
+/// Never use `or_stop` for an error that the arguments or the data can cause, such as a duplicate
+/// key or a value that is too large. Every node would stop at that call, and would stop again after
+/// each restart.
 ///
 /// ```
 /// use little_raft_methods::OrStop;
@@ -211,9 +214,9 @@ pub(crate) fn take_failure() -> Option<String> {
 /// return as soon as you can. The node will discard your result.
 ///
 /// A query first runs on the state itself, where it holds up the writes, and this always returns
-/// `true`. We then restart it on a *view* of the state, in a thread of its own. There, this returns
-/// `false` until the query has run for a minute, its call is dropped or the node stops. In any
-/// other code, such as a `&mut self` method, it always returns `false`.
+/// `true`. We then restart the query on a *view* of the state, in a thread of its own. There, this
+/// returns `false` until the query has run for a minute, its call is dropped or the node stops. In
+/// any other code, such as a `&mut self` method, it always returns `false`.
 ///
 /// This never unwinds, so you can call it from a C library's callback.
 pub fn should_yield() -> bool {

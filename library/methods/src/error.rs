@@ -3,7 +3,8 @@
 use little_raft_cluster::Error;
 use std::fmt;
 
-/// Why a call has no result. [`is_definite`](Self::is_definite) says whether it is safe to repeat.
+/// Why a call has no result. [`is_definite`](Self::is_definite) says whether the call is safe to
+/// repeat.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CallError {
@@ -16,9 +17,9 @@ pub enum CallError {
     /// cannot be serialized, or its key is invalid. A migration that fails ends like this too. The
     /// text says which.
     Invalid(String),
-    /// An earlier call with this idempotency key has run, but with another method or other arguments. A
-    /// retry can fail like this too, if it has rebuilt a `HashSet` among them, or if a release has
-    /// changed their types.
+    /// An earlier call with this idempotency key has run, but with another method or other
+    /// arguments. A retry can fail like this too, if it has rebuilt a `HashSet` among the
+    /// arguments, or if a release has changed their types.
     KeyInUse,
     /// The method ran and panicked. Whatever it changed before the panic stays changed, unless the
     /// state rolls it back, as SQLite does.
@@ -64,7 +65,7 @@ impl fmt::Display for CallError {
             }
             CallError::KeyInUse => f.write_str(
                 "a call with this key was done earlier, with another method or other arguments: \
-                 if this is a new call and not a retry, give it a new key",
+                 if this is a new call and not a retry, give the call a new key",
             ),
             CallError::Panicked => f.write_str("the method has panicked: see the node's log"),
             CallError::Unreadable(reason) => {

@@ -100,7 +100,8 @@ fn correct_phases(health: &mut Health, shared: &Shared, program: &Program, reaso
 
 /// The problems of the store itself.
 pub(crate) fn warnings(summary: &Summary, program: &Program) -> Vec<String> {
-    const REMEDY: &str = "restart it with a higher `--max-key-bytes`, or keep keys for less time";
+    const REMEDY: &str =
+        "restart this node with a higher `--max-key-bytes`, or keep keys for less time";
     let Summary { header, keys, .. } = summary;
     let mut warnings = Vec::new();
     if let Some(error) = migration_error(header, program) {
@@ -142,6 +143,6 @@ fn describe_queries(health: &mut Health, shared: &Shared) {
     set(health, "queued_queries", queued as u64);
     set(health, "blocked_queries", blocked as u64);
     health.details.push(format!(
-        "queries: {slow} slow, {queued} queued behind those, {blocked} waiting for a change"
+        "queries: {slow} slow, {queued} queued behind slow queries, {blocked} waiting for a change"
     ));
 }

@@ -245,8 +245,8 @@ impl<S: Service> Maintenance<S> {
         let mut warnings = health::warnings(&self.shared.summary.lock(), &self.program);
         if self.shared.clock.lock().lead() > LARGE_LEAD {
             warnings.push(
-                "has a cluster time that is more than a minute ahead of the clocks: if those are \
-                 right, run `reset-time`"
+                "has a cluster time that is more than a minute ahead of the clocks: if the clocks \
+                 are right, run `reset-time`"
                     .into(),
             );
         }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 use tempfile::TempDir;
 
-/// What [`try_migration`] has found out.
+/// The result of [`try_migration`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct MigrationTrial {
@@ -73,7 +73,7 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> S
 }
 
 /// Creates a backup from a file in the store's own format, such as an existing SQLite database.
-/// Restore that to start a cluster with its data.
+/// Restore the backup to start a cluster with its data.
 ///
 /// # Errors
 /// If the file is no database that this program can use, or if `backup` exists or cannot be

@@ -47,7 +47,7 @@ impl Own {
                     own.keys.insert(Bytes::copy_from_slice(name), first);
                 }
                 Some((&POSITION, _)) => position = Some(Position::from_bytes(value)?),
-                _ => return Err(corrupt("one has an unknown kind").into()),
+                _ => return Err(corrupt("a record has an unknown kind").into()),
             }
         }
         Ok((own, position))

@@ -32,7 +32,8 @@ const MAX_KEY_BYTES: usize = 256;
 
 /// A running replica of a `#[replicated]` state. See the front page for an example.
 ///
-/// Clones and clients refer to the same replica, which stops once they are all dropped.
+/// Clones and clients refer to the same replica, which stops once all clones and clients are
+/// dropped.
 pub struct Replicated<S: Service> {
     running: Arc<Running<S>>,
 }
@@ -66,7 +67,7 @@ impl<S: Service> Replicated<S> {
     /// `little_raft_admin`.
     ///
     /// # Errors
-    /// Those of `start`, or if no thread can be started.
+    /// If `start` fails, or if no thread can be started.
     pub fn start_with<H: Into<Arc<Handle<ServiceStore<S>>>>>(
         config: Config, store: ServiceStore<S>,
         start: impl FnOnce(Config, ServiceStore<S>) -> io::Result<H>,
@@ -138,8 +139,9 @@ impl<S: Service> Replicated<S> {
     /// Like [`query`](Self::query), but every node runs the statement, under the rules for a method
     /// with `&mut self`. This is `sql --write`. Never pass it text from your own users.
     ///
-    /// It first runs here as a test, on the thread that waits for the call, and is refused if that
-    /// fails, or takes over two seconds. The data may still change between the two runs.
+    /// The statement first runs here as a test, on the thread that waits for the call, and is
+    /// refused if the test fails, or takes over two seconds. The data may still change between the
+    /// two runs.
     pub fn execute(&self, statement: &str) -> Call<Table> {
         let Some(console) = S::Kind::CONSOLE else { return no_console() };
         let node = self.node().clone();
@@ -165,8 +167,8 @@ impl<S: Service> Replicated<S> {
         self.node().leading_term()
     }
 
-    /// Resolves with the [`leading_term`](Self::leading_term) as soon as there is one. It only
-    /// fails if the replica stops.
+    /// Resolves with the [`leading_term`](Self::leading_term) as soon as this node leads. The call
+    /// only fails if the replica stops.
     pub fn elected(&self) -> Call<Term> {
         let node = self.node().clone();
         Call::new(async move { Ok(node.shared.wait_for(|| node.leading_term()).await?) })
@@ -177,14 +179,14 @@ impl<S: Service> Replicated<S> {
         self.node().shared.header().version
     }
 
-    /// Why the latest migration has failed, if it has. That is among the [warnings](Handle::health)
-    /// too.
+    /// Why the latest migration failed, or `None` if it did not. The error is among the
+    /// [warnings](Handle::health) too.
     pub fn migration_error(&self) -> Option<String> {
         self.node().shared.header().migration_error
     }
 
-    /// Lets the cluster try a migration again that has failed, and resolves once it has this
-    /// release's version. There is no timeout, because that needs all members, and may take long.
+    /// Lets the cluster retry a failed migration, and resolves once the cluster has this release's
+    /// version. There is no timeout, because a migration needs all members, and may take long.
     ///
     /// # Errors
     /// [`CallError::Invalid`] if the migration fails again.
@@ -207,9 +209,9 @@ impl<S: Service> Replicated<S> {
         })
     }
 
-    /// **Sets the cluster time back** to that of the clocks, if it is more than a second ahead of
-    /// them. Use this after a quorum of the clocks has been far ahead. Idempotency keys keep their
-    /// remaining lifetime, but the times that your state has stored stay in the future.
+    /// **Sets the cluster time back** to match the nodes' clocks, if it is more than a second ahead
+    /// of them. Use this after a quorum of the clocks has been far ahead. Idempotency keys keep
+    /// their remaining lifetime, but the times that your state has stored stay in the future.
     pub fn reset_time(&self) -> Call<()> {
         let node = self.node().clone();
         Call::new(async move {
@@ -370,7 +372,9 @@ impl<S: Service> Clone for Caller<S> {
 }
 
 fn no_console() -> Call<Table> {
-    Call::new(async { Err(CallError::Invalid("this program's state is no SQL database".into())) })
+    Call::new(async {
+        Err(CallError::Invalid("this program's state is not a SQL database".into()))
+    })
 }
 
 fn encode_arguments<A: Serialize + DeserializeOwned>(

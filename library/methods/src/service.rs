@@ -11,7 +11,8 @@ use std::time::SystemTime;
 /// A state with `#[replicated]` methods. Use this as a bound in code that works with any such
 /// state.
 ///
-/// Only `#[replicated]` implements it. Apart from `Client`, its items may change in any release.
+/// Only `#[replicated]` implements this trait. Apart from `Client`, its items may change in any
+/// release.
 pub trait Service: Sized + Send + 'static {
     /// The type with the same methods that [`Replicated::client`](crate::Replicated::client)
     /// returns.
@@ -28,16 +29,16 @@ pub trait Service: Sized + Send + 'static {
     #[doc(hidden)]
     const COMMANDS: &'static [&'static str];
 
-    /// The names of the methods that only read. A new one also has to wait for all nodes, because
+    /// The names of the methods that only read. A new query also has to wait for all nodes, because
     /// it may depend on a migration.
     #[doc(hidden)]
     const QUERIES: &'static [&'static str];
 
-    /// Those of the [`COMMANDS`](Self::COMMANDS) that the cluster calls by itself.
+    /// The [`COMMANDS`](Self::COMMANDS) that the cluster calls by itself.
     #[doc(hidden)]
     const TIMERS: &'static [&'static str];
 
-    /// Those of the [`TIMERS`](Self::TIMERS) that stop firing once this release is enabled.
+    /// The [`TIMERS`](Self::TIMERS) that stop firing once this release is enabled.
     #[doc(hidden)]
     const RETIRED_TIMERS: &'static [&'static str] = &[];
 
@@ -56,9 +57,9 @@ pub trait Service: Sized + Send + 'static {
     /// One checksum for each cluster version, starting with version 1, which covers the migrations
     /// that lead to that version. The list is empty unless the migrations are data, such as SQL.
     ///
-    /// Two builds may both have version 2, but disagree about what it is, because somebody
-    /// corrected the migration in between. With checksums, the cluster waits until all nodes have
-    /// the same one.
+    /// Two builds may both have version 2, but disagree about what that version is, because
+    /// somebody corrected the migration in between. With checksums, the cluster waits until all
+    /// nodes have the same migration.
     #[doc(hidden)]
     fn migration_checksums() -> Vec<u32> {
         Vec::new()

@@ -31,7 +31,7 @@ pub trait Durable: Sized + Send + 'static {
     /// Implements the command `sql`.
     const CONSOLE: Option<Console<Self>> = None;
 
-    /// Opens the state in a directory that it has to itself. If the directory is empty, create a
+    /// Opens the state in a directory that nothing else uses. If the directory is empty, create a
     /// new state.
     fn open(dir: &Path) -> StoreResult<Self>;
 
@@ -102,12 +102,13 @@ pub trait Durable: Sized + Send + 'static {
 
 /// Where a [`Durable`] state keeps idempotency keys that need not fit into memory.
 ///
-/// The node changes it right before a checkpoint, which must make that durable along with the rest.
-/// Unlike the records, it has to be in the state's snapshots. It differs a little between nodes, so
-/// the [`digest`](Durable::digest) leaves it out. Any error stops this node.
+/// The node changes the table right before a checkpoint, which must make those changes durable
+/// along with the rest. Unlike the records, the table has to be in the state's snapshots. It
+/// differs a little between nodes, so the [`digest`](Durable::digest) leaves it out. Any error
+/// stops this node.
 #[allow(clippy::missing_errors_doc)]
 pub trait KeyTable {
-    /// The value of a key, even if that has expired.
+    /// The value of a key, even if the key has expired.
     fn get(&self, name: &[u8]) -> StoreResult<Option<Vec<u8>>>;
 
     /// Adds or replaces a key, and returns whether it is new. Times are in microseconds.

@@ -142,7 +142,8 @@ fn lock(dir: &Path) -> io::Result<File> {
                 sleep(LOCK_RETRY_DELAY);
             }
             Err(TryLockError::WouldBlock) => {
-                let text = "it is in use: stop its replica, and drop that one's clients and calls";
+                let text = "the directory is in use: stop its replica, and drop that replica's \
+                     clients and calls";
                 return Err(io::Error::new(ErrorKind::ResourceBusy, text));
             }
         }

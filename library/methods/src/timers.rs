@@ -32,7 +32,9 @@ const MAX_STANDSTILL: u64 = 60_000_000;
 const MAX_ERROR_CHARS: usize = 500;
 
 /// What the method in `#[call_at(…)]` may return.
-#[diagnostic::on_unimplemented(note = "return an `Option<SystemTime>`, or a `Result` of that")]
+#[diagnostic::on_unimplemented(
+    note = "return an `Option<SystemTime>`, or a `Result` that contains such an `Option`"
+)]
 pub trait DueTime {
     /// Converts the time, and describes the error.
     fn into_result(self) -> Result<Option<SystemTime>, String>;

@@ -33,7 +33,7 @@ use std::{fmt, thread};
 ///
 /// # Errors
 /// A statement that fails returns an [`Error`], which the method may handle and go on. Two kinds of
-/// errors in a write fail the whole call, whatever the method returns afterwards: those at which
+/// errors in a write fail the whole call, whatever the method returns afterwards: errors at which
 /// SQLite may end a transaction ([`ErrorKind::TooBig`], and a constraint with `ROLLBACK`), and
 /// [refusals](ErrorKind::Refused) of rows that were already written. In a read, `TooBig` may also
 /// fail all the statements that have not finished yet. If the machine fails, the statement does not

@@ -176,7 +176,7 @@ impl NativeExtension {
     /// Any other extension.
     ///
     /// # Safety
-    /// `entry_point` must be that of an extension which was compiled with `SQLITE_CORE`. We pass it
+    /// `entry_point` must belong to an extension which was compiled with `SQLITE_CORE`. We pass it
     /// no table of SQLite's functions, so it has to call them directly.
     pub unsafe fn new(entry_point: RawAutoExtension) -> NativeExtension {
         NativeExtension { entry_point }

@@ -116,7 +116,10 @@ impl Database {
     fn connect(place: Place, program: Program) -> StoreResult<Database> {
         if rusqlite::version_number() < OLDEST_SQLITE {
             let version = rusqlite::version();
-            return Err(format!("SQLite {version} is too old: use the one in rusqlite").into());
+            return Err(format!(
+                "SQLite {version} is too old: use the SQLite that is bundled with rusqlite"
+            )
+            .into());
         }
         let path = match &place {
             Place::Directory(dir) => dir.join(FILE),
@@ -191,7 +194,7 @@ impl Database {
         if format != FORMAT {
             return Err(format!(
                 "the database has format version {format}, but this release of little_raft_sqlite \
-                 only reads version {FORMAT}. Run the release that wrote it, or a later one"
+                 only reads version {FORMAT}. Run the release that wrote it, or a later release"
             )
             .into());
         }
@@ -612,7 +615,8 @@ pub fn unpack(snapshot: &mut dyn Read, file: &Path) -> StoreResult<()> {
     Ok(connection.execute_batch(DROP_OWN_TABLES)?)
 }
 
-/// Replaces the database by a copy of a plain one, and returns the version of that.
+/// Replaces the database with a copy of a plain SQLite database, and returns that database's
+/// version.
 pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
     let Program { migrations, extend } = database.program;
     let source = Sandbox::new(open_read_only(file)?)?;
@@ -621,8 +625,8 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
     let version = u32::try_from(pragma(&database.sandbox.connection, "user_version")?.max(1))?;
     let Some(applied) = migrations.get(..version as usize) else {
         return Err(format!(
-            "its user_version is {version}, but the program has no such migration. Set PRAGMA \
-             user_version to the number of migrations that the database already has"
+            "the database's user_version is {version}, but the program has no such migration. Set \
+             PRAGMA user_version to the number of migrations that the database already has"
         )
         .into());
     };
@@ -631,8 +635,9 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
     let connection = &sandbox.connection;
     if let Some(missing) = schema::first_missing(&expected.sandbox.connection, connection)? {
         return Err(format!(
-            "it lacks {missing}, which the migrations up to number {version} create. Its PRAGMA \
-             user_version must be the number of migrations that it already has, where 0 counts as 1"
+            "the database lacks {missing}, which the migrations up to number {version} create. \
+             Its PRAGMA user_version must be the number of migrations that it already has, where \
+             0 counts as 1"
         )
         .into());
     }
@@ -667,7 +672,7 @@ fn check_foreign_file(sandbox: &Sandbox) -> StoreResult<()> {
     // Damage in the file would be copied to all nodes, and stop them all at the same call.
     let verdict: String = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
     if verdict != "ok" {
-        return Err(format!("it is damaged: {verdict}").into());
+        return Err(format!("the database is damaged: {verdict}").into());
     }
     // We do not know which version of SQLite wrote the indexes.
     let reindexed =

@@ -67,13 +67,13 @@ pub fn wall_clock() -> SystemTime {
     SystemTime::UNIX_EPOCH + machines::wall_clock()
 }
 
-/// Whether the rollout of the new release is complete, so that clients may use what is new in it.
+/// Whether the rollout of the new release is complete, so that clients may use its new features.
 pub fn is_upgraded() -> bool {
     enter();
     program::IS_UPGRADED.get()
 }
 
-/// Adds a line to the story, such as what a client has read. Writes are in it anyway.
+/// Adds a line to the story, such as what a client has read. Writes are in the story anyway.
 pub fn note(text: impl Display) {
     enter();
     story::add_note(text.to_string());
@@ -84,9 +84,9 @@ pub fn note(text: impl Display) {
 /// [front page](crate#the-world-outside) for an example.
 ///
 /// `use_it` is one request, and is atomic. But for a client or a task, the request and its answer
-/// take time: up to 20 ms each, and now and then up to 3 s. So others can come between two calls,
-/// and the process may be killed before or after its request has had its effect. A process that is
-/// dead only gets a clone, in case one of its destructors calls this.
+/// take time: up to 20 ms each, and now and then up to 3 s. So other requests can come between two
+/// calls, and the process may be killed before or after its request has had its effect. A process
+/// that is dead only gets a clone, in case one of its destructors calls this.
 ///
 /// # Panics
 /// If the value is in use. So don't wait for a call or sleep in `use_it`.
@@ -111,9 +111,9 @@ fn travel() {
     }
 }
 
-/// Uses your test's own records, such as the list of what clients have been told. It has the same
-/// values as [`outside`], but takes no time, and no fault comes with it. Don't use it for anything
-/// that your real program would do.
+/// Uses your test's own records, such as the list of what clients have been told. This function has
+/// the same values as [`outside`], but takes no time, and no fault comes with it. Don't use it for
+/// anything that your real program would do.
 ///
 /// # Panics
 /// If the value is in use. So don't wait for a call or sleep in `use_it`.

@@ -229,7 +229,7 @@ fn compare_outcome(index: Index, number: usize, command: &[u8], outcome: &dyn An
 
 /// Fails unless a linearizable read succeeds, and its state passes these assertions.
 pub(crate) fn read(replica: &dyn Replica, assertions: &[Closure]) -> Result<(), String> {
-    let mut result = Err("it has no state".into());
+    let mut result = Err("the replica has no state".into());
     let mut assert = |state: &dyn Any| result = assert_all(assertions, state);
     replica.read(&mut |store| show(store, &mut assert)).map_err(|error| error.to_string())?;
     result
@@ -243,5 +243,5 @@ pub(crate) fn compare_from_now_on() {
 pub(crate) fn check_compared(machine: MachineID) -> Result<(), String> {
     let is_compared =
         SEEN.with_borrow(|seen| seen.last_compared.get(&machine) > seen.compares_after.as_ref());
-    if is_compared { Ok(()) } else { Err("it does not apply the last entry".into()) }
+    if is_compared { Ok(()) } else { Err("the replica does not apply the last entry".into()) }
 }

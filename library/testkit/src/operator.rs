@@ -70,7 +70,7 @@ fn insist(invariant: &'static str, machine: MachineID, attempt: impl Fn() -> Res
     let calm_since = now().max(settings().faults_end);
     let deadline = calm_since + PATIENCE.max(plan().duration());
     while let Err(reason) = attempt() {
-        check!(now() < deadline, invariant, "we have waited in vain for m{machine}: {reason}");
+        check!(now() < deadline, invariant, "timed out waiting for m{machine}: {reason}");
         scheduler::sleep(POLL_INTERVAL);
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn ask<R: 'static>(
         let answer = scheduler::run_in(process, ask)?;
         if scheduler::is_running(process) { answer } else { None }
     });
-    answer.unwrap_or_else(|| Err("it is not running".into()))
+    answer.unwrap_or_else(|| Err("the replica is not running".into()))
 }
 
 /// Ends a machine's process, cleanly if it has got as far as starting its replica.
@@ -164,9 +164,9 @@ fn check_health(replica: &dyn Replica, release: ReleaseID) {
     check!(
         health.phase != Phase::Outdated || is_too_late_to_roll_back,
         "each release can read what the group has written",
-        "{}\nUntil the rollout is complete, the new release must write nothing that the old one \
-         lacks, so only use a new command or field once `is_upgraded()`. And it must still read \
-         all that the old one has written.",
+        "{}\nUntil the rollout is complete, the new release must write nothing that the old \
+         release lacks, so only use a new command or field once `is_upgraded()`. The new release \
+         must also read everything that the old release has written.",
         health.reason
     );
 }

@@ -55,8 +55,8 @@ pub(crate) fn run_all(plan: &Arc<Plan>) -> Result<(), Failure> {
     }
     if !summary.has_successful_call {
         let explanation = format!(
-            "No client has seen a write succeed, so this simulation has tested nothing. Let one \
-             submit a command, and wait for its outcome.\n\n{summary}"
+            "No client has seen a write succeed, so this simulation has tested nothing. Have a \
+             client submit a command, and wait for its outcome.\n\n{summary}"
         );
         return Err(Failure::new(first_seed, "a call succeeds", explanation));
     }

@@ -29,10 +29,10 @@ where
     Simulation::of_value(StoreService { open: move || initial_state.clone() })
 }
 
-/// Begins a simulation of a [`Store`] that lives in memory. `open` has to return a new one for each
-/// start of a replica, so it must not [keep its position](Store::committed).
+/// Begins a simulation of a [`Store`] that lives in memory. `open` has to return a new store for
+/// each start of a replica, so the store must not [keep its position](Store::committed).
 ///
-/// We compare the replicas by their [digests](Store::digest). Without those, we only check that
+/// We compare the replicas by their [digests](Store::digest). Without digests, we only check that
 /// their snapshots have the same bytes in some order, so consider [`Simulation::compare`].
 pub fn simulate_store<S>(open: impl Fn() -> S + Send + Sync + 'static) -> Simulation<Handle<S>, S>
 where
@@ -77,21 +77,21 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
 
     /// Adds a client. In each replica's process, a thread calls `step` over and over, a few times a
     /// second, until the faults have ended. If the process is killed, `step` ends wherever it is.
-    /// If it panics, the test fails.
+    /// If `step` panics, the test fails.
     pub fn client(mut self, step: impl Fn(&R) + Send + Sync + 'static) -> Self {
         self.latest_release().clients.push(erase(step));
         self
     }
 
-    /// Like [`client`](Self::client), but for background work, such as draining an outbox. It goes
-    /// on while we wait for what must hold [`eventually`](Self::eventually).
+    /// Like [`client`](Self::client), but for background work, such as draining an outbox. The task
+    /// keeps running while we wait for what must hold [`eventually`](Self::eventually).
     pub fn task(mut self, step: impl Fn(&R) + Send + Sync + 'static) -> Self {
         self.latest_release().tasks.push(erase(step));
         self
     }
 
     /// Adds assertions that must hold after every log entry. They run at the first replica that
-    /// applies it, so the state has every write that any client has been told of.
+    /// applies the entry, so the state has every write that any client has been told of.
     pub fn invariant(mut self, assert: impl Fn(&S) + Send + Sync + 'static) -> Self {
         self.latest_release().invariants.push(erase(assert));
         self
@@ -105,8 +105,8 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
         self
     }
 
-    /// Compares the replicas by this view of their states. The order of its lists counts, so it
-    /// must not have a `HashSet`. In an upgrade, give both releases a view, or neither.
+    /// Compares the replicas by this view of their states. The order of its lists counts, so the
+    /// view must not have a `HashSet`. In an upgrade, give both releases a view, or neither.
     pub fn compare<V: Serialize>(mut self, view: impl Fn(&S) -> V + Send + Sync + 'static) -> Self {
         let view = Arc::new(view);
         self.latest_release().outline = erase({
@@ -121,10 +121,10 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
 
     /// Starts with this release, and [upgrades](crate#two-releases) to `new` during the faults.
     /// Each release has its own clients, tasks and assertions, and those that you add afterwards
-    /// belong to the new one. All other settings apply to both.
+    /// belong to the new release. All other settings apply to both.
     ///
     /// # Panics
-    /// If that makes more than two releases, or if the old one has an
+    /// If that makes more than two releases, or if the old release has an
     /// [`eventually`](Self::eventually), which would never run.
     pub fn upgrade_to<NewR, NewS>(mut self, new: Simulation<NewR, NewS>) -> Simulation<NewR, NewS> {
         assert!(self.latest_release().goals.is_empty(), "give `eventually` to the new release");
@@ -161,7 +161,7 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
     }
 
     /// The seeds to run. Default: `0..20`. The environment overrides this: `SEEDS=500` runs
-    /// `0..500`, and `SEED=7` runs that one, and prints its whole story.
+    /// `0..500`, and `SEED=7` runs only seed 7, and prints its whole story.
     pub fn seeds(mut self, seeds: Range<u64>) -> Self {
         self.plan.seeds = Some(seeds);
         self
@@ -192,16 +192,16 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
         self
     }
 
-    /// Changes the replicas' settings. Ours are the defaults, except that calls time out after one
-    /// or two seconds, and that most seeds take snapshots very early.
+    /// Changes the replicas' settings. A simulation uses the defaults, except that calls time out
+    /// after one or two seconds, and that most seeds take snapshots very early.
     pub fn config(mut self, change: impl Fn(&mut Config) + Send + Sync + 'static) -> Self {
         self.plan.configure.push(Box::new(change));
         self
     }
 
     /// Runs the seeds, and prints their faults, and the clients' writes by their results. A test
-    /// shows that with `--nocapture`. If no write has ever succeeded, the simulation fails, because
-    /// it has tested nothing.
+    /// shows this output with `--nocapture`. If no write has ever succeeded, the simulation fails,
+    /// because it has tested nothing.
     ///
     /// # Panics
     /// With the explanation of the first seed that fails, and as [`try_run`](Self::try_run) does.

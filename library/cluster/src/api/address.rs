@@ -42,8 +42,8 @@ impl Address {
     pub(crate) fn parse_own(address: &str) -> io::Result<Address> {
         if address.parse().is_ok_and(|numeric: SocketAddr| numeric.ip().is_unspecified()) {
             let text = format!(
-                "no peer can dial {address}: pass the address by which the others know this host, \
-                 and make this one the address to listen at"
+                "no peer can dial {address}: pass the address by which the other hosts know this \
+                 host, and use this address only for listening"
             );
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }

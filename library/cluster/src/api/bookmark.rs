@@ -8,8 +8,8 @@ use std::{fmt, io};
 /// A position in the log of one group, for [`Handle::read_at`](crate::Handle::read_at). An index alone
 /// would not do, because a restored group counts its entries from the beginning.
 ///
-/// Later ones are greater, and the default is the beginning of any log. As text, it fits into a
-/// cookie or a header:
+/// Later bookmarks are greater, and the default is the beginning of any log. As text, a bookmark
+/// fits into a cookie or a header:
 ///
 /// ```
 /// # use little_raft_cluster::Bookmark;

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use little_raft_codec::CodecError;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// A command of a [`Store`](crate::Store). Any type with serde's two traits is one already, and is
-/// stored with the names of its fields, as [`State`](crate::State#changing-your-types) explains.
-/// Implement this for a type that has an encoding of its own, such as a protobuf message.
+/// A command of a [`Store`](crate::Store). Any type that implements `Serialize` and `Deserialize`
+/// is already a command, and is stored with the names of its fields, as
+/// [`State`](crate::State#changing-your-types) explains. Implement this for a type that has an
+/// encoding of its own, such as a protobuf message.
 ///
 /// ```
 /// use little_raft_cluster::store::{Bytes, CodecError, Encode};

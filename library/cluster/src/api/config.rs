@@ -23,8 +23,8 @@ const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 #[non_exhaustive]
 pub struct Config {
     /// The addresses at which to look for the group, as their hosts give them to
-    /// [`Host::open`](crate::Host::open). An initial member must list all initial members. For
-    /// anybody else, one member is enough. A replica remembers the members, so the list may change
+    /// [`Host::open`](crate::Host::open). An initial member must list all initial members. For any
+    /// other replica, one member is enough. A replica remembers the members, so the list may change
     /// or go out of date.
     pub seeds: Vec<String>,
     /// Whether an empty replica offers to bootstrap the group. Default: never.
@@ -36,13 +36,13 @@ pub struct Config {
     pub joining: Joining,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_interval: Duration,
-    /// The shortest and the longest election timeout. They must be much longer than a round trip.
-    /// While disks are slow, a replica stretches them by itself, up to 16 times. Default: 500 ms
-    /// and 1 s.
+    /// The shortest and the longest election timeout. Both must be much longer than a round trip.
+    /// While disks are slow, a replica stretches the timeouts by itself, up to 16 times. Default:
+    /// 500 ms and 1 s.
     pub election_timeout_range: (Duration, Duration),
     /// A healthy leader hands over to a healthy voter with a higher priority. Among equals, the
-    /// hosts spread their groups evenly. Give a distant replica a negative one, so that it only
-    /// leads if it has to. Default: 0.
+    /// hosts spread their groups evenly. Give a distant replica a negative priority, so that it
+    /// only leads if it has to. Default: 0.
     pub leader_priority: i32,
     /// The replica takes a snapshot when the log has grown by about this many bytes, or the size of
     /// the previous snapshot if that is more. The log then takes two to three times as much memory, and
@@ -51,15 +51,16 @@ pub struct Config {
     /// For a store that keeps its
     /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 1 MiB.
     pub snapshot_bytes: usize,
-    /// While a member is down or behind, the others keep up to this many bytes of their compacted
-    /// logs on disk, where each write takes at least 512. A member that misses more has to start
-    /// over with a new snapshot. Default: 512 MiB.
+    /// While a member is down or behind, the other members keep up to this many bytes of their
+    /// compacted logs on disk, where each write takes at least 512 bytes. A member that misses more
+    /// has to start over with a new snapshot. Default: 512 MiB.
     pub catch_up_bytes: usize,
     /// How long after a change the replicas check that their states agree, or `None` if they should
-    /// not. A state that takes long to hash is checked less often, and so is one on a slow disk. A
-    /// replica that differs from a quorum has [diverged](crate::Error::Diverged), whatever its build.
-    /// If no quorum agrees, they all warn. A [`Store`](crate::Store) is only compared if it has a
-    /// [digest](crate::Store::digest) or a [scan](crate::Store::scan). Default: 5 s.
+    /// not. A state that takes long to hash is checked less often, and so is a state on a slow
+    /// disk. A replica that differs from a quorum has [diverged](crate::Error::Diverged), whatever
+    /// its build. If no quorum agrees, all replicas log a warning. A [`Store`](crate::Store) is
+    /// only compared if it has a [digest](crate::Store::digest) or a [scan](crate::Store::scan).
+    /// Default: 5 s.
     pub consistency_check_interval: Option<Duration>,
     /// How long [`Handle::stop`](crate::Handle::stop) may take, which includes saving the state. Keep
     /// it below the time after which your supervisor kills the process. Default: 8 s, because
@@ -67,19 +68,19 @@ pub struct Config {
     pub stop_timeout: Duration,
     /// How long a call may take, including any wait for an election. Default: 10 s.
     pub call_timeout: Duration,
-    /// While this many bytes of calls are waiting for their outcome, further ones fail with
+    /// While this many bytes of calls are waiting for their outcome, further calls fail with
     /// [`Error::Busy`](crate::Error::Busy). Reads and writes each get this much. Default: 64 MiB.
     pub max_pending_bytes: usize,
     /// Set by [`for_many_groups`](Self::for_many_groups).
     pub(crate) has_rare_heartbeats: bool,
 }
 
-/// Whether a replica offers to bootstrap its group. It only does if it is empty, and its own
-/// address is among the [seeds](Config::seeds).
+/// Whether a replica offers to bootstrap its group. The replica only makes the offer if it is
+/// empty, and its own address is among the [seeds](Config::seeds).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Bootstrap {
-    /// It waits to be added.
+    /// The replica waits to be added.
     Never,
     /// See [`Config::bootstrapping`].
     New,
@@ -87,8 +88,8 @@ pub enum Bootstrap {
     Restore,
 }
 
-/// Whether an empty replica accepts a bootstrap that another initial member has started. It then
-/// gets that member's initial state.
+/// Whether an empty replica accepts a bootstrap that another initial member has started. The
+/// replica then gets that member's initial state.
 ///
 /// This lets an operator create or restore a group with a command to just one of its hosts, which
 /// calls [`Handle::bootstrap`](crate::Handle::bootstrap).
@@ -96,11 +97,11 @@ pub enum Bootstrap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consent {
-    /// It only becomes an initial member by making the same offer as the others.
+    /// The replica only becomes an initial member by making the same offer as the others.
     Never,
-    /// It agrees to a restore, unless it is restoring something itself.
+    /// The replica agrees to a restore, unless it is restoring something itself.
     ToRestore,
-    /// If it makes no offer of its own, it also agrees to a new group.
+    /// If the replica makes no offer of its own, it also agrees to a new group.
     ToAny,
 }
 
@@ -108,7 +109,7 @@ pub enum Consent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Joining {
-    /// It waits for [`Handle::add_voter`](crate::Handle::add_voter).
+    /// The replica waits for [`Handle::add_voter`](crate::Handle::add_voter).
     Never,
     /// See [`Config::joining()`].
     AsNewMember,
@@ -118,7 +119,7 @@ pub enum Joining {
 
 impl Config {
     /// Creates a configuration with these [`seeds`](Self::seeds), and the defaults otherwise. A new
-    /// replica with it waits until it is [added](crate::Handle::add_voter).
+    /// replica with this configuration waits until it is [added](crate::Handle::add_voter).
     pub fn new(seeds: impl IntoIterator<Item = impl AsRef<str>>) -> Config {
         Config {
             seeds: seeds.into_iter().map(|seed| seed.as_ref().into()).collect(),
@@ -138,12 +139,13 @@ impl Config {
         }
     }
 
-    /// Offers to bootstrap the group, with the seeds as its voters. That happens once **all** of
-    /// them are running, have no data, and make this offer with the same list and initial state.
+    /// Offers to bootstrap the group, with the seeds as its voters. The group is created once
+    /// **all** of the seeds are running, have no data, and make this offer with the same list and
+    /// initial state.
     ///
-    /// You can leave this on for good. It only creates a second group if every initial member has
-    /// lost its whole directory, and none of them has heard from the old group since it was
-    /// started. With a sole initial member, that takes only one lost disk, so see
+    /// You can leave this on for good. This setting only creates a second group if every initial
+    /// member has lost its whole directory, and none of them has heard from the old group since it
+    /// was started. With a sole initial member, that takes only one lost disk, so see
     /// [`FenceReason::Superseded`](crate::error::FenceReason::Superseded).
     #[must_use]
     pub fn bootstrapping(self) -> Config {
@@ -151,9 +153,9 @@ impl Config {
     }
 
     /// Like [`bootstrapping`](Self::bootstrapping), but deliberately replaces an earlier group,
-    /// whose members we ignore from now on. Keep those off, because they only
-    /// [refuse calls](crate::Error::Obsolete) if they find us at one of their addresses. A
-    /// replica that still has data keeps it, so [erase](crate::Host::erase) that first.
+    /// whose members we ignore from now on. Keep the old members stopped, because they only
+    /// [refuse calls](crate::Error::Obsolete) if they find the new group at one of their addresses.
+    /// A replica that still has data keeps it, so [erase](crate::Host::erase) that replica first.
     ///
     /// Go back to `bootstrapping` afterwards. Otherwise a sole initial member that loses its disk
     /// restores the old backup again, and nothing stops it.
@@ -162,7 +164,7 @@ impl Config {
         Config { bootstrap: Bootstrap::Restore, ..self }
     }
 
-    /// Asks to be made a voter whenever this replica is not one yet, unless it would have to
+    /// Asks to be made a voter whenever this replica is not a voter yet, unless it would have to
     /// replace a member. So a replica that has lost its disk, or has moved, still waits for an
     /// operator.
     #[must_use]
@@ -175,8 +177,8 @@ impl Config {
     /// data onto temporary disks, one replica at a time.
     ///
     /// If a directory was replaced like this at its own address, and then comes back, it takes its
-    /// place again: with a new [ID](crate::Handle::id), and as a learner at first. One that an
-    /// operator has removed or replaced stays [fenced](crate::error::FenceReason::Removed).
+    /// place again: with a new [ID](crate::Handle::id), and as a learner at first. A replica that
+    /// an operator has removed or replaced stays [fenced](crate::error::FenceReason::Removed).
     #[must_use]
     pub fn replacing(self) -> Config {
         Config { joining: Joining::Replacing, ..self }
@@ -184,10 +186,11 @@ impl Config {
 
     /// Makes an idle group much cheaper, with a heartbeat each second and election timeouts of 5 to
     /// 10 s. The hosts watch each other instead, once for all their groups, so a leader whose host
-    /// is silent for 400 ms is usually replaced within a second or two. Use it on all hosts.
+    /// is silent for 400 ms is usually replaced within a second or two. Use this setting on all
+    /// hosts.
     ///
-    /// The price is that it takes those 5 to 10 s if the leader's disk hangs. A replica also takes
-    /// ten times as long to notice and report most other trouble.
+    /// The price is that replacing the leader takes the full 5 to 10 s if the leader's disk hangs.
+    /// A replica also takes ten times as long to notice and report most other trouble.
     #[must_use]
     pub fn for_many_groups(self) -> Config {
         Config {

@@ -137,8 +137,8 @@ impl dyn DynStore {
     /// Fails if an interrupted restore has left the store with only a part of its data.
     pub(crate) fn check_complete(&self) -> io::Result<()> {
         if self.position()?.is_some_and(|position| position.last == LogId::default()) {
-            let text = "this store is incomplete, because it was interrupted while it loaded a \
-                        snapshot or a backup: start its replica, or repeat the restore";
+            let text = "this store is incomplete, because it was interrupted while loading a \
+                 snapshot or a backup: start its replica, or repeat the restore";
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
         Ok(())

@@ -4,7 +4,7 @@ use super::phase::Phase;
 use serde::{Deserialize, Serialize};
 use std::{fmt, io};
 
-/// Any error of a [`Store`](crate::Store), so that `?` works on those of your database.
+/// Any error of a [`Store`](crate::Store), so that `?` works on your database's errors.
 pub type StoreError = Box<dyn std::error::Error + Send + Sync>;
 
 /// What the methods of a [`Store`](crate::Store) return.
@@ -15,14 +15,15 @@ pub(crate) fn to_io(error: StoreError) -> io::Error {
     error.downcast().map_or_else(io::Error::other, |error| *error)
 }
 
-/// Why a call failed. [`is_definite`](Self::is_definite) says whether it could still take effect.
+/// Why a call failed. [`is_definite`](Self::is_definite) says whether the call could still take
+/// effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
     /// The call may have taken effect, or may still do so. It was on its way to the leader when it
     /// timed out, when this replica stopped, or when a snapshot replaced this replica's log. A
-    /// membership change also ends like this if the leader changes and the new one refuses it.
-    /// Repeat it to learn why.
+    /// membership change also ends like this if the leader changes and the new leader refuses it.
+    /// Repeat the change to learn why.
     OutcomeUnknown,
     /// The call timed out without any effect, usually because there is no leader.
     Timeout,
@@ -33,9 +34,9 @@ pub enum Error {
     NotMember(NotMemberReason),
     /// This replica has stopped for good, for this reason.
     Fenced(FenceReason),
-    /// While this group had no quorum, or before it last lost one, another was restored at the
-    /// address of one of its members. So these are most likely old machines, with old data. If not,
-    /// call [`Handle::keep_group`](crate::Handle::keep_group).
+    /// While this group had no quorum, or before it last lost one, another group was restored at
+    /// the address of one of its members. So this group most likely runs on old machines, with old
+    /// data. If not, call [`Handle::keep_group`](crate::Handle::keep_group).
     Obsolete,
     /// This replica is restoring a snapshot, or has just started and its state may still be older
     /// than what readers saw before the restart.
@@ -46,10 +47,10 @@ pub enum Error {
     /// The log has a command or a snapshot that this version of the program cannot read, for this
     /// reason. See [`State`](crate::State#changing-your-types).
     Outdated(little_raft_codec::CodecError),
-    /// This replica's state differs from the one that a quorum has agreed on. It refuses calls and
-    /// saves nothing, but it still stores the log and votes. That ends if its data matches after a
-    /// restart, or with [`Handle::replace_data`](crate::Handle::replace_data) or
-    /// [`Handle::keep_state`](crate::Handle::keep_state).
+    /// This replica's state differs from the one that a quorum has agreed on. The replica refuses
+    /// calls and saves nothing, but it still stores the log and votes. The replica recovers if its
+    /// data matches after a restart, or with [`Handle::replace_data`](crate::Handle::replace_data)
+    /// or [`Handle::keep_state`](crate::Handle::keep_state).
     Diverged {
         /// The log entry after which the difference was found.
         index: little_raft::Index,
@@ -62,15 +63,18 @@ pub enum Error {
     Invalid(String),
     /// The snapshot could not be taken or written. The reason was logged.
     SnapshotFailed,
-    /// The change relies on members that are not [ready](crate::health::MemberHealth::is_ready). This
-    /// is the phase of one of them, or `None` if too few voters would be left to form a quorum.
+    /// The change relies on members that are not [ready](crate::health::MemberHealth::is_ready).
+    /// This is the phase of one such member, or `None` if too few voters would be left to form a
+    /// quorum.
     NotReady(Option<Phase>),
     /// The new member cannot use the group's data, as this phase shows. It stays a learner, and still
     /// gets its vote if it becomes ready.
     NotPromoted(Phase),
-    /// The replica at the address that the call names is not the one that it needs, for this reason.
+    /// The replica at the address that the call names is not the one that the call needs, for this
+    /// reason.
     WrongAddress(AddressError),
-    /// The other replica did not take over the leadership within an election timeout. It still may.
+    /// The other replica did not take over the leadership within an election timeout. The transfer
+    /// may still succeed.
     TransferFailed,
     /// This replica has refused to [bootstrap](crate::Handle::bootstrap), for this reason.
     CannotBootstrap(BootstrapRefusal),
@@ -80,7 +84,7 @@ pub enum Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AddressError {
-    /// The text cannot be an address, or no member has ever had it.
+    /// The text cannot be an address, or no member has ever had this address.
     Unknown,
     /// No replica of the group's name has answered there.
     NoAnswer,
@@ -96,18 +100,18 @@ pub enum AddressError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BootstrapRefusal {
-    /// It has the data of a group, or has joined somebody else's during the call.
+    /// The replica has the data of a group, or has joined another replica's group during the call.
     AlreadyMember,
-    /// Its address is not among its [seeds](crate::Config::seeds).
+    /// The replica's address is not among its [seeds](crate::Config::seeds).
     NotASeed,
-    /// Another call is in progress, or it was started with
+    /// Another call is in progress, or the replica was started with
     /// [`Config::restoring`](crate::Config::restoring).
     InProgress,
     /// The backup is missing or damaged, or the store could not load it. This is the error's text.
     UnusableBackup(String),
 }
 
-/// Why a replica is not a member yet. Its log says the same, under the target
+/// Why a replica is not a member yet. The replica also logs the reason, under the target
 /// `little_raft_cluster::waiting`, which you can switch off if you give advice of your own.
 ///
 /// If only an operator can end the wait, calls fail at once. Otherwise they are queued, and only
@@ -120,11 +124,11 @@ pub enum NotMemberReason {
     Bootstrapping,
     /// The group exists, and we have asked to be added.
     Joining,
-    /// We need an answer from these addresses.
+    /// The replica needs an answer from these addresses.
     NoAnswer { addresses: Vec<String> },
     /// These initial members are running, but don't offer to bootstrap the group.
     NoOffer { addresses: Vec<String> },
-    /// None of the seeds has the group, and we are not bootstrapping it.
+    /// None of the seeds has the group, and this replica is not bootstrapping it.
     NoGroup,
     /// The replica at `address` has a different list of initial members.
     OtherInitialMembers { address: String, initial_members: Vec<String> },
@@ -137,26 +141,28 @@ pub enum NotMemberReason {
     /// We would bootstrap the group, but since our start we have heard of a group of that name at
     /// `member`.
     EarlierGroup { member: String },
-    /// We would bootstrap the group, but our host or our store has had it before, and its directory
-    /// is missing. A crash in [`bootstrap_from`](crate::Handle::bootstrap_from) has the same
-    /// effect.
+    /// The replica would bootstrap the group, but its host or its store has had the group before,
+    /// and the group's directory is missing. A crash in
+    /// [`bootstrap_from`](crate::Handle::bootstrap_from) has the same effect.
     Lost,
-    /// Our data is that of the member at another address.
+    /// The replica's data belongs to the member at another address.
     Moved { from: String },
 }
 
-/// Why a replica is fenced, which means that it has stopped for good. It keeps its data, and gives
-/// the same reason at every start until you [erase](crate::Host::erase) it.
+/// Why a replica is fenced, which means that it has stopped for good. The replica keeps its data,
+/// and gives the same reason at every start until you [erase](crate::Host::erase) it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FenceReason {
-    /// It was removed from the group, or replaced.
+    /// The replica was removed from the group, or replaced.
     Removed,
-    /// Its directory is an old copy. A peer remembers a start or an entry that it lacks.
+    /// The replica's directory is an old copy. A peer remembers a start or an entry that the
+    /// directory lacks.
     RolledBack,
-    /// It bootstrapped its group alone, and has since been reached by an earlier group of that
-    /// name, which had a member at its address. Most likely its disk was wiped. To keep the new
-    /// group anyway, start it once with [`Config::restoring`](crate::Config::restoring).
+    /// The replica bootstrapped its group alone, and has since been reached by an earlier group of
+    /// that name, which had a member at its address. Most likely its disk was wiped. To keep the
+    /// new group anyway, start the replica once with
+    /// [`Config::restoring`](crate::Config::restoring).
     Superseded,
 }
 
@@ -207,56 +213,57 @@ impl fmt::Display for Error {
             Error::CannotBootstrap(reason) => return reason.fmt(f),
             Error::Obsolete => {
                 "a group that was restored later has the address of one of this group's members, \
-                 so this one counts as replaced: use that group, and erase this replica. If the \
-                 restore was a mistake, stop it, and run `keep-group` here"
+                 so this group counts as replaced: use the restored group, and erase this \
+                 replica. If the restore was a mistake, stop the restored group, and run \
+                 `keep-group` here"
             }
             Error::NotCurrent => {
-                "this replica is still catching up: try again soon, or ask another one"
+                "this replica is still catching up: try again soon, or ask another replica"
             }
             Error::ForeignBookmark => {
                 "the bookmark comes from another group, or from before a restore, so its writes \
-                 may be missing here: drop it, and read without one"
+                 may be missing here: drop the bookmark, and read without one"
             }
             Error::Outdated(reason) => {
                 return write!(
                     f,
                     "this replica cannot read a command or a snapshot ({reason}): upgrade its \
-                     program. If you have just done that, go back, and see \"Changing your types\" \
-                     in docs/upgrades.md"
+                     program. If you have just upgraded, roll back, and see \"Changing your \
+                     types\" in docs/upgrades.md"
                 );
             }
             Error::Diverged { index } => {
                 return write!(
                     f,
-                    "this replica has diverged: at log index {index}, its state differs from the one \
-                     that a quorum agreed on. If you have just upgraded it, start the previous \
-                     build. If it is still diverged then, run `replace-data` here to fetch the data \
-                     of a healthy member. If no member is healthy, start the previous build \
-                     everywhere, or restore a backup. As a last resort, `keep-state` keeps this \
-                     state as it is"
+                    "this replica has diverged: at log index {index}, its state differs from the \
+                     one that a quorum agreed on. If you have just upgraded this replica, start \
+                     the previous build. If it is still diverged then, run `replace-data` here to \
+                     fetch the data of a healthy member. If no member is healthy, start the \
+                     previous build everywhere, or restore a backup. As a last resort, \
+                     `keep-state` keeps this state as it is"
                 );
             }
-            Error::Stopped => "the replica has stopped: ask another one",
+            Error::Stopped => "the replica has stopped: ask another replica",
             Error::Invalid(reason) => reason,
             Error::SnapshotFailed => {
                 "the snapshot has failed: see the replica's log for the reason"
             }
             Error::NotReady(None) => {
-                "too few of the remaining voters are up to date to form a quorum: start them, or \
-                 add others first"
+                "too few of the remaining voters are up to date to form a quorum: start those \
+                 voters, or add new voters first"
             }
             Error::NotReady(Some(phase)) => {
                 return write!(
                     f,
-                    "this relies on a member that is {phase}: see `status`, and try again once \
-                     that member is serving"
+                    "this change relies on a member that is {phase}: see `status`, and try again \
+                     once that member is serving"
                 );
             }
             Error::NotPromoted(phase) => {
                 return write!(
                     f,
-                    "the new member is {phase}, so it cannot get a vote: see `status` there, or \
-                     remove it"
+                    "the new member is {phase}, so it cannot get a vote: see `status` at that \
+                     member, or remove the member"
                 );
             }
             Error::WrongAddress(reason) => return reason.fmt(f),
@@ -279,7 +286,7 @@ impl fmt::Display for BootstrapRefusal {
             }
             BootstrapRefusal::NotASeed => {
                 "this replica is not among its seeds, which are the initial members: bootstrap at \
-                 one of those"
+                 one of the seeds"
             }
             BootstrapRefusal::InProgress => {
                 "a bootstrap or a restore is in progress at this replica: wait for it to finish"
@@ -303,24 +310,25 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::NoOffer { addresses } => write!(
                 f,
-                "there is no offer to bootstrap the group from {}: see the log there, check \
-                 that it consents to a bootstrap, and erase any data that a restore is meant to replace",
+                "there is no offer to bootstrap the group from {}: see the log there, check that \
+                 each replica consents to a bootstrap, and erase any data that a restore is meant \
+                 to replace",
                 addresses.join(", ")
             ),
             NotMemberReason::NoGroup => f.write_str(
-                "none of its seeds has the group: to create that, run `bootstrap` at one of the \
-                 seeds, or configure all of them to bootstrap",
+                "none of its seeds has the group: to create the group, run `bootstrap` at one of \
+                 the seeds, or configure all seeds to bootstrap",
             ),
             NotMemberReason::OtherInitialMembers { address, initial_members } => write!(
                 f,
-                "{address} has another list of initial members ({}): restart the one that is \
-                 wrong with the right list",
+                "{address} has a different list of initial members ({}): restart the \
+                 misconfigured replica with the right list",
                 initial_members.join(", ")
             ),
             NotMemberReason::OtherState { address } => write!(
                 f,
-                "{address} has another initial state: give all initial members the same backup \
-                 and the same build, and keep times and random numbers out of that state"
+                "{address} has a different initial state: give all initial members the same \
+                 backup and the same build, and keep times and random numbers out of that state"
             ),
             NotMemberReason::NotAdded { member } => write!(
                 f,
@@ -334,9 +342,9 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::EarlierGroup { member } => write!(
                 f,
-                "{member} has had this group: restart the replicas with the right volumes. To \
-                 bootstrap a new one anyway, erase the old one everywhere, and then restart this \
-                 replica"
+                "{member} has had this group before: restart the replicas with the right volumes. \
+                 To bootstrap a new group anyway, erase the old group everywhere, and then \
+                 restart this replica"
             ),
             NotMemberReason::Lost => f.write_str(
                 "the group's directory is missing on this host: put it back and restart, or run \
@@ -345,10 +353,10 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::Moved { from } => write!(
                 f,
-                "its data belongs to the member at {from}: start it with that address, or move that \
-                 member here by running `add-voter` at another one. If the only replica or a quorum \
-                 has new addresses, stop them all, run `recover` on their directories, erase \
-                 them, and restore the result"
+                "its data belongs to the member at {from}: start this replica with that address, \
+                 or move that member here by running `add-voter` at another member. If the only \
+                 replica or a quorum has new addresses, stop all replicas, run `recover` on their \
+                 directories, erase the replicas, and restore the result"
             ),
         }
     }
@@ -359,12 +367,12 @@ impl fmt::Display for AddressError {
         f.write_str(match self {
             AddressError::Removed => {
                 "the new replica was removed, or told to stay a learner, before it could become a \
-                 voter: erase it if it was removed, and try again"
+                 voter: erase that replica if it was removed, and try again"
             }
             AddressError::Unknown => "no member has this address: check its spelling",
             AddressError::NoAnswer => {
-                "no replica answers at this address: start it first, and if its log says that it \
-                 is fenced, erase it"
+                "no replica answers at this address: start the replica first. If its log says \
+                 that it is fenced, erase it"
             }
             AddressError::OtherGroup => {
                 "the replica at this address belongs to another group of the same name: check the \
@@ -379,19 +387,20 @@ impl fmt::Display for FenceReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             FenceReason::Removed => {
-                "this replica was removed from the group: ask a member. To add it again, erase it, \
-                 and start it with a member among its seeds"
+                "this replica was removed from the group: ask a member. To add this replica \
+                 again, erase it, and start it with a member among its seeds"
             }
             FenceReason::RolledBack => {
                 "this replica's directory is an old copy, and may lack writes that it has \
-                 acknowledged: put the current one back, or erase it and run `add-voter` at \
-                 another member"
+                 acknowledged: put the current directory back, or erase this replica and run \
+                 `add-voter` at another member"
             }
             FenceReason::Superseded => {
-                "this replica bootstrapped a new group, but an earlier one still has a member at \
-                 its address: stop any replicas that have joined it. Then put its old directory \
-                 back, or erase it and run `add-voter` in the earlier group. To keep the new \
-                 group instead, `recover` its data, erase it, and restore that"
+                "this replica bootstrapped a new group, but an earlier group still has a member \
+                 at its address: stop any replicas that have joined the new group. Then put this \
+                 replica's old directory back, or erase the replica and run `add-voter` in the \
+                 earlier group. To keep the new group instead, `recover` its data, erase the \
+                 group, and restore the recovered backup"
             }
         })
     }

@@ -14,20 +14,21 @@ use std::time::Duration;
 pub struct Health {
     /// The address of this replica.
     pub address: String,
-    /// What it is doing.
+    /// What the replica is doing.
     pub phase: Phase,
-    /// Why it is not serving, and what to do about that. This is empty while it serves.
+    /// Why the replica is not serving, and what to do about that. This is empty while it serves.
     pub reason: String,
-    /// Why it is fenced, if it is.
+    /// Why the replica is fenced, or `None` if it is not.
     pub fenced: Option<FenceReason>,
-    /// Whether a restored group has [replaced](crate::Error::Obsolete) its own.
+    /// Whether a restored group has [replaced](crate::Error::Obsolete) this replica's group.
     pub is_obsolete: bool,
-    /// Whether it has just started, and has yet to compare its state with that of a quorum.
+    /// Whether the replica has just started, and has yet to compare its state with that of a
+    /// quorum.
     pub is_verifying: bool,
-    /// Problems that it lives with, such as a disk that is filling up or a peer that it has to
-    /// ignore. The texts are for people, and may change in any release.
+    /// Problems that don't stop the replica, such as a disk that is filling up or a peer that it
+    /// has to ignore. The texts are for people, and may change in any release.
     pub warnings: Vec<String>,
-    /// Why its latest snapshot failed, if it did. This is among the warnings too.
+    /// Why the replica's latest snapshot failed, if it did. This is among the warnings too.
     pub snapshot_error: Option<String>,
     /// The address of the leader, if this replica is hearing from one.
     pub leader: Option<String>,
@@ -40,15 +41,15 @@ pub struct Health {
     /// The voters and learners as the leader saw them a moment ago, in the order of their
     /// addresses. Without a leader, their phase is [`Unknown`](Phase::Unknown).
     pub members: Vec<MemberHealth>,
-    /// Whether any one voter may go down, because the [ready](MemberHealth::is_ready) ones would
-    /// still be a quorum. It is false during a membership change, and with fewer than three voters.
-    /// For an idle group, see also [`Handle::probe_voters`](crate::Handle::probe_voters).
+    /// Whether any one voter may go down, because the [ready](MemberHealth::is_ready) voters would
+    /// still be a quorum. This is false during a membership change, and with fewer than three
+    /// voters. For an idle group, see also [`Handle::probe_voters`](crate::Handle::probe_voters).
     pub can_spare_a_voter: bool,
     /// The snapshots and backups that this replica is working on.
     pub progress: Vec<SnapshotProgress>,
-    /// How long the latest write to its log took, including the fsync.
+    /// How long the latest write to the replica's log took, including the fsync.
     pub write_time: Duration,
-    /// The free space on the disk with its directory, in bytes. `None` if we cannot tell.
+    /// The free space on the disk with the replica's directory, in bytes. `None` if we cannot tell.
     pub free_bytes: Option<u64>,
     /// What the program [has to say](crate::Handle::amend_health) about itself, as sentences.
     pub details: Vec<String>,
@@ -56,17 +57,18 @@ pub struct Health {
     pub gauges: BTreeMap<String, u64>,
 }
 
-/// The latest consistency check in which a member has taken part, since it has caught up after
-/// its start.
+/// The latest consistency check in which a member has taken part, since it caught up after its
+/// start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LastCheck {
     /// The entry after which the states were compared.
     pub index: Index,
-    /// Whether its digest was the same as that of the others. It is false if it has none.
+    /// Whether the member's digest matched the other members' digests. False if the member has no
+    /// digest.
     pub agrees: bool,
-    /// Whether the members' digests differed and none had a quorum, or its data does not match its
-    /// own [digest](crate::Store::digest).
+    /// Whether the members' digests differed and none had a quorum, or this member's data does not
+    /// match its own [digest](crate::Store::digest).
     pub differs: bool,
     /// The latest check up to `index` that was [requested](crate::Handle::check_consistency), or 0.
     pub requested: Index,
@@ -76,25 +78,26 @@ pub struct LastCheck {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemberHealth {
-    /// Its ID. While a member is being replaced, two IDs can have the same address.
+    /// The member's ID. While a member is being replaced, two IDs can have the same address.
     pub id: ReplicaID,
-    /// The address of its host.
+    /// The address of the member's host.
     pub address: String,
-    /// Whether it has a vote.
+    /// Whether the member has a vote.
     pub is_voter: bool,
-    /// What it is doing.
+    /// What the member is doing.
     pub phase: Phase,
     /// The index up to which the leader's log is durable there.
     pub stored: Index,
-    /// The index up to which it has applied the log.
+    /// The index up to which the member has applied the log.
     pub applied: Index,
-    /// A snapshot or a backup that it is working on.
+    /// A snapshot or a backup that the member is working on.
     pub progress: Option<SnapshotProgress>,
-    /// How it has fared in the consistency check.
+    /// The member's result in its latest consistency check.
     pub last_check: Option<LastCheck>,
-    /// Some time after the entry at this index, it has verified the files that a start needs.
+    /// Some time after the entry at this index, the member verified the files that it needs to
+    /// restart.
     pub files_checked: Index,
-    /// Set if it is a learner that gets a vote once it is ready.
+    /// Set if the member is a learner that gets a vote once it is ready.
     pub promotion: Option<Promotion>,
 }
 
@@ -104,20 +107,20 @@ pub struct MemberHealth {
 pub struct Promotion {
     /// The time since the vote was asked for, by the leaders' wall clocks.
     pub age: Duration,
-    /// For how long the current leader has not seen it get any closer.
+    /// How long the current leader has seen no progress from the learner.
     pub idle: Duration,
 }
 
 impl MemberHealth {
-    /// Whether the group can count on this member, because it is [serving](Phase::Serving).
-    /// It is in touch with the leader, and its store has applied all that it has missed, and keeps
-    /// within a few election timeouts of the fastest one. Having the log is not enough.
+    /// Whether the group can count on this member, because it is [serving](Phase::Serving). A ready
+    /// member is in touch with the leader, and its store has applied all that it has missed, and
+    /// keeps within a few election timeouts of the fastest store. Having the log is not enough.
     pub fn is_ready(&self) -> bool {
         self.phase == Phase::Serving
     }
 
-    /// Whether it is [ready](Self::is_ready), and has been compared with the others since its start
-    /// without any difference. Wait for this before you upgrade the next replica.
+    /// Whether the member is [ready](Self::is_ready), and has been compared with the other members
+    /// since its start without any difference. Wait for this before you upgrade the next replica.
     pub fn has_passed_check(&self) -> bool {
         self.is_ready() && self.last_check.is_some_and(|check| !check.differs)
     }
@@ -139,11 +142,11 @@ impl MemberHealth {
     }
 }
 
-/// What a member has [published](crate::Handle::publish_note) last, as far as we have heard.
+/// The note that a member [published](crate::Handle::publish_note) last, as far as we have heard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Note {
-    /// What it has published.
+    /// The content of the note.
     pub bytes: Vec<u8>,
     /// How long ago that was, not counting the time on the network. No wall clock is involved.
     pub age: Duration,
@@ -158,7 +161,7 @@ pub struct Update {
     /// The replica's current term. It reveals that a leader was deposed and then elected again, and
     /// it can fence a leader's commands; see [`Batch::for_each`](crate::Batch::for_each).
     ///
-    /// A group counts its terms from the time of its bootstrap, in milliseconds. So they also grow
+    /// A group counts its terms from the time of its bootstrap, in milliseconds. So terms also grow
     /// across a restore, if the clocks are about right and `usize` has 64 bits.
     pub term: Term,
     /// The index up to which the log has been applied here. It grows whenever the state changes,
@@ -170,13 +173,13 @@ pub struct Update {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SnapshotProgress {
-    /// What it is doing.
+    /// What the replica is doing.
     pub task: SnapshotTask,
     /// How many bytes are done.
     pub bytes: u64,
     /// The total number of bytes, which is unknown while a snapshot or a backup is being written.
     pub total: Option<u64>,
-    /// How long ago it began.
+    /// How long ago the task began.
     pub age: Duration,
     /// For how long `bytes` has not changed. After 15 election timeouts, the replica warns.
     pub idle: Duration,
@@ -187,17 +190,17 @@ pub struct SnapshotProgress {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum SnapshotTask {
-    /// It is writing its store to a snapshot.
+    /// The replica is writing its store to a snapshot.
     Writing,
-    /// It is sending a snapshot to this member.
+    /// The replica is sending a snapshot to this member.
     Sending(ReplicaID),
-    /// It is receiving a snapshot from the leader.
+    /// The replica is receiving a snapshot from the leader.
     Receiving,
-    /// It is reading a snapshot to check its checksum.
+    /// The replica is reading a snapshot to check its checksum.
     Verifying,
-    /// It is replacing its data with a snapshot.
+    /// The replica is replacing its data with a snapshot.
     Restoring,
-    /// It is writing its store to a backup.
+    /// The replica is writing its store to a backup.
     BackingUp,
 }
 

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 /// A call that is in progress. Either [`wait`](Self::wait) for its result, or `.await` it on any
-/// runtime. The call goes on even if you drop this.
-#[must_use = "the call goes on, but you won't learn whether it succeeded"]
+/// runtime. The call continues even if you drop this value.
+#[must_use = "the call continues, but you won't learn whether it succeeded"]
 pub struct Pending<V> {
     slot: Arc<Mutex<Slot>>,
     value: PhantomData<fn() -> V>,

@@ -8,25 +8,27 @@ use std::fmt;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Phase {
-    /// It cannot serve until somebody else acts, and its [reason](crate::health::Health::reason)
-    /// says who. It may be [no member](crate::error::NotMemberReason) yet, its group may be
+    /// The replica cannot serve until somebody else acts, and its
+    /// [reason](crate::health::Health::reason) says who. The replica may
+    /// [not be a member](crate::error::NotMemberReason) yet, its group may be
     /// [obsolete](crate::health::Health::is_obsolete), or its first migration may have failed.
     Waiting,
-    /// It is getting its data ready, and needs no help: it is joining, receiving or restoring a
-    /// snapshot, catching up, migrating, or comparing its state with that of a quorum after a start.
+    /// The replica is getting its data ready, and needs no help: it is joining, receiving or
+    /// restoring a snapshot, catching up, migrating, or comparing its state with that of a quorum
+    /// after a start.
     Loading,
-    /// It is up to date, and hears from a leader.
+    /// The replica is up to date, and hears from a leader.
     Serving,
-    /// It hears from no leader, so only stale reads work.
+    /// The replica hears from no leader, so only stale reads work.
     Leaderless,
-    /// Its disk, its store or other code of yours has not returned for a while.
+    /// The replica's disk, its store or other code of yours has not returned for a while.
     Stuck,
-    /// Its program [cannot read](crate::Error::Outdated) what the group has written.
+    /// The replica's program [cannot read](crate::Error::Outdated) what the group has written.
     Outdated,
-    /// Its state [differs](crate::Error::Diverged) from that of a quorum.
+    /// The replica's state [differs](crate::Error::Diverged) from that of a quorum.
     Diverged,
-    /// It was stopped, has failed, or is [fenced](crate::health::Health::fenced), for example
-    /// because it was removed.
+    /// The replica was stopped, has failed, or is [fenced](crate::health::Health::fenced), for
+    /// example because it was removed.
     Stopped,
     /// The leader does not hear from this member. It may be down, cut off, or stuck on its disk.
     Unreachable,

@@ -27,7 +27,8 @@ type Run = dyn FnOnce(&dyn Fn() -> bool, bool) -> StoreResult<StateDigest> + Sen
 
 impl Scan {
     /// `hash` is called at most once, on another thread. It gets a function that says whether the
-    /// replica is stopping. If a scan takes long, ask that now and then, and give up with an error.
+    /// replica is stopping. If a scan takes long, call that function now and then, and give up with
+    /// an error.
     pub fn new(hash: impl FnOnce(&dyn Fn() -> bool) -> StoreResult<u64> + Send + 'static) -> Scan {
         Scan { run: Box::new(|is_cancelled, _| hash(is_cancelled).map(StateDigest::from)) }
     }

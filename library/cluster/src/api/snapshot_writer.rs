@@ -62,9 +62,9 @@ impl SnapshotWriter {
         SnapshotWriter { data: Data::Stream(Box::new(write)), size_hint: 0, version: None }
     }
 
-    /// Says about how many bytes will be written. Without this, we find out whether a follower is
-    /// better off with the log by writing until we have more than that. So it is only worth
-    /// giving if your writer does much work before its first byte.
+    /// Says about how many bytes will be written. Without a hint, we find out whether a follower is
+    /// better off with the log by writing until the snapshot is larger than that log. So a hint is
+    /// only worth giving if your writer does much work before its first byte.
     #[must_use]
     pub fn with_size_hint(self, bytes: u64) -> SnapshotWriter {
         SnapshotWriter { size_hint: bytes, ..self }
@@ -76,8 +76,9 @@ impl SnapshotWriter {
         SnapshotWriter { version: Some(version), ..self }
     }
 
-    /// For a view that borrows from your database, or cannot move between threads. `write` begins at once on
-    /// a thread of its own, and this waits until it calls [`Freeze::done`].
+    /// For a view that borrows from your database, or cannot move between threads. `write` begins
+    /// at once on a thread of its own, and this function waits until `write` calls
+    /// [`Freeze::done`].
     ///
     /// ```
     /// # #[derive(Clone)] struct Db;

@@ -4,14 +4,14 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// A value that is changed by commands. See the crate's front page for an example.
 ///
-/// All your data must be inside the value, and its clones must not share any that changes. For an
-/// object with files, channels or skipped fields, implement [`Store`](crate::Store) instead.
-/// Replicas [compare](crate::Config::consistency_check_interval) their states, and one that differs
-/// from a quorum refuses calls.
+/// All your data must be inside the value, and its clones must not share any data that changes. For
+/// an object with files, channels or skipped fields, implement [`Store`](crate::Store) instead.
+/// Replicas [compare](crate::Config::consistency_check_interval) their states, and a replica that
+/// differs from a quorum refuses calls.
 ///
-/// A snapshot begins with a clone of the value, and the replica cannot apply anything until that
-/// is done. If it takes too long, keep the large parts in a persistent collection, such as
-/// `imbl::OrdMap`.
+/// A snapshot begins with a clone of the value, and the replica cannot apply anything until the
+/// clone is done. If cloning takes too long, keep the large parts in a persistent collection, such
+/// as `imbl::OrdMap`.
 ///
 /// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 128
 /// levels, and at about 100,000 the clone overflows the stack at every replica.
@@ -20,34 +20,36 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// Commands and states are stored with the names of their fields and variants, and a replica
 /// refuses a name that it does not know. Across a restart and in a rolling upgrade, you can reorder
-/// those, add a variant, widen a number up to 64 bits, and add a field that is an `Option` or has
-/// `#[serde(default)]`. That default must be the same at every replica.
+/// fields and variants, add a variant, widen a number up to 64 bits, and add a field that is an
+/// `Option` or has `#[serde(default)]`. That default must be the same at every replica.
 ///
-/// Give a new field `#[serde(skip_serializing_if)]` too. Then it is only stored once you use it,
-/// and until then, old replicas carry on, and you can roll back. You can also add that attribute to
-/// an existing field that has always had a default, unless it holds a struct or an enum.
+/// Give a new field `#[serde(skip_serializing_if)]` too. Then the field is only stored once you use
+/// it, and until then, old replicas carry on, and you can roll back. You can also add that
+/// attribute to an existing field that has always had a default, unless it holds a struct or an
+/// enum.
 ///
 /// To rename something, keep its stored name with `#[serde(rename)]`. To remove a field, first
 /// release a version in which it has a default, and then list it in
 /// [`UNCHECKED_FIELDS`](Self::UNCHECKED_FIELDS).
 ///
 /// Some of serde's forms hide names from us, or change with their fields. So leave tuples, unit
-/// structs and `untagged` enums as they are, and add a new variant rather than give one its first
-/// field. In or beside anything flattened, don't use `#[serde(other)]`, and don't add
-/// `skip_serializing_if` to an existing field.
+/// structs and `untagged` enums as they are, and add a new variant rather than give an existing
+/// variant its first field. In or beside anything flattened, don't use `#[serde(other)]`, and don't
+/// add `skip_serializing_if` to an existing field.
 ///
-/// A replica has [diverged](crate::Error::Diverged) if a new build loads another state than a quorum
-/// agreed on, so empty a field with a command before you remove it. To find out before a rollout
-/// whether a new version of a dependency reads other values, use
+/// A replica has [diverged](crate::Error::Diverged) if a new build loads a different state than a
+/// quorum agreed on, so empty a field with a command before you remove it. To find out before a
+/// rollout whether a new version of a dependency reads other values, use
 /// [`backup::read_exactly`](crate::backup::read_exactly) in a test.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.
 ///
 /// Start to use a new command or field once all replicas have been upgraded. If you are too early,
-/// the old ones become [outdated](crate::Error::Outdated): they refuse calls rather than guess, and
-/// catch up after their upgrade. They still store the log and vote, so the upgraded ones carry on.
-/// But their logs grow meanwhile, and only an upgraded program can ever apply that command.
+/// the old replicas become [outdated](crate::Error::Outdated): they refuse calls rather than guess,
+/// and catch up after their upgrade. They still store the log and vote, so the upgraded replicas
+/// carry on. But the old replicas' logs grow meanwhile, and only an upgraded program can ever apply
+/// that command.
 ///
 /// To delete a command, retire it in one release, and delete it in the next. The first release no
 /// longer submits it. Each replica saves its state when it [stops](crate::Handle::stop), so the
@@ -57,12 +59,12 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     type Command: Serialize + DeserializeOwned;
 
     /// What [`Handle::submit`](crate::Handle::submit) returns to the caller. Each replica computes
-    /// it for its own callers, so it is never serialized.
+    /// the outcome for its own callers, so it is never serialized.
     type Outcome: Send + 'static;
 
     /// The fields that you have removed or converted on purpose, in the state or in a command. Name
-    /// each with the fields that lead to it, as in `users.address.street`. A replica reads these as
-    /// your `Deserialize` sees fit, rather than refuse the names that its types lack.
+    /// each with the fields that lead to it, as in `users.address.street`. A replica reads these
+    /// fields as your `Deserialize` sees fit, rather than refuse the names that its types lack.
     const UNCHECKED_FIELDS: &[&str] = &[];
 
     /// Applies a committed command. This must be deterministic. It must not panic either, because

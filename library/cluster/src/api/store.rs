@@ -15,10 +15,10 @@ use std::io::{self, ErrorKind, Read};
 use std::marker::PhantomData;
 use std::path::PathBuf;
 
-/// An object that is changed by commands, and that we never clone or replace. It may have files,
-/// caches and channels, be larger than memory, and take its time: it gets a thread of its own, so
-/// it never holds up a heartbeat. For a plain value, implement [`State`] instead, which makes it a
-/// `Store` too.
+/// An object that is changed by commands, and that we never clone or replace. A store may have
+/// files, caches and channels, be larger than memory, and take its time: it gets a thread of its
+/// own, so it never holds up a heartbeat. For a plain value, implement [`State`] instead, which
+/// makes the value a `Store` too.
 ///
 /// ```
 /// use little_raft_cluster::testing::TestCluster;
@@ -65,9 +65,10 @@ use std::path::PathBuf;
 ///
 /// With just these three methods, a replica takes a snapshot whenever it compacts its log. At each
 /// start, it restores the latest snapshot and applies the rest of the log again, so your store
-/// needs neither transactions nor fsyncs. If it has them, store each batch's [`Position`], and
-/// implement [`committed`](Self::committed) and [`sync`](Self::sync). Then a start continues where the
-/// store left off, and a snapshot is only taken for a backup, or for a replica that is too far behind.
+/// needs neither transactions nor fsyncs. If your store has both, store each batch's [`Position`],
+/// and implement [`committed`](Self::committed) and [`sync`](Self::sync). Then a start continues
+/// where the store left off, and a snapshot is only taken for a backup, or for a replica that is
+/// too far behind.
 ///
 /// Either way, an effect outside of the store, like the message above, is repeated when a command
 /// is applied again, and skipped when a snapshot takes the place of a command.
@@ -76,12 +77,12 @@ use std::path::PathBuf;
 ///
 /// # Errors
 ///
-/// If a method fails or panics, this replica stops and hides its store, and the others carry on.
-/// Nothing is lost, because the log still has the command. Drop the [`Handle`](crate::Handle), open
-/// the store again, and start it once the cause is gone. The exceptions are a failure to take a
-/// snapshot, which we retry later, and the error [`outdated`]. A leader hands over if its store has
-/// been stuck, behind or unable to take a snapshot for ten election timeouts, and another voter's
-/// has not.
+/// If a method fails or panics, this replica stops and hides its store, and the other replicas
+/// carry on. Nothing is lost, because the log still has the command. Drop the
+/// [`Handle`](crate::Handle), open the store again, and start the replica once the cause is gone.
+/// The exceptions are a failure to take a snapshot, which we retry later, and the error
+/// [`outdated`]. A leader hands over if its store has been stuck, behind or unable to take a
+/// snapshot for ten election timeouts, and another voter's has not.
 #[diagnostic::on_unimplemented(note = "for a plain value, implement `State`")]
 pub trait Store: Send + Sync + 'static {
     /// The commands that change the store: any type with serde's two traits, or your own
@@ -89,7 +90,7 @@ pub trait Store: Send + Sync + 'static {
     type Command: Encode;
 
     /// What [`Handle::submit`](crate::Handle::submit) returns to the caller. Each replica computes
-    /// it for its own callers, so it is never serialized.
+    /// the outcome for its own callers, so it is never serialized.
     type Outcome: Send + 'static;
 
     /// The fields that you have removed from a command on purpose, as for
@@ -103,29 +104,30 @@ pub trait Store: Send + Sync + 'static {
     /// Applies the commands that are waiting. Begin a transaction, call [`Batch::for_each`], and commit.
     /// Nobody reads the store meanwhile, and callers only get their outcomes once this has succeeded.
     ///
-    /// The result must be deterministic, and **each replica forms its own batches.** So a command has to
-    /// see what the earlier ones in its batch have written. A batch may be empty, and you still have to
-    /// commit its position. No batch needs an fsync, because we call [`sync`](Self::sync) for that.
+    /// The result must be deterministic, and **each replica forms its own batches.** So a command
+    /// has to see what the earlier commands in its batch have written. A batch may be empty, and
+    /// you still have to commit its position. No batch needs an fsync, because we call
+    /// [`sync`](Self::sync) for that.
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()>;
 
     /// Freezes a view of all data, for example by beginning a read transaction. Another thread then
     /// writes that view, while further commands or even a restore go on, so **the closure must not
     /// look at the live data.** Several views of different ages may be open, and they end in any
-    /// order. Commands wait while this method runs. The view must have all that
-    /// was applied. If it borrows from your database, use [`SnapshotWriter::borrowing`].
+    /// order. Commands wait while this method runs. The view must have everything that was applied.
+    /// If the view borrows from your database, use [`SnapshotWriter::borrowing`].
     ///
     /// Every release that runs in your group has to be able to restore the result.
     fn snapshot(&self) -> StoreResult<SnapshotWriter>;
 
-    /// Replaces **all** data with that of a snapshot, which has passed its checksum. You may do
-    /// that in several transactions. If it is interrupted, nobody sees the store until another
-    /// restore has succeeded.
+    /// Replaces **all** data with the content of a snapshot, which has passed its checksum. You may
+    /// do that in several transactions. If the restore is interrupted, nobody sees the store until
+    /// another restore has succeeded.
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
 
     /// Like [`restore`](Self::restore), but for [`backup::restore`](crate::backup::restore) and
-    /// [`Handle::bootstrap_from`](crate::Handle::bootstrap_from). Override
-    /// it if a new group needs more than the old data, such as a higher revision. All initial
-    /// members have to arrive at the same result.
+    /// [`Handle::bootstrap_from`](crate::Handle::bootstrap_from). Override this method if a new
+    /// group needs more than the old data, such as a higher revision. All initial members have to
+    /// arrive at the same result.
     fn restore_backup(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         self.restore(from)
     }
@@ -154,8 +156,9 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// The files or directories without which a store that keeps its position would start empty.
-    /// Open files keep working after they were deleted, so we look for these every few seconds. If
-    /// one is gone, we warn, and save the data in a snapshot, which the next start restores.
+    /// Open files keep working after they were deleted, so we look for these paths every few
+    /// seconds. If a path is gone, we warn, and save the data in a snapshot, which the next start
+    /// restores.
     fn files(&self) -> Vec<PathBuf> {
         Vec::new()
     }
@@ -166,20 +169,21 @@ pub trait Store: Send + Sync + 'static {
     /// [noticed](crate::Config::consistency_check_interval).
     ///
     /// Commands wait while this runs, so a large store should keep a running hash, such as the sum
-    /// of the hashes of its rows. The initial members also compare this at the bootstrap. Without
-    /// it, they only check that their snapshots have the same bytes in some order. Either way, they
-    /// all start from the first one's data.
+    /// of the hashes of its rows. The initial members also compare their digests at the bootstrap.
+    /// Without a digest, they only check that their snapshots have the same bytes in some order.
+    /// Either way, they all start from the first member's data.
     fn digest(&self) -> StoreResult<Option<u64>> {
         Ok(None)
     }
 
-    /// Like [`digest`](Self::digest), for a store that has to read all its data for that. It freezes
-    /// a view as [`snapshot`](Self::snapshot) does, and another thread hashes that while the commands
-    /// go on. If it fails, we warn, and try again later.
+    /// Like [`digest`](Self::digest), for a store that has to read all its data to compute a hash.
+    /// This method freezes a view as [`snapshot`](Self::snapshot) does, and another thread hashes
+    /// the view while the commands go on. If the scan fails, we warn, and try again later.
     ///
-    /// A running digest still matches after rows were lost. So if you have both, **they must give the same
-    /// hash,** and we check that after a start, now and then, and
-    /// [on request](crate::Handle::check_consistency). If they differ, we warn and go by the scan.
+    /// A running digest still matches after rows were lost. So if you have both a digest and a
+    /// scan, **they must give the same hash,** and we check that after a start, now and then, and
+    /// [on request](crate::Handle::check_consistency). If the hashes differ, we warn and go by the
+    /// scan.
     fn scan(&self) -> StoreResult<Option<Scan>> {
         Ok(None)
     }
@@ -212,15 +216,17 @@ pub(crate) trait CommandSource {
 
 impl<S: Store> Batch<'_, S> {
     /// Calls `execute` with each command and its term, and keeps the outcomes for the callers. To
-    /// refuse a command, say so in its outcome. Only fail for a local problem, such as a disk error.
-    /// Returns the position that belongs into the same transaction, if your store keeps one.
+    /// refuse a command, say so in its outcome. Only fail for a local problem, such as a disk
+    /// error. Returns the position that belongs in the same transaction, if your store keeps one.
     ///
-    /// The term is that of the leader that appended the command, and is the same at every replica. A
-    /// task that runs at the leader can put [its own term](crate::health::Update::term) into its
-    /// commands, so that you can ignore them if it has been deposed in the meantime.
+    /// The term is that of the leader that appended the command, and is the same at every replica.
+    /// A task that runs at the leader can put [its own term](crate::health::Update::term) into its
+    /// commands, so that you can ignore those commands if that leader has been deposed in the
+    /// meantime.
     ///
     /// # Errors
-    /// That of `execute`, or [`outdated`] if a command cannot be decoded. Return it, and don't commit.
+    /// The error from `execute`, or [`outdated`] if a command cannot be decoded. Return the error,
+    /// and don't commit.
     pub fn for_each(
         self, mut execute: impl FnMut(S::Command, Term) -> StoreResult<S::Outcome>,
     ) -> StoreResult<Position> {
@@ -281,14 +287,14 @@ impl<S: State> Store for S {
 }
 
 /// The error for [`Store::apply`] or [`Store::restore`] if a later release has written something
-/// that this one does not understand. Rather than stop, the replica becomes
+/// that this release does not understand. Rather than stop, the replica becomes
 /// [outdated](Error::Outdated): it refuses calls, but still stores the log and votes.
 pub fn outdated(reason: impl Display) -> StoreError {
     Box::new(Error::Outdated(reason.to_string().into()))
 }
 
-/// Says how far a [`Store`] has applied the log, and whose log that is. Keep it as bytes or with
-/// serde, and leave it out of your snapshots and digests, because each replica has its own.
+/// Says how far a [`Store`] has applied the log, and whose log that is. Keep the position as bytes
+/// or with serde, and leave it out of your snapshots and digests, because each replica has its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     pub(crate) owner: Owner,
@@ -321,7 +327,7 @@ impl Position {
     }
 
     /// Whether the store has belonged to a member. Restoring a backup commits positions too, but
-    /// those are in no group.
+    /// those positions belong to no group.
     pub fn is_in_group(self) -> bool {
         self.owner.group != Position::NOWHERE.owner.group
     }

@@ -24,17 +24,18 @@ use std::time::Duration;
 const MAGIC: &str = "little_raft_cluster backup";
 pub(crate) const IF_CORRUPT: &str = "use another backup";
 
-/// What a backup says about itself.
+/// The metadata of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BackupInfo {
-    /// When it was begun, since 1970, by the clock of that machine.
+    /// When the backup was started, as the time since 1970 by the clock of the machine that wrote
+    /// it.
     pub taken_at: Duration,
-    /// The [version](SnapshotWriter::with_version) of its data, if the store has one.
+    /// The [version](SnapshotWriter::with_version) of the backup's data, if the store has one.
     pub version: Option<u32>,
 }
 
-/// Writes a state or a store to a file, and blocks until that is durable. An existing backup is
+/// Writes a state or a store to a file, and blocks until the file is durable. An existing backup is
 /// replaced atomically, but two calls for the same path must not overlap. For a running replica,
 /// use [`Handle::write_backup`](crate::Handle::write_backup).
 ///
@@ -60,8 +61,9 @@ pub struct BackupInfo {
 /// # Errors
 /// If the snapshot or the disk fails, if a state cannot be serialized and read back, or if a
 /// store's position shows that a restore was interrupted. Rather than fill a disk that a log may
-/// need, it fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny
-/// disk. It fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
+/// need, this function fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on
+/// a tiny disk. It fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is not a
+/// backup.
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     let store: &dyn DynStore = store;
     store.check_complete()?;
@@ -98,7 +100,8 @@ fn check_replaceable(path: &Path) -> io::Result<()> {
             return Ok(());
         }
     }
-    let text = "a file that is no backup has this name: choose another, or delete that file";
+    let text = "a file that is not a backup already has this name: choose another name, or delete \
+         that file";
     Err(io::Error::new(ErrorKind::AlreadyExists, text))
 }
 
@@ -116,8 +119,8 @@ pub fn verify(file: impl AsRef<Path>) -> io::Result<BackupInfo> {
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, and [`ErrorKind::AlreadyExists`] if the store
-/// has a position in some group's log. Both leave it untouched. After an error of the store itself,
-/// don't use it until another restore has succeeded.
+/// has a position in some group's log. Both leave the store untouched. After an error of the store
+/// itself, don't use the store until another restore has succeeded.
 pub fn restore<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()> {
     let path = file.as_ref();
     with_large_stack(|| restore_into(path, store))?
@@ -125,7 +128,7 @@ pub fn restore<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()
 
 fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
     if store.position()?.is_some_and(|position| position != Position::RESTORING) {
-        let text = "this store belongs to a replica: restore the backup into a new one";
+        let text = "this store belongs to a replica: restore the backup into a new store";
         return Err(io::Error::new(ErrorKind::AlreadyExists, text));
     }
     open(path)?.restore(&Meters::default(), IF_CORRUPT, |from| {
@@ -134,8 +137,8 @@ fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
     store.sync_at(Position::NOWHERE)
 }
 
-/// Reads what [`write()`] has written. To restore it, give it to every initial member as the
-/// initial state, along with [`Config::restoring`](crate::Config::restoring).
+/// Reads a backup that [`write()`] has written. To restore the backup, give the result to every
+/// initial member as the initial state, along with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
@@ -143,8 +146,9 @@ pub fn read<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     read_state(file.as_ref(), decode)
 }
 
-/// Like [`read`], but also checks that each field has the content that was written. Use it in
-/// a test, on a backup of your previous release, to see whether this one reads it the same way.
+/// Like [`read`], but also checks that each field has the content that was written. Use it in a
+/// test, on a backup of your previous release, to see whether this release reads the backup the
+/// same way.
 ///
 /// Replicas only check names. So they would not notice that a number has become less precise, or
 /// that a new version of a dependency gives its stored form another meaning.
@@ -182,8 +186,10 @@ fn open_with_info(path: &Path) -> io::Result<(BackupInfo, SnapshotData)> {
     };
     open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
         let path = path.display();
-        let text =
-            format!("{path} is damaged, or is no backup that this release knows: use another one");
+        let text = format!(
+            "{path} is damaged, or is not a backup that this release recognizes: use another \
+                 backup"
+        );
         io::Error::new(ErrorKind::InvalidData, text)
     })
 }
@@ -204,7 +210,9 @@ fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
 
 pub(super) fn unreadable(reason: &little_raft_codec::CodecError, path: &Path) -> io::Error {
     let path = path.display();
-    let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
+    let text = format!(
+        "this program cannot read {path} ({reason}): use the program that wrote the backup"
+    );
     io::Error::new(ErrorKind::InvalidData, text)
 }
 

@@ -12,26 +12,27 @@ use serde::Serialize;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-/// What [`inspect`] has found.
+/// A stopped replica's data, as described by [`inspect`].
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Inspection {
     /// The address that the replica has in its group.
     pub address: String,
-    /// Why it is fenced, if it is.
+    /// Why the replica is fenced, or `None` if it is not.
     pub fenced: Option<FenceReason>,
-    /// Whether its state was found to [differ](crate::Error::Diverged) from that of a quorum.
+    /// Whether the replica's state was found to [differ](crate::Error::Diverged) from that of a
+    /// quorum.
     pub has_diverged: bool,
-    /// The addresses of the voters and learners in the latest membership of its log.
+    /// The addresses of the voters and learners in the latest membership of the replica's log.
     pub members: Vec<String>,
-    /// The last entry of its log. When you compare replicas, the one whose last entry is greatest
-    /// has the most up-to-date log (§5.4.1).
+    /// The last entry of the replica's log. When you compare replicas, the one whose last entry is
+    /// greatest has the most up-to-date log (§5.4.1).
     pub last: LogId,
     /// An index up to which the log is known to be committed.
     pub commit: Index,
-    /// The size of its snapshot. It is 0 for a store that keeps its own position.
+    /// The size of the replica's snapshot. This is 0 for a store that keeps its own position.
     pub snapshot_bytes: u64,
-    /// The command that crashed its last run. It is only known from the second crash on.
+    /// The command that crashed the replica's last run. It is only known from the second crash on.
     pub fatal_command: Option<CommandPlace>,
 }
 
@@ -61,8 +62,8 @@ pub fn has_data(dir: impl AsRef<Path>, group: &str) -> io::Result<bool> {
     Ok(meta.is_some_and(|meta| meta.member_meta().is_some()))
 }
 
-/// Verifies the checksums of a stopped replica's log and snapshot, and describes it. Returns `None`
-/// if it has never been a member.
+/// Verifies the checksums of a stopped replica's log and snapshot, and describes the replica.
+/// Returns `None` if the replica has never been a member.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] if the directory lacks the group, [`ErrorKind::ResourceBusy`] if its

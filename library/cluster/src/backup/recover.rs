@@ -29,7 +29,7 @@ use std::ptr;
 /// We commit about this much of the log at a time. The value is arbitrary.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// What [`recover`] has found.
+/// The result of [`recover`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Recovered<S> {
@@ -39,7 +39,7 @@ pub struct Recovered<S> {
     pub last: LogId,
 }
 
-/// What [`recover`] may give up.
+/// Which writes [`recover`] may give up.
 ///
 /// ```
 /// let recovery = little_raft_cluster::backup::Recovery::from_quorum().before_fatal_command();
@@ -57,16 +57,17 @@ impl Recovery {
         Recovery { needs_quorum: true, stops_at_fatal_command: false }
     }
 
-    /// For when a quorum is lost for good. It takes the most up-to-date log of however few
-    /// directories, so **the state lacks any writes that only reached the others.**
+    /// For when a quorum is lost for good. Recovery takes the most up-to-date log among the
+    /// directories, however few there are, so **the state lacks any writes that only reached the
+    /// other replicas.**
     pub fn accepting_loss() -> Recovery {
         Recovery { needs_quorum: false, ..Recovery::from_quorum() }
     }
 
     /// Leaves out a [command that kills every replica](crate::backup::Inspection::fatal_command),
-    /// along with all later ones. If no replica has ever got past it, none of those was
-    /// acknowledged. We refuse if a directory shows that its replica may have, so pass all that
-    /// there are.
+    /// along with all later commands. If no replica has ever got past the fatal command, none of
+    /// these commands was acknowledged. We refuse if a directory shows that its replica may have
+    /// got past it, so pass every directory that you have.
     #[must_use]
     pub fn before_fatal_command(self) -> Recovery {
         Recovery { stops_at_fatal_command: true, ..self }
@@ -86,28 +87,27 @@ pub(super) struct Survivor {
     pub(super) fatal_command: Option<CommandPlace>,
 }
 
-/// Rebuilds a group's state from the data directories of its replicas, for when it cannot run any
-/// more. The group must be stopped in each, but their other groups may run.
+/// Rebuilds a group's state from the data directories of its replicas, for when the group cannot
+/// run any more. The group must be stopped in each directory, but the hosts' other groups may run.
 /// Copies will do, but only if their replicas have not run since. The logs are not changed.
 ///
-/// `open` gets one of the directories, and returns the store that goes with it. If that store is of no
-/// use, we try another.
-/// We use the log of a replica that has [diverged](Error::Diverged), but never its state. Run the
-/// build that the group ran last, because nothing checks the result.
-/// For a [`State`](crate::State), any value will do. **We apply the rest of the log to that
-/// store,** so if it keeps a position, its old replica can no longer use it. Give us a copy if you
-/// may want to go back.
+/// `open` gets one of the directories, and returns the store that goes with it. If that store is of
+/// no use, we try another directory. We use the log of a replica that has
+/// [diverged](Error::Diverged), but never its state. Run the build that the group ran last, because
+/// nothing checks the result. For a [`State`](crate::State), any value will do. **We apply the rest
+/// of the log to that store,** so if the store keeps a position, its old replica can no longer use
+/// it. Give us a copy if you may want to go back.
 ///
 /// With a quorum, the state has every write that was ever acknowledged, provided that the old group
-/// never runs again. It may also have some whose callers were told that they had failed, because we
-/// cannot know which of the last entries were committed. To go on with it,
-/// [erase](crate::Host::erase) the group everywhere, and give the state to each initial member
-/// along with [`Config::restoring`](crate::Config::restoring).
+/// never runs again. It may also have some writes whose callers were told that they had failed,
+/// because we cannot know which of the last entries were committed. To continue from the recovered
+/// state, [erase](crate::Host::erase) the group everywhere, and give the state to each initial
+/// member along with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// * [`ErrorKind::InvalidInput`] if the directories don't meet the demands of `recovery`, belong to
 ///   different groups, or if only replicas that have diverged have a state.
-/// * [`ErrorKind::NotFound`] if one of them lacks the group, or none has a state.
+/// * [`ErrorKind::NotFound`] if one of the directories lacks the group, or none has a state.
 /// * [`ErrorKind::ResourceBusy`] if a replica is running.
 /// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
 /// * Any error of the store. The call is always safe to repeat.
@@ -133,8 +133,8 @@ pub fn recover<S: Store>(
     }
     if winner.has_diverged() {
         let text = format!(
-            "the state in {} has diverged: add the directory of a healthy replica, or start this \
-             one with the previous build first",
+            "the state in {} has diverged: add the directory of a healthy replica, or start the \
+             diverged replica with the previous build first",
             winner.host_dir.display()
         );
         return Err(io::Error::new(ErrorKind::InvalidInput, text));
@@ -151,7 +151,8 @@ fn read_survivors(dirs: &[PathBuf], group: &str) -> io::Result<Vec<Survivor>> {
             && first.member_meta.group != survivor.member_meta.group
         {
             let text = format!(
-                "{} and {} belong to different groups of the same name: leave one of them out",
+                "{} and {} belong to different groups of the same name: leave one of these \
+                 directories out",
                 first.dir.path.display(),
                 survivor.dir.path.display()
             );
@@ -198,9 +199,10 @@ fn find_fatal_command(
         format!("{} names {named}, and has survived entry {survived}", survivor.host_dir.display())
     }));
     let text = format!(
-        "the replicas don't agree on a fatal command ({}). A replica names one at its second \
-         death, so start them again. But if one has ever got past that command, later writes may \
-         have been acknowledged, so give them more memory or the previous release instead",
+        "the replicas don't agree on a fatal command ({}). A replica only identifies the command \
+         at its second crash, so start the replicas again. But if any replica has ever got past \
+         that command, later writes may have been acknowledged, so give the replicas more memory \
+         or the previous release instead",
         findings.join("; ")
     );
     Err(io::Error::new(ErrorKind::InvalidInput, text))
@@ -224,8 +226,8 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
     let missing = membership.all_voters().into_iter().filter(|id| !is_present(*id));
     let missing = missing.filter_map(|id| newest.member_meta.addresses.get(&id));
     let text = format!(
-        "these directories are no quorum, so they may lack acknowledged writes: add a current one \
-         from {:?}, or accept the loss",
+        "these directories are not a quorum, so they may lack acknowledged writes: add a current \
+         directory from {:?}, or accept the loss",
         Vec::from_iter(missing)
     );
     Err(io::Error::new(ErrorKind::InvalidInput, text))
@@ -274,8 +276,7 @@ impl Survivor {
 
     fn no_snapshot(&self) -> io::Error {
         let text = format!(
-            "{} has lost its snapshot, or the store is not the one that goes with its log: use \
-             another replica",
+            "{} has lost its snapshot, or the store does not match its log: use another replica",
             self.dir.path.display()
         );
         io::Error::new(ErrorKind::InvalidData, text)

@@ -417,7 +417,7 @@ impl Driver {
         if !matches {
             self.shared.mailbox.logger.warn(
                 "has data that does not match its digest: run `replace-data` here. If all members \
-                 say so, check that `scan` and `digest` compute the same hash",
+                 report this, check that `scan` and `digest` compute the same hash",
             );
         }
     }
@@ -429,9 +429,9 @@ impl Driver {
         // What we find in the log that we replay may be long over.
         if self.router.has_known_a_leader() && result.finding == Finding::Disputed {
             self.shared.mailbox.logger.warn(
-                "sees that the replicas' states differ, and no quorum agrees. All carry on: if you \
-                 are upgrading, go back. Check that all writes are deterministic, and run \
-                 `replace-data` at the replicas that are wrong",
+                "sees that the replicas' states differ, and no quorum agrees. All replicas keep \
+                 running: if you are upgrading, roll back. Check that all writes are \
+                 deterministic, and run `replace-data` at the replicas that are wrong",
             );
         }
     }

@@ -126,7 +126,7 @@ impl Shared {
             (_, ReplicaStage::Fenced(reason)) => return reason.to_string(),
             (Phase::Stopped, _) => match self.exit.get() {
                 Some(Err(error)) => return error.to_string(),
-                Some(Ok(())) => "the program has stopped it",
+                Some(Ok(())) => "the program has stopped this replica",
                 None => "it is stopping",
             },
             (Phase::Stuck, _) => return self.why_stuck(published.applied, now),
@@ -135,24 +135,25 @@ impl Shared {
             (_, ReplicaStage::Outdated(reason)) => return Error::Outdated(reason).to_string(),
             (_, ReplicaStage::Missing) => IS_MISSING,
             (Phase::Loading, _) if has_no_data => {
-                "it has been admitted, and waits for the leader's snapshot"
+                "this replica has been admitted, and is waiting for the leader's snapshot"
             }
             (Phase::Leaderless, _) => {
-                "it hears from no leader: check that a quorum is running and connected"
+                "this replica hears from no leader: check that a quorum is running and connected"
             }
             (Phase::Loading, ReplicaStage::Current)
                 if published.lifecycle.standing == Standing::Verifying =>
             {
-                "it has just started, and is comparing its state with the one that a quorum agreed on"
+                "this replica has just started, and is comparing its state with the one that a \
+                 quorum agreed on"
             }
-            _ => "it is catching up with the leader",
+            _ => "this replica is catching up with the leader",
         };
         text.into()
     }
 
     fn why_stuck(&self, applied: Index, now: Instant) -> String {
         if let Some(time) = self.timers.writing_for(now) {
-            format!("a write to its log has not returned for {time:.1?}: check the disk")
+            format!("a write to this replica's log has not returned for {time:.1?}: check the disk")
         } else if self.is_store_stuck(now) {
             let time = self.timers.store_busy_for(now);
             if let Some(name) = self.timers.command() {
@@ -161,14 +162,14 @@ impl Shared {
                 );
             }
             format!(
-                "its store has not got past index {applied} for {time:.1?}: check the disk, and \
-                 look for a write or a read that does not return"
+                "this replica's store has not got past index {applied} for {time:.1?}: check the \
+                 disk, and look for a write or a read that does not return"
             )
         } else {
             let code = self.apply_mode.blocking_code();
             format!(
-                "its thread has stopped after index {applied}: check the disk, and look for \
-                 {code} that does not return"
+                "this replica's thread has stopped after index {applied}: check the disk, and \
+                 look for {code} that does not return"
             )
         }
     }
@@ -179,8 +180,8 @@ impl Shared {
         (idle > self.config.call_timeout || age > LONG_PROMOTION).then(|| {
             format!(
                 "has waited {age:.0?} to make {address} a voter, which is {phase}, and last made \
-                 progress {idle:.0?} ago: see `status` there and at the leader. To give up, remove \
-                 it, or add it as a learner"
+                 progress {idle:.0?} ago: see `status` at that member and at the leader. To give \
+                 up, remove the member, or add it as a learner"
             )
         })
     }
@@ -191,8 +192,11 @@ impl Shared {
         let mut warnings = if shows_log { self.mailbox.logger.recent() } else { Vec::new() };
         warnings.extend(published.snapshot_error.clone());
         if published.has_lost_snapshot {
-            warnings
-                .push("could not start again: keep it running until it has a new snapshot".into());
+            warnings.push(
+                "could not start again if it stopped now: keep this replica running until it \
+                     has a new snapshot"
+                    .into(),
+            );
         }
         let members = published.group_health.iter().flat_map(|report| &report.members);
         warnings.extend(members.filter_map(|member| self.stalled_promotion(member)));

@@ -85,8 +85,8 @@ fn new_joiner(
 /// A restore never replaces data. It is also how the operator chooses to keep a superseded group.
 fn keep_instead_of_restoring(shared: &Shared, member_meta: &mut MemberMeta) {
     shared.mailbox.logger.warn(
-        "has data, and keeps it: switch `restoring` off if the restore is done, and only erase \
-         the data if the backup has yet to replace it",
+        "already has data, and keeps it: switch `restoring` off if the restore is done, and only \
+         erase the data if the backup has yet to replace it",
     );
     member_meta.bootstrapped_alone = false;
     member_meta.fenced.take_if(|reason| *reason == FenceReason::Superseded);

@@ -15,9 +15,10 @@ use crate::calls::Calls;
 use crate::consistency::replica::Standing;
 use std::io;
 
-pub(super) const IS_MISSING: &str = "its store is empty, older than its log or another replica's, so it \
-    waits for a snapshot, and leaves the store as it is until then. If no voter has the data, start \
-    this replica with its current store, or restore a backup";
+pub(super) const IS_MISSING: &str = "its store is empty, is older than its log, or belongs to \
+     another replica, so this replica waits for a snapshot, and leaves the store untouched until \
+     then. If no voter has the data, start this replica with its current store, or restore a \
+     backup";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {

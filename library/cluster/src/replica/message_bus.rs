@@ -217,8 +217,8 @@ impl MessageBus {
 
     fn warn_of_rival(&self, address: &Address) {
         self.shared.mailbox.logger.warn(&format!(
-            "ignores {address}, which belongs to another group of the same name: stop the replicas \
-             of the one that you don't want, and erase them"
+            "ignores {address}, which belongs to another group of the same name: stop the \
+             replicas of the group that you don't want, and erase them"
         ));
     }
 

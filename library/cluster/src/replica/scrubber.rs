@@ -162,8 +162,8 @@ impl Scrubber {
         if let Some(file) = missing {
             let file = file.display();
             self.shared.mailbox.logger.warn(&format!(
-                "has lost {file}, and saves its data in snapshots: restart it, unless it also \
-                 warns that it could not start again"
+                "has lost {file}, and is saving its data in snapshots: restart this replica, \
+                 unless it also warns that it could not start again"
             ));
         }
         Some(missing.is_none())
@@ -214,7 +214,8 @@ impl Scrubber {
     fn set_needs_snapshot(&mut self, needs_snapshot: bool) {
         if needs_snapshot {
             self.shared.mailbox.logger.warn(
-                "lacks an intact snapshot, and writes another: check the disk, and what else uses its directory",
+                "lacks an intact snapshot, and is writing a new snapshot: check the disk, and \
+                 whether anything else uses its directory",
             );
         }
         self.needs_snapshot = needs_snapshot;

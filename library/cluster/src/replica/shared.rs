@@ -142,7 +142,7 @@ impl Shared {
         if is_obsolete {
             log::error!("{name} refuses calls: {}", Error::Obsolete);
         } else {
-            log::info!("{name} accepts calls again, because its group goes on");
+            log::info!("{name} accepts calls again, because its group was kept");
         }
         self.update_lifecycle(|lifecycle| lifecycle.is_obsolete = is_obsolete);
         self.update_calls(|calls, wakers| self.release_reads(calls, wakers));
@@ -185,7 +185,8 @@ impl Shared {
         if self.exit.wait_until(deadline).is_none() {
             let text = format!(
                 "{} has not stopped within {timeout:?}, because its disk or its store's code does \
-                 not return. It has not saved its state, so start it with the same build",
+                 not return. The replica has not saved its state, so start it with the same \
+                 build",
                 self.mailbox.logger.name()
             );
             self.has_given_up.store(true, SeqCst);

@@ -152,8 +152,8 @@ fn open_crash_marker(
 ) -> Option<CrashMarker> {
     if let Some(command) = CrashMarker::read(dir) {
         log::warn!(
-            "{} died in its previous run while it applied {command}. If all replicas keep doing \
-             that, correct the program, or recover the group up to that command",
+            "{} died in its previous run while it applied {command}. If all replicas keep \
+             crashing there, correct the program, or recover the group up to that command",
             shared.mailbox.logger.name()
         );
         shared.status.edit(|status| status.fatal_command = Some(command));
@@ -179,7 +179,8 @@ fn resume_point(
     };
     let is_foreign = position.is_some_and(|it| it.is_in_group() && it.owner.group != owner.group);
     if is_foreign && shared.config.bootstrap != Bootstrap::Restore {
-        let text = "was given the store of another group: keep that, and start it with its own";
+        let text = "was given the store of another group: keep that store, and start this replica \
+             with its own store";
         return refuse(ErrorKind::InvalidInput, text);
     }
     // We don't trust the store of a replica that we replace, because damage to it may be why it was
@@ -187,7 +188,7 @@ fn resume_point(
     let position = position.filter(|it| it.owner == owner);
     if position.is_some_and(|it| it.is_beyond(stored.map(last_entry).unwrap_or_default())) {
         let text = "has a log that is older than its store: put the current directory back. If \
-                    that is lost, move both aside, and add a new replica";
+             that directory is lost, move the log and the store aside, and add a new replica";
         return refuse(ErrorKind::InvalidData, text);
     }
     let Some((log, snapshot)) = stored.and_then(|log| Some((log, log.snapshot.as_ref()?))) else {

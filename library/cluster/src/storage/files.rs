@@ -105,7 +105,9 @@ pub fn write_atomically<R>(
 /// If `from` is another file, or if the disk fails.
 pub(crate) fn rename_open(file: &File, from: &Path, to: &Path) -> io::Result<()> {
     if files().metadata(from)?.id != file.metadata()?.id {
-        return Err(io::Error::other("its directory was moved or mounted over in the meantime"));
+        return Err(io::Error::other(
+            "the file's directory was moved or mounted over in the meantime",
+        ));
     }
     files().rename(from, to)
 }
@@ -134,8 +136,9 @@ impl Lock {
             _ => {}
         }
         Err(io::Error::other(format!(
-            "{} was moved, deleted or mounted over while it was in use. The latest writes are in the \
-             directory that used to be there: put that back and start again, or replace this replica",
+            "{} was moved, deleted or mounted over while it was in use. The latest writes are in \
+             the directory that used to be there: put that directory back and restart, or replace \
+             this replica",
             dir.display()
         )))
     }
@@ -168,7 +171,7 @@ pub(crate) fn lock_file_in(dir: &Path) -> io::Result<Lock> {
 fn lock(dir: &Path, path: &Path, access: Access) -> io::Result<Lock> {
     let lock = files().open(path, access).map_err(|error| explain(error, "open", path))?;
     let result = lock.try_lock();
-    locked(dir, lock, result, "another replica: stop that one, or choose another directory")
+    locked(dir, lock, result, "another replica: stop that replica, or choose another directory")
 }
 
 /// Takes a shared lock, so that no replica starts while we read the directory. Returns `None` if
@@ -176,8 +179,13 @@ fn lock(dir: &Path, path: &Path, access: Access) -> io::Result<Lock> {
 pub(crate) fn lock_for_reading(dir: &Path) -> io::Result<Option<Lock>> {
     let Ok(lock) = files().open(&lock_path(dir), Access::Read) else { return Ok(None) };
     let result = lock.try_lock_shared();
-    locked(dir, lock, result, "a running replica, and can only be read once that has stopped")
-        .map(Some)
+    locked(
+        dir,
+        lock,
+        result,
+        "a running replica, and can only be read once that replica has stopped",
+    )
+    .map(Some)
 }
 
 /// Explains why locking failed, if it did. `holder` completes the sentence "the directory is in use
@@ -223,8 +231,8 @@ pub(crate) fn explain(error: io::Error, action: &str, path: &Path) -> io::Error 
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             "free some space and start the replica again"
         }
-        ErrorKind::PermissionDenied => "give this user permission to read and write it",
-        ErrorKind::NotFound => "if it is lost, replace this replica",
+        ErrorKind::PermissionDenied => "give this user permission to read and write that path",
+        ErrorKind::NotFound => "if the data is lost, replace this replica",
         _ => "check the disk and start the replica again",
     };
     let path = path.display();
@@ -246,7 +254,7 @@ pub(crate) fn other_version(path: &Path, found: impl Display, ours: impl Display
     let path = path.display();
     let message = format!(
         "{path} has format version {found}, but this release only reads version {ours}: run the \
-         release that wrote it, or a later one"
+         release that wrote it, or a later release"
     );
     io::Error::new(ErrorKind::InvalidData, message)
 }

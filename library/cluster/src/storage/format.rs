@@ -26,7 +26,7 @@ pub(crate) fn strip_format_line<'a>(
         [b' ', version @ b'2'..=b'9', b'\n', ..] => {
             let text = format!(
                 "{} has format version {}, but this release only reads version 1: run the release \
-                 that wrote it, or a later one",
+                 that wrote it, or a later release",
                 path.display(),
                 char::from(*version)
             );

@@ -121,8 +121,9 @@ impl GroupDir {
     pub(crate) fn create_log(&self, member_meta: &MemberMeta) -> io::Result<()> {
         if let Some(ReplicaMeta::Initialized(_)) = read_meta(&self.path, &self.reservation.name)? {
             let path = self.path.display();
-            let text =
-                format!("{path} was given data while its replica was running: start it again");
+            let text = format!(
+                "{path} was given data while its replica was running: start the replica again"
+            );
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
         self.reservation.data_dir.write(|| {
@@ -198,6 +199,6 @@ fn read_meta_file(group_dir: &Path, group: &str) -> io::Result<Option<MetaFile>>
 }
 
 fn misplaced(group_dir: &Path, owner: &str) -> io::Error {
-    let text = format!("{} belongs to {owner}: move it back", group_dir.display());
+    let text = format!("{} belongs to {owner}: move the directory back", group_dir.display());
     io::Error::new(ErrorKind::InvalidInput, text)
 }

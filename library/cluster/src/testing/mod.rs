@@ -39,24 +39,24 @@ use std::thread;
 /// Some mistakes only show if a snapshot is taken at just the wrong moment. So
 /// [`wait_until_converged`](Self::wait_until_converged), or else dropping the cluster, applies the
 /// test's commands again to a few new copies of your state, in their order and at random, with a
-/// snapshot before each. It panics, and names the likely cause, if it finds
+/// snapshot before each command. This audit panics, and names the likely cause, if it finds
 ///
 /// * an `apply` that is not deterministic;
 /// * clones that share their data, or a snapshot that is taken late;
-/// * a view that changes when another one ends, or during a restore;
+/// * a view that changes when another view ends, or during a restore;
 /// * a loaded copy that comes back changed or behaves differently, as with a skipped field;
 /// * a restore that leaves old data, or whose data is gone when the store is opened again;
 /// * data or an outcome that depends on the batches, or a failed batch that leaves changes behind;
 /// * a position in a snapshot or a digest, or a digest that differs from the scan;
 /// * with [`on_disk`](Self::on_disk), data and a position that a kill can part.
 ///
-/// It can only find what your commands reach, so let them add, change and remove things. It
+/// The audit can only find what your commands reach, so let them add, change and remove things. It
 /// compares the stored data, your view and the outcomes. For outcomes that lack `PartialEq` or
 /// `Debug`, or may differ, there is [`comparing_outcomes_by`](Self::comparing_outcomes_by).
 ///
-/// It takes the first 1,024 commands of a `State`, and the first 128 of a `Store`. If the snapshots
-/// add up to 4 MiB, it stops earlier, but not before 64. Whatever it leaves out, it says on the
-/// standard error stream.
+/// The audit takes the first 1,024 commands of a `State`, and the first 128 of a `Store`. If the
+/// snapshots add up to 4 MiB, it stops earlier, but not before 64. The audit reports whatever it
+/// leaves out on the standard error stream.
 ///
 /// # Panics
 ///
@@ -81,7 +81,7 @@ impl<S: State<Outcome: PartialEq + Debug>> TestCluster<S> {
     /// Starts a replica for each of the [seeds](Config::seeds), as an already bootstrapped group.
     ///
     /// # Panics
-    /// If there are no seeds, or one is not a number.
+    /// If there are no seeds, or a seed is not a number.
     pub fn start(config: Config, initial_state: S) -> Self {
         TestCluster::start_with(config, move |_| Ok(initial_state.clone()))
     }
@@ -89,8 +89,9 @@ impl<S: State<Outcome: PartialEq + Debug>> TestCluster<S> {
 
 impl<S: Store<Outcome: PartialEq + Debug>> TestCluster<S> {
     /// Like [`of`](Self::of), but for a [`Store`]. `open` is called at each start of a replica. If
-    /// your store keeps its position, it has to find the same data for the same ID, and none for a
-    /// new one. The audit calls it with IDs of its own. If it has files, use [`on_disk`](Self::on_disk).
+    /// your store keeps its position, `open` has to find the same data for the same ID, and no data
+    /// for a new ID. The audit calls `open` with IDs of its own. If the store has files, use
+    /// [`on_disk`](Self::on_disk).
     pub fn with(
         voters: usize, open: impl Fn(ReplicaID) -> StoreResult<S> + Send + Sync + 'static,
     ) -> Self {
@@ -110,8 +111,9 @@ impl<S: Store<Outcome: PartialEq + Debug>> TestCluster<S> {
     ///
     /// The audit then also copies the files of an open store after each command, batch and restore,
     /// and checks that the copy has the data of its position. That tests kills, and **not power
-    /// cuts:** it cannot see a missing fsync. Nor does it get between two writes that both follow
-    /// [`Batch::for_each`](crate::Batch::for_each). No file may be longer than 256 MiB for this.
+    /// cuts:** the audit cannot see a missing fsync. Nor does it get between two writes that both
+    /// follow [`Batch::for_each`](crate::Batch::for_each). No file may be longer than 256 MiB for
+    /// this.
     pub fn on_disk(
         voters: usize, open: impl Fn(&Path) -> StoreResult<S> + Send + Sync + 'static,
     ) -> Self {
@@ -127,8 +129,9 @@ impl<S: Store<Outcome: PartialEq + Debug>> TestCluster<S> {
 }
 
 impl<S: Store> TestCluster<S> {
-    /// Like [`start_on_disk`](Self::start_on_disk), but the audit compares what `view` makes of each
-    /// outcome. With `drop` as the view, it compares none. A [`State`] ignores its directory:
+    /// Like [`start_on_disk`](Self::start_on_disk), but the audit compares what `view` makes of
+    /// each outcome. With `drop` as the view, no outcomes are compared. A [`State`] ignores its
+    /// directory:
     ///
     /// ```
     /// use little_raft_cluster::{Config, State, testing::TestCluster};
@@ -298,9 +301,9 @@ impl<S: Store> TestCluster<S> {
         self.harness.network.heal();
     }
 
-    /// Stops a replica between two iterations of its loop, leaving only its storage. If it was
-    /// running, returns its handle so that you can take a last look at its state. Drop it
-    /// before a restart if your store can only be opened once.
+    /// Stops a replica between two iterations of its loop, leaving only its storage. If the replica
+    /// was running, returns its handle so that you can take a last look at its state. Drop the
+    /// handle before a restart if your store can only be opened once.
     pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S>> {
         self.harness.crash(id);
         Some(self.running.remove(self.find(id).ok()?))

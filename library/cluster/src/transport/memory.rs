@@ -16,8 +16,8 @@ use std::sync::Arc;
 /// A network between replicas in one process, with links that you can cut. Clones refer to the same
 /// network.
 ///
-/// When an endpoint is dropped, the replicas that can reach it get a [`Hint::Down`]. When it comes
-/// back, or a link is restored, they get a [`Hint::Reconnected`].
+/// When an endpoint is dropped, the replicas that can reach it get a [`Hint::Down`]. When the
+/// endpoint comes back, or a link is restored, those replicas get a [`Hint::Reconnected`].
 ///
 /// [`Hint::Down`]: little_raft::Hint::Down
 /// [`Hint::Reconnected`]: little_raft::Hint::Reconnected

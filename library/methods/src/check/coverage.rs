@@ -184,7 +184,7 @@ fn preparation_advice(method: &Method, methods: &AllMethods) -> String {
     let hint = if others.is_empty() {
         "The table above shows which of them rarely changed the state.".to_string()
     } else {
-        format!("These have none yet: {}.", others.join(", "))
+        format!("These methods have no examples yet: {}.", others.join(", "))
     };
     format!(
         "`{name}` {reason}, so other calls must prepare the state that it needs. Give examples for \

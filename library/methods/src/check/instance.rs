@@ -110,7 +110,7 @@ impl Instance {
         service: &dyn AnyService, version_of: &dyn AnyService, dir: &Path,
     ) -> StoreResult<Instance> {
         let mut state =
-            service.open(dir).map_err(|error| format!("it cannot be opened: {error}"))?;
+            service.open(dir).map_err(|error| format!("the state cannot be opened: {error}"))?;
         let version = version_of.version();
         if state.is_new()
             && let Err(error) = at_time(BEGIN, || state.migrate(2..=version, false))

@@ -46,7 +46,7 @@ const ENOUGH_SEEDS: u64 = 100;
 /// Tests a struct with [`#[replicated]`](crate::replicated) methods.
 ///
 /// For each seed, we make random calls and let time pass. Several copies of the struct get the same
-/// calls, and must agree on every result. One of them goes through a snapshot every few calls. With
+/// calls, and must agree on every result. One copy goes through a snapshot every few calls. With
 /// the first seed, a SQLite database is also killed. This is the audit of `TestCluster`, with
 /// generated calls.
 ///
@@ -81,10 +81,11 @@ const ENOUGH_SEEDS: u64 = 100;
 /// ```
 ///
 /// # Panics
-/// If something goes wrong. The message has the shortest calls that show it, and what to do.
+/// If something goes wrong. The message lists the shortest sequence of calls that shows the
+/// problem, and says what to do.
 ///
 /// Also panics if a `&mut self` method was called 2,000 times or more without ever changing the
-/// state, because the test then says nothing about it. Give examples of its arguments with
+/// state, because the test then says nothing about that method. Give examples of its arguments with
 /// [`Check`].
 #[track_caller]
 pub fn check<S: Service>(seeds: Range<u64>) {
@@ -93,7 +94,7 @@ pub fn check<S: Service>(seeds: Range<u64>) {
 
 /// Tests whether a cluster survives a rolling upgrade from one version of your program to the next.
 ///
-/// Two nodes make the same random calls. One keeps the old program, while the other restarts
+/// Two nodes make the same random calls. One node keeps the old program, while the other restarts
 /// repeatedly with either the new or the old one. Both must return the same results until all nodes
 /// have the new program. `Old` is a copy of the struct and its methods from the version that you
 /// run today:
@@ -141,10 +142,11 @@ pub fn check<S: Service>(seeds: Range<u64>) {
 /// little_raft_methods::check::check_upgrade::<old::Seats, new::Seats>(0..100);
 /// ```
 ///
-/// It prints the same table as [`check`].
+/// The test prints the same table as [`check`].
 ///
 /// # Panics
-/// If the nodes diverge. The message has the shortest calls that show it, and what to do.
+/// If the nodes diverge. The message lists the shortest sequence of calls that shows the problem,
+/// and says what to do.
 ///
 /// Also panics if the version changed, but no call in 100 or more seeds reached the new behavior.
 /// In that case, give examples with [`Check`].

@@ -15,20 +15,20 @@ pub(crate) struct Diagnosis {
 pub(crate) const BEGINNING: &str = "All tests begin on 15 January 2027, at 8:00 UTC.";
 
 const PANIC_ADVICE: &str = "\
-It panics on every node, and whatever it changed before the panic stays changed.
+The method panics on every node, and whatever it changed before the panic stays changed.
 Return an `Option` or a `Result` instead.";
 
-const DURABLE_PANIC_ADVICE: &str = "\
-It panics on every node. Return an `Option` or a `Result` instead.";
+const DURABLE_PANIC_ADVICE: &str =
+    "The method panics on every node. Return an `Option` or a `Result` instead.";
 
 const STOP_ADVICE: &str = "\
 `or_stop()` is only for machine failures, such as a full disk. This error comes from the
 arguments or the data, so every node would stop at it, and would stop again after each restart.
-Return it to the caller instead.";
+Return the error to the caller instead.";
 
 const DURABLE_SNAPSHOT_ADVICE: &str = "\
 A node loads a snapshot when it is new or has fallen far behind, and backups are snapshots too.
-That only has the database, so look for a function or an extension that keeps data elsewhere.";
+A snapshot only has the database, so look for a function or extension that keeps data elsewhere.";
 
 const TIMER_ADVICE: &str = "\
 The cluster calls a `#[call_at(…)]` method when it is due. The method must change the state so that
@@ -175,9 +175,11 @@ fn describe(step: &Step) -> String {
 /// Shows where two states differ, if they do.
 pub(crate) fn states(Failure { defect, what, .. }: &Failure) -> String {
     match defect {
-        Defect::DifferentStates => format!("\n    Another node then has another state: {what}\n"),
+        Defect::DifferentStates => {
+            format!("\n    Another node then has a different state: {what}\n")
+        }
         Defect::ChangedBySnapshot => {
-            format!("\n    A node that has loaded a snapshot has another state: {what}\n")
+            format!("\n    A node that has loaded a snapshot has a different state: {what}\n")
         }
         _ => String::new(),
     }

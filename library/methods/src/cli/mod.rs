@@ -1,5 +1,6 @@
-//! A ready-made command line. `run` starts a node, and the other commands are an operator's: those
-//! of [`little_raft_admin`], and a few for versions, time and backups. Try it with `--help`.
+//! A ready-made command line. `run` starts a node, and the other commands are for operators: the
+//! commands of [`little_raft_admin`], and a few for versions, time and backups. Try it with
+//! `--help`.
 //!
 //! ```no_run
 //! # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -57,7 +58,7 @@ enum Command {
     Run(Options),
     #[command(flatten)]
     Online(Request),
-    /// Runs this release's migrations on a backup, without changing it
+    /// Runs this release's migrations on a backup, without changing the backup
     TryMigration { backup: PathBuf },
     /// Makes a backup from a file in the store's own format, such as a SQLite database
     Pack { file: PathBuf, backup: PathBuf },
@@ -70,14 +71,14 @@ enum Command {
 enum Request {
     /// Shows the cluster version, and fails unless the running release is enabled
     Version,
-    /// Tries a migration again that has failed, and waits for the outcome
+    /// Retries a failed migration, and waits for the outcome
     Migrate,
-    /// Sets the cluster time back to that of the clocks
+    /// Sets the cluster time back to match the nodes' clocks
     ResetTime,
     /// Runs one SQL statement, and prints its rows
     Sql {
         statement: String,
-        /// Lets it change data. It then runs on all nodes, and other writes wait for it
+        /// Lets the statement change data. It then runs on all nodes, and other writes wait for it
         #[arg(long)]
         write: bool,
         #[arg(from_global)]
@@ -85,7 +86,8 @@ enum Request {
     },
 }
 
-/// What a program can change with [`main_with`]. An option on the command line overrides it.
+/// The settings that a program can change with [`main_with`]. An option on the command line
+/// overrides the matching setting.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Settings {
@@ -94,16 +96,16 @@ pub struct Settings {
     /// See [`ServiceStore::with_max_key_bytes`].
     pub max_key_bytes: usize,
     /// Whether SIGTERM and Ctrl-C stop the node cleanly. To finish your requests first, switch this
-    /// off, handle those signals in `serve`, and return from it. Default: true.
+    /// off, handle those signals in `serve`, and return from `serve`. Default: true.
     pub stops_on_signal: bool,
 }
 
 #[derive(Debug, Args)]
 struct Options {
-    /// The host:port at which the other nodes reach this one
+    /// The host:port at which the other nodes reach this node
     #[arg(long, env = "RAFT_ADDRESS")]
     address: String,
-    /// The addresses of the first nodes, separated by commas [default: only this one]
+    /// The addresses of the first nodes, separated by commas [default: only this node]
     #[arg(long, env = "RAFT_SEEDS", value_delimiter = ',', value_name = "ADDRESSES")]
     seeds: Vec<String>,
     /// Listens here instead, for example at 0.0.0.0:7000
@@ -168,7 +170,7 @@ pub fn main_with<S: Service>(
 ) -> ExitCode {
     let mut arguments = Vec::from_iter(arguments.into_iter().map(Into::into));
     let parser = Command::augment_subcommands(little_raft_admin::command());
-    let parser = parser.about("Runs a node, or gives a command to one").long_about(None);
+    let parser = parser.about("Runs a node, or gives a command to a node").long_about(None);
     let parser = parser.mut_subcommand("sql", |it| it.hide(S::Kind::CONSOLE.is_none()));
     let matches = match parser.mut_arg("group", |it| it.hide(true)).try_get_matches_from(&arguments)
     {
@@ -363,8 +365,8 @@ fn check_bootstrap<S: Service>(
             format!("this program cannot use the backup {}: {error}", backup.display())
         })?;
     } else if shared.header() != Header::new(1) {
-        let advice = "repeat that with --from, or empty its directory";
-        return Err(format!("this node has data, such as that of a restore: {advice}").into());
+        let advice = "repeat the restore with --from, or empty the node's directory";
+        return Err(format!("this node has data, for example from a restore: {advice}").into());
     }
     Ok(())
 }
@@ -391,7 +393,7 @@ fn answer<S: Service>(
         }
         Request::ResetTime => {
             replica.reset_time().wait()?;
-            Ok("the cluster time is that of the clocks".into())
+            Ok("the cluster time matches the nodes' clocks".into())
         }
     }
 }

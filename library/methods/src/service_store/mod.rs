@@ -52,7 +52,8 @@ pub(crate) const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
 ///
 /// You only need this type for [`Replicated::start_with`](crate::Replicated::start_with), and for
 /// the library's functions that work on a store, such as `backup::restore` and `recover`. On a
-/// plain `Host` or in a `TestCluster` it serves no calls, because nobody tells it the time there.
+/// plain `Host` or in a `TestCluster` this store serves no calls, because nobody tells it the time
+/// there.
 pub struct ServiceStore<S: Service> {
     /// A store must be `Sync`, but a connection to a database often is not.
     inner: Mutex<Inner<S>>,
@@ -78,8 +79,8 @@ struct Inner<S> {
 }
 
 impl<S: Service> ServiceStore<S> {
-    /// Opens a SQLite database in a directory that it has to itself, and creates the directory if
-    /// necessary. For a state in memory, this returns a new one, and ignores `dir`.
+    /// Opens a SQLite database in a directory that nothing else uses, and creates the directory if
+    /// necessary. For a state in memory, this returns a new state, and ignores `dir`.
     ///
     /// # Errors
     /// If the directory is in use, the store cannot be opened, or a later release has written it.
@@ -98,8 +99,8 @@ impl<S: Service> ServiceStore<S> {
     }
 
     /// While idempotency keys and their results take about this much memory, calls with new keys
-    /// fail with [`CallError::NotDone`]. No key is ever forgotten early. The node warns from half
-    /// of it on. SQLite keeps its keys on disk, and has no such limit. Default: 64 MiB.
+    /// fail with [`CallError::NotDone`]. No key is ever forgotten early. The node warns once half
+    /// of the limit is used. SQLite keeps its keys on disk, and has no such limit. Default: 64 MiB.
     #[must_use]
     pub fn with_max_key_bytes(mut self, bytes: usize) -> ServiceStore<S> {
         self.inner.get_mut().max_key_bytes = bytes;
@@ -146,8 +147,8 @@ impl<S: Service> ServiceStore<S> {
                 return Err(Error::Stopped.into());
             }
             _ if is_late() => format!(
-                "it would hold up all nodes for over {MAX_DRY_RUN:?}: check its conditions, or \
-                 change fewer rows at a time"
+                "the statement would hold up all nodes for over {MAX_DRY_RUN:?}: check its \
+                 conditions, or change fewer rows at a time"
             ),
             Ok(Ok(Ok(()))) => return Ok(()),
             Ok(Ok(Err(error))) => error,

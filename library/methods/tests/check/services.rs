@@ -102,7 +102,7 @@ impl ReadsClock {
 fn a_method_that_reads_the_clock_is_named() {
     finds::<ReadsClock>(&[
         "`ReadsClock::push` is not deterministic.",
-        "\n    push()\n\n    Another node then has another state: at `times[0].",
+        "\n    push()\n\n    Another node then has a different state: at `times[0].",
         " instead of ",
         "`little_raft_methods::now()`",
     ]);
@@ -128,7 +128,7 @@ impl BeginsWithClock {
 fn new_states_that_differ_are_found() {
     finds::<BeginsWithClock>(&[
         "`BeginsWithClock::default` is not deterministic.",
-        "has another state: at `created.",
+        "has a different state: at `created.",
     ]);
 }
 
@@ -152,7 +152,7 @@ impl HidesClock {
 fn a_difference_that_no_method_returns_is_found() {
     finds::<HidesClock>(&[
         "`HidesClock::touch` is not deterministic.",
-        "\n    touch()\n\n    Another node then has another state: at `used.",
+        "\n    touch()\n\n    Another node then has a different state: at `used.",
     ]);
 }
 
@@ -273,7 +273,7 @@ fn clones_that_share_data_are_found() {
     finds::<Shares>(&[
         "`Shares` does not survive a snapshot.",
         "\n    increase()  returns 1\n",
-        "has loaded a snapshot has another state: at `number`, it has 1 instead of 0",
+        "has loaded a snapshot has a different state: at `number`, it has 1 instead of 0",
         "`Clone` that shares data",
     ]);
 }
@@ -640,7 +640,7 @@ fn examples_may_need_examples_for_the_calls_before_them() {
         "\n    buy(\"ann\", \"house-4711\")  returns Err(\"no account\")\n",
         "\n    buy(\"ann\", \"house-4711\")  returns Err(\"too little money\")\n\n",
         "`buy` has examples, so other calls must prepare the state",
-        "These have none yet: `deposit`.",
+        "These methods have no examples yet: `deposit`.",
     ] {
         assert!(error.contains(text), "it does not say {text:?}:\n{error}");
     }

@@ -252,7 +252,7 @@ fn an_existing_database_becomes_a_cluster_whose_backup_becomes_a_database() {
     // It remembers its version, so its migration does not run a second time.
     pack::<v2::Notes>(path("new.sqlite"), path("third.backup")).unwrap();
     let error = pack::<v1::Notes>(path("new.sqlite"), path("fourth.backup")).unwrap_err();
-    assert!(error.to_string().contains("its user_version is 2"), "{error}");
+    assert!(error.to_string().contains("the database's user_version is 2"), "{error}");
 
     assert!(unpack::<v2::Notes>(path("second.backup"), path("old.sqlite")).is_err());
     fs::write(path("deleted.sqlite-wal"), "left behind").unwrap();
@@ -268,9 +268,9 @@ fn an_existing_database_becomes_a_cluster_whose_backup_becomes_a_database() {
 #[test]
 fn a_database_that_would_cause_trouble_later_is_not_packed() {
     for (change, reason) in [
-        ("DROP TABLE notes", "it lacks the table notes"),
-        ("ALTER TABLE notes RENAME text TO body", "it lacks the column notes.text"),
-        ("PRAGMA user_version = 2", "it lacks the index once"),
+        ("DROP TABLE notes", "the database lacks the table notes"),
+        ("ALTER TABLE notes RENAME text TO body", "the database lacks the column notes.text"),
+        ("PRAGMA user_version = 2", "the database lacks the index once"),
         ("CREATE TABLE c (n REFERENCES notes); INSERT INTO c VALUES (1)", "refers to no row"),
         ("CREATE TABLE c (a, b AS (round(a, 2)) STORED)", "c.b is STORED"),
         ("CREATE VIRTUAL TABLE pages USING dbstat", "uses dbstat"),
@@ -278,7 +278,7 @@ fn a_database_that_would_cause_trouble_later_is_not_packed() {
         (
             "CREATE TABLE c (n CHECK (n)); PRAGMA ignore_check_constraints = ON;
              INSERT INTO c VALUES (0)",
-            "it is damaged",
+            "the database is damaged",
         ),
     ] {
         let dir = TempDir::new().unwrap();

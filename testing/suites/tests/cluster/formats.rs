@@ -167,6 +167,6 @@ fn without_a_common_version_both_sides_say_so() {
         let (mut stream, _) = listener.accept().unwrap();
         read_hello(&stream);
         stream.write_all(&frame(&refusal)).unwrap();
-        warnings_with("it refuses the connection: 1 speaks protocol versions 2 to 3") > 0
+        warnings_with("the peer refuses the connection: 1 speaks protocol versions 2 to 3") > 0
     });
 }

@@ -86,7 +86,9 @@ fn a_store_that_hangs_is_reported_by_its_replica_and_by_the_others() {
     let [first, second, third] = group.bootstrap();
     let gate = group.machine(3).apply.gate.lock();
     insist(|| first.submit("row".into()).wait());
-    wait_until("the reason", || third.health().reason.contains("its store has not got past index"));
+    wait_until("the reason", || {
+        third.health().reason.contains("this replica's store has not got past index")
+    });
     wait_until_eq(|| phase_of(&third, &second), Some(Phase::Stuck));
     assert!(!second.health().can_spare_a_voter);
     drop(gate);
@@ -100,7 +102,7 @@ fn the_only_voter_is_stuck_while_its_disk_hangs() {
     replica.submit(1).wait().unwrap();
     let gate = storage.stall(|| drop(replica.submit(1)));
     wait_for_phase(&replica, Phase::Stuck);
-    assert!(replica.health().reason.contains("a write to its log"));
+    assert!(replica.health().reason.contains("a write to this replica's log"));
     drop(gate);
     wait_for_phase(&replica, Phase::Serving);
 }

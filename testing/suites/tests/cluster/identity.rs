@@ -311,7 +311,7 @@ fn a_copy_under_the_original_names_is_not_heard_and_does_not_shut_the_original_o
 
     write(&one, 20..25);
     for copy in &copies {
-        wait_for_warning(&format!("it claims to be {}", copy.address()));
+        wait_for_warning(&format!("the peer claims to be {}", copy.address()));
     }
     write(&one, 25..30);
     assert_has(&three, 0..30);

@@ -229,7 +229,7 @@ fn nonsense_and_silence_are_closed_and_idle_connections_keep_no_peer_out() {
     let mut nonsense = dial();
     nonsense.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
     wait_until_closed(&nonsense);
-    wait_for_warning("it does not speak our protocol");
+    wait_for_warning("the peer does not speak our protocol");
     let idle = Vec::from_iter((0..100).map(|_| dial()));
     first.set_peer(2, second.address());
     first.reach(&mut second);

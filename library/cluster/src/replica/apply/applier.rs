@@ -232,8 +232,11 @@ impl Applier {
             // we only stop applying the log, until the operator has the data replaced.
             let is_suspect = shared.is_suspect.load(SeqCst) && !shared.mailbox.should_halt();
             let give_up = |cause: &dyn Display| {
-                let advice = "its data differs from the others', so run `replace-data` here";
-                Err(to_io(outdated(format!("{advice}. On its present data, it fails: {cause}"))))
+                let advice =
+                    "its data differs from the other replicas', so run `replace-data` here";
+                Err(to_io(outdated(format!(
+                    "{advice}. With its current data, the store fails: {cause}"
+                ))))
             };
             let result = match result {
                 Ok(Err(error)) if is_suspect => give_up(&error),
@@ -684,8 +687,9 @@ pub(crate) fn write_snapshot(
     };
     if let Some(loss) = loss {
         shared.mailbox.logger.warn(&format!(
-            "takes a snapshot, although {loss}. A replica that loads it may differ from the \
-             others: correct the type, or add the field to `UNCHECKED_FIELDS` if it is harmless"
+            "takes a snapshot, although {loss}. A replica that loads this snapshot may differ \
+             from the others: correct the type, or add the field to `UNCHECKED_FIELDS` if the \
+             difference is harmless"
         ));
     }
     Ok(snapshot_at(last, data))

@@ -52,8 +52,8 @@ fn check_unused(dir: &Path, identity_file: &str) -> io::Result<()> {
         let is_empty_log = path == Segment::path(dir, 1) && files().metadata(&path)?.len == 0;
         if !is_empty_log && !harmless.contains(&name.as_str()) {
             let message = format!(
-                "cannot create a replica in {}, because it is not empty: open it instead, or choose \
-                 another directory",
+                "cannot create a replica in {}, because it is not empty: open the existing \
+                 replica instead, or choose another directory",
                 dir.display()
             );
             return Err(io::Error::new(ErrorKind::AlreadyExists, message));

@@ -208,7 +208,8 @@ impl<T, D> Wal<T, D> {
             if self.segments.front().is_some_and(|oldest| number < oldest.first_record) {
                 let path = Segment::path(&self.dir, number);
                 log::warn!(
-                    "{} is damaged, or comes before a gap. It is no longer needed, so we delete it",
+                    "{} is damaged, or comes before a gap. This log segment is no longer needed, \
+                     and is being deleted",
                     path.display()
                 );
                 remove(&path)?;
@@ -350,7 +351,8 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         let was_ready = replace(&mut self.is_ready, false);
         if !was_ready {
             let dir = self.dir.display();
-            let message = format!("{dir} was not loaded, or a write has failed: open it again");
+            let message =
+                format!("{dir} was not loaded, or a write has failed: open the directory again");
             return Err(io::Error::other(message));
         }
         let last = last_index(&update)?;
@@ -609,7 +611,7 @@ fn decode<V: DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
         return Ok(value);
     }
     let path = path.display();
-    let message = format!("{path} was written by another kind of program: use that one");
+    let message = format!("{path} was written by another kind of program: use that program");
     Err(io::Error::new(ErrorKind::InvalidData, message))
 }
 

@@ -129,7 +129,7 @@ impl<'a> Comparer<'a> {
         } else if snapshots_differ && self.trusts_snapshots(live)? {
             Some("the data differs")
         } else if found.ordered != hashes.ordered && self.trusts_order(live)? {
-            Some("a list is in another order")
+            Some("a list is in a different order")
         } else {
             None
         })

@@ -152,8 +152,8 @@ impl Audit<'_> {
         let found = store.committed()?;
         match allowed.iter().find(|(position, _)| Some(*position) == found) {
             Some((_, expected)) => self.comparer.expect(expected, store, mistake),
-            None if found.is_none() => Err(Mistake::NotSynced.because("it has no position")),
-            None => Err(Mistake::NotSynced.because("it has an older position")),
+            None if found.is_none() => Err(Mistake::NotSynced.because("the store has no position")),
+            None => Err(Mistake::NotSynced.because("the store has an older position")),
         }
     }
 }

@@ -109,7 +109,7 @@ impl Mistake {
                  rebuild",
             ),
             Mistake::OldData => (
-                "what a restore leaves depends on what the store had before",
+                "the data after a restore depends on what the store had before",
                 "a `restore` that does not remove the old data first, or leaves a cache as it was",
             ),
             Mistake::Late if is_value => (
@@ -125,8 +125,8 @@ impl Mistake {
             ),
             Mistake::NotDurable => (
                 "a store that was opened again has kept its position, but not its data",
-                "a `sync` that does not store all data, also that of `restore`, or a cache or a \
-                 digest that is not loaded when the store is opened",
+                "a `sync` that does not store all data, including the data from `restore`, or a \
+                 cache or a digest that is not loaded when the store is opened",
             ),
             Mistake::NotDeterministic => (
                 "two copies differ after the same commands",
@@ -138,7 +138,7 @@ impl Mistake {
                 "a scan that is taken late: freeze a view first, as for a snapshot",
             ),
             Mistake::Overlap => (
-                "a view has changed while another one of a different age was open or ended",
+                "a view has changed while another view of a different age was open or ended",
                 "a database whose views depend on each other, as those of Persy 1.8.1 do: copy the \
                  data before `snapshot` and `scan` return",
             ),
@@ -162,23 +162,24 @@ impl Mistake {
                 "a digest or a scan that includes the position, although each replica has its own",
             ),
             Mistake::PositionInSnapshot => (
-                "after `restore`, a store has another position than that of its latest batch",
+                "after `restore`, a store has a different position than its latest batch",
                 "a position that travels in the snapshot: leave it out, or remove it before the \
                  new data takes the place of the old",
             ),
             Mistake::StaleRead => (
-                "commands give another result in one batch than in a batch each",
+                "commands give a different result in one batch than in separate batches",
                 "an `apply` that reads past its write batch, and so misses what the earlier \
-                 commands have written, or one that changes the data once per batch. If only the \
-                 layout of your snapshots depends on the batches, implement `digest` or `scan`",
+                 commands have written, or an `apply` that changes the data once per batch. If \
+                 only the layout of your snapshots depends on the batches, implement `digest` or \
+                 `scan`",
             ),
             Mistake::EarlyWrite => (
-                "a store that was interrupted in a batch has other data than its position says",
+                "a store that was interrupted in a batch has data that does not match its position",
                 "an `apply` that writes before the commit: put all changes and the position into \
                  one transaction",
             ),
             Mistake::Parted => (
-                "a store that was killed after a batch has other data than its position says",
+                "a store that was killed after a batch has data that does not match its position",
                 "data and a position that reach the disk separately, as when some writes skip the \
                  write-ahead log: `sync` has to cover all earlier batches, and a restore",
             ),

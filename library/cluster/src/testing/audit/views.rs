@@ -111,7 +111,10 @@ impl Audit<'_> {
                 live.restore(initial)
             });
             if restored.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout) {
-                admit("has not kept a view open through a restore, as that seems to wait for it");
+                admit(
+                    "has not kept a view open through a restore, because `restore` seems to wait \
+                     for the view to end",
+                );
             }
             let viewed = frozen.read(twin);
             restore.join().unwrap_or_else(|panic| resume_unwind(panic))?;

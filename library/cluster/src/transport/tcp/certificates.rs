@@ -69,7 +69,7 @@ impl Paths {
         for authority in &content.authorities {
             roots
                 .add(authority.clone())
-                .map_err(|_| unusable(&self.ca, "it has a damaged certificate"))?;
+                .map_err(|_| unusable(&self.ca, "the file contains a damaged certificate"))?;
         }
         credentials(content, Arc::new(roots), rule)
             .map_err(|error| unusable(&self.certificate, error))

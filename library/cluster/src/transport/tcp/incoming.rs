@@ -197,8 +197,8 @@ fn dial_back(
         }
     }
     Err(invalid(format!(
-        "it claims to be {from}, but does not answer when we dial that address: check that the \
-         address leads to it, and that it is not a copy of another machine"
+        "the peer claims to be {from}, but does not answer when we dial that address: check that \
+         the address leads to the peer, and that the peer is not a copy of another machine"
     )))
 }
 
@@ -208,7 +208,7 @@ fn read_hello(wire: &mut impl Wire) -> io::Result<Hello> {
     {
         return Ok(hello);
     }
-    Err(invalid("it does not speak our protocol, or only one side uses TLS"))
+    Err(invalid("the peer does not speak our protocol, or only one side uses TLS"))
 }
 
 fn answer(wire: &mut impl Write, frame: &Frame<'_>) -> io::Result<()> {
@@ -243,7 +243,7 @@ fn check(peers: &Peers, hello: &Hello) -> Result<Arc<Link>, String> {
              for each process"
         ));
     }
-    peers.link_back(from).ok_or("it cannot take any more peers".into())
+    peers.link_back(from).ok_or("the host cannot accept any more peers".into())
 }
 
 /// A connection whose silence we report, if our groups have rare heartbeats.
@@ -327,7 +327,7 @@ impl Reader<'_> {
                         group.mailbox.logger.warn_if_lasting(&text);
                     }
                 }
-                _ => return Err(invalid("it has sent a second handshake")),
+                _ => return Err(invalid("the peer sent a second handshake")),
             }
             let length = HEADER_BYTES + body.len();
             self.link.received_bytes.fetch_add(length as u64, Ordering::Relaxed);
@@ -347,7 +347,7 @@ impl Reader<'_> {
         let Some(mut partial) = partial else { return Ok(()) };
         partial.bytes.extend_from_slice(piece.bytes);
         if partial.bytes.len() > MAX_PACKET_BYTES {
-            return Err(invalid("it has sent a packet of more than 1 GiB"));
+            return Err(invalid("the peer sent a packet of more than 1 GiB"));
         }
         if piece.is_last {
             group.mailbox.deliver(Received {

@@ -74,9 +74,9 @@ pub(crate) struct Multiplexer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Traffic {
-    /// The bytes that we have written to its connections.
+    /// The bytes that we have written to the peer's connections.
     pub sent_bytes: u64,
-    /// The bytes that we have read from them.
+    /// The bytes that we have read from the peer's connections.
     pub received_bytes: u64,
 }
 

@@ -114,7 +114,7 @@ impl Dialer {
     /// Tries each spelling of the peer's address, and uses the first connection that the peer
     /// accepts for as long as it works. Fails if there is no such connection.
     fn dial_and_serve(&self) -> io::Result<()> {
-        let mut last_error = io::Error::other("it has no address");
+        let mut last_error = io::Error::other("the peer has no address");
         for address in self.to.spellings() {
             let dialed = self.peers.transport.dial(&address);
             match dialed.and_then(|socket| self.serve(&socket, &address)) {
@@ -151,9 +151,9 @@ impl Dialer {
             && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
         {
             let to = &self.to;
-            self.peers
-                .logger
-                .warn(&format!("has no sign that {to} gets what it sends, so it reconnects"));
+            self.peers.logger.warn(&format!(
+                "has no sign that {to} is receiving its packets, and is reconnecting"
+            ));
         }
         Ok(())
     }
@@ -177,11 +177,11 @@ impl Dialer {
                 self.link.on_answered(process);
                 return Ok(());
             }
-            Ok(Frame::Refusal { reason }) => format!("it refuses the connection: {reason}"),
-            Ok(_) => "it does not speak our protocol".to_string(),
+            Ok(Frame::Refusal { reason }) => format!("the peer refuses the connection: {reason}"),
+            Ok(_) => "the peer does not speak our protocol".to_string(),
             Err(error) => format!(
-                "it does not answer the handshake ({error}): check that it is a replica, that \
-                 either both sides use TLS or neither, and what its own log says"
+                "the peer does not answer the handshake ({error}): check that it is a replica, \
+                 that either both sides use TLS or neither, and what the peer's log says"
             ),
         };
         Err(io::Error::other(reason))

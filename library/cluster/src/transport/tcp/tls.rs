@@ -41,8 +41,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// # Renewal
 ///
 /// Just replace the files. We read them once a second, and new connections use them as soon as all
-/// three fit together. Until then, we keep the previous ones and warn. We also warn during the last
-/// quarter of a certificate's life, beginning at most 30 days before its end.
+/// three fit together. Until then, we keep the previous certificates and key and warn. We also warn
+/// during the last quarter of a certificate's life, beginning at most 30 days before its end.
 ///
 /// We neither check nor warn of the CA's own expiry. Replace its file with a rename, because half a
 /// list of CAs looks like a shorter list.
@@ -58,12 +58,12 @@ pub struct Tls {
 
 impl Tls {
     /// Reads three PEM files: the CA's certificate, this process's certificate with any
-    /// intermediate ones after it, and its private key.
+    /// intermediate certificates after it, and its private key.
     ///
     /// # Errors
     /// [`InvalidInput`](io::ErrorKind::InvalidInput) if a file cannot be read or has the wrong
-    /// content, or if a peer with the same CA would refuse the certificate. It also fails if it
-    /// cannot start a thread.
+    /// content, or if a peer with the same CA would refuse the certificate. This function also
+    /// fails if it cannot start a thread.
     pub fn open(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
@@ -72,8 +72,8 @@ impl Tls {
 
     /// Like [`open`](Self::open), but for ordinary server certificates, which lack our fixed name.
     /// A peer's certificate must be valid for the host in its address, and `is_replica` must accept
-    /// it. That gets the certificate in DER, and has to tell it from those that the same CA has
-    /// signed for clients.
+    /// it. `is_replica` gets the certificate in DER, and has to distinguish it from the
+    /// certificates that the same CA has signed for clients.
     ///
     /// # Errors
     /// As for [`open`](Self::open).
@@ -96,8 +96,8 @@ impl Tls {
         Ok(Tls { current, rule })
     }
 
-    /// When the certificate that new connections use expires, or an intermediate one if that is
-    /// sooner. `None` if we cannot parse their dates.
+    /// When the certificate that new connections use expires, or an intermediate certificate if
+    /// that is sooner. `None` if we cannot parse their dates.
     pub fn expires_at(&self) -> Option<SystemTime> {
         Some(self.current.lock().lifetime.as_ref()?.end)
     }
@@ -133,7 +133,7 @@ fn explain_handshake(error: io::Error) -> io::Error {
         Ok(rustls::Error::InvalidMessage(_)) => invalid("the peer does not use TLS"),
         Ok(error) => invalid(format!("the TLS handshake has failed: {error}")),
         Err(error) => {
-            io::Error::new(error.kind(), format!("the TLS handshake has broken off: {error}"))
+            io::Error::new(error.kind(), format!("the TLS handshake was interrupted: {error}"))
         }
     }
 }
@@ -158,7 +158,7 @@ impl Reloader {
                 self.warn_of_expiry(&lifetime);
             }
             if let Err(error) = self.reload(&current) {
-                self.logger.warn_if_lasting(&format!("stays as it was, because we {error}"));
+                self.logger.warn_if_lasting(&format!("was not reloaded, because we {error}"));
             }
             drop(current);
             thread::sleep(RELOAD_INTERVAL);

@@ -26,8 +26,8 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 /// How a [`Host`](crate::Host) gets its connections: on a TCP port of its own, or from your
 /// program.
 ///
-/// With streams of your own, Raft can share a port with your other traffic. Here, its connections
-/// begin with a zero byte:
+/// With streams of your own, Raft can share a port with your other traffic. Here, Raft's
+/// connections begin with a zero byte:
 ///
 /// ```no_run
 /// use little_raft_cluster::Host;
@@ -73,7 +73,7 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// The host listens at its own address, and dials those of its peers.
+    /// The host listens at its own address, and dials its peers' addresses.
     pub fn tcp() -> Transport {
         Transport {
             custom: None,
@@ -97,9 +97,9 @@ impl Transport {
     /// characters without spaces, and upper and lower case count as the same.
     ///
     /// `dial` runs on a thread that only serves that peer, so it may block. It must give up after a
-    /// few seconds, because we don't try again until it has. If you can tell that the peer's
-    /// process is gone, fail with [`ConnectionRefused`](io::ErrorKind::ConnectionRefused). Its
-    /// groups then elect a new leader without waiting for their timeout.
+    /// few seconds, because we don't try again until it returns. If you can tell that the peer's
+    /// process is gone, fail with [`ConnectionRefused`](io::ErrorKind::ConnectionRefused). The
+    /// peer's groups then elect a new leader without waiting for their timeout.
     pub fn custom<S: Stream + 'static>(
         dial: impl Fn(&str) -> io::Result<S> + Send + Sync + 'static,
     ) -> Transport {
