@@ -249,9 +249,9 @@ pub(crate) fn hung_leader_store() {
 
 /// A bit flips in the snapshots of an idle leader, so it has to make a new one for a learner.
 pub(crate) fn corrupt_snapshot() {
-    // By then, the leader has no other reason to write a snapshot.
-    scheduler::sleep(seconds(12));
     let leader = leader_of(0);
+    // The learner gets this very snapshot, and the leader has no other reason to replace it.
+    program::ask(leader, 0, |client| client.take_snapshot());
     let list_files = || disk::with(leader, |disk| disk.volume.files(&group_dir(0)));
     let mut files = list_files();
     files.retain(|(path, _)| path.extension() == Some("state".as_ref()));
