@@ -617,6 +617,7 @@ fn decode<V: DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::create_beside;
     use super::super::index::Keep;
     use super::*;
 
@@ -625,7 +626,7 @@ mod tests {
     fn entries_that_are_gone_are_not_replaced_by_later_ones() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let identity = Identity { cluster: 1.into(), replica: 1 };
-        write_identity(dir.path(), identity)?;
+        create_beside(dir.path(), identity)?;
         let mut wal = Wal::<u8, ()>::open(&dir, identity)?;
         wal.load()?;
         let keep = Keep { after: 0, max_bytes: 20_000 };
