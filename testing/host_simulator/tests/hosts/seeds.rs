@@ -114,6 +114,11 @@ fn survive(situation: Situation, seeds: u64) -> BTreeSet<&'static str> {
 }
 
 #[test]
+fn a_full_disk_during_a_dispute_is_not_blamed_on_the_data() {
+    assert!(pass(2418..2419).contains("writes to a full disk"));
+}
+
+#[test]
 fn a_laggard_catches_up_during_a_dispute_without_deciding_it_for_its_sender() {
     let events = survive(Situation::Dispute, 6);
     assert!(events.contains("rule: a dispute takes two digests that differ"));

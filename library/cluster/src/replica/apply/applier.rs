@@ -35,7 +35,7 @@ use little_raft_system::simulator::{Observation, observe, simulator};
 use little_raft_system::sync::{Latch, Mutex};
 use little_raft_system::thread::{self, JoinHandle};
 use std::fmt::Display;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
@@ -239,7 +239,10 @@ impl Applier {
                 ))))
             };
             let result = match result {
-                Ok(Err(error)) if is_suspect => give_up(&error),
+                // Other data would not help against a full disk.
+                Ok(Err(error)) if is_suspect && error.kind() != ErrorKind::StorageFull => {
+                    give_up(&error)
+                }
                 Err(panic) if is_suspect => give_up(&message_of(&*panic)),
                 Ok(result) => result,
                 Err(panic) => {
