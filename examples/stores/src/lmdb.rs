@@ -49,12 +49,11 @@ impl Store for Lmdb {
         })?;
         self.meta.put(&mut changes, b"digest", &digest.to_le_bytes())?;
         self.meta.put(&mut changes, b"position", &position.to_bytes())?;
-                Ok(changes.commit()?)
+        Ok(changes.commit()?)
     }
 
-    // Every commit syncs, because with `NO_SYNC`, a power cut can corrupt the file.
     fn sync(&mut self) -> StoreResult<()> {
-        Ok(())
+        Ok(()) // Every commit syncs, because with `NO_SYNC`, a power cut can corrupt the file.
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

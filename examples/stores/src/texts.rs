@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 /// What the server and the tests need of a store.
-pub(crate) trait Texts: Store<Command = Command> + Sized {
+pub(crate) trait Texts: Store<Command = Command, Outcome = ()> + Sized {
     fn open(dir: &Path) -> StoreResult<Self>;
     fn get(&self, key: &str) -> StoreResult<Option<Vec<u8>>>;
 }
