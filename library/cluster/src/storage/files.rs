@@ -152,8 +152,8 @@ impl Drop for Lock {
     }
 }
 
-/// We lock the directory itself, because then systemd-tmpfiles leaves everything in it alone, and
-/// there is no lock file that anybody could delete. Windows can only lock a file.
+/// We lock the directory itself, because then systemd-tmpfiles leaves everything in it alone.
+/// Windows can only lock a file.
 fn lock_path(dir: &Path) -> PathBuf {
     if cfg!(unix) { dir.into() } else { dir.join("lock") }
 }

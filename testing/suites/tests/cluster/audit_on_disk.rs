@@ -31,7 +31,7 @@ enum Quirk {
     SkipsEmptyBatches,
     /// Like SQLite, it does not write a position that it has already.
     SyncSkipsSamePosition,
-    /// As in Persy 1.8.1, a view shows the live data once an older one has ended.
+    /// As in Persy 1.8.1, dropping a view makes the newer views show the live data.
     ViewsThaw,
     /// As in surrealkv 1.2.0, open views show what a restore has loaded.
     RestoreChangesViews,
