@@ -3,6 +3,7 @@
 use crate::rows::*;
 use crate::support::*;
 use little_raft_cluster::backup::{Recovery, recover};
+use little_raft_cluster::health::Phase;
 use little_raft_cluster::{Error, Handle, State, Store};
 use parking_lot::Mutex;
 use priority_queue::PriorityQueue;
@@ -86,13 +87,11 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     keep_warnings();
     let mut group = Group::new(3, 0, true);
     group.disks.config.call_timeout = DEADLINE;
-    // An agreed digest would tell the second replica that it is the one that is wrong.
-    group.disks.config.consistency_check_interval = Some(100 * DEADLINE);
     let [first, second, third] = group.bootstrap();
-    wait_for_agreement(&first);
-    first.submit("row".into()).wait().unwrap();
+    // The states differ from this write on, so no round can agree on them, whenever it comes.
     drop(third);
-    let second = tamper(&group, 2, second);
+    group.machine(2).garbles_next_row.store(true, SeqCst);
+    first.submit("row".into()).wait().unwrap();
     write_and_compact(&first);
     write_and_compact(&second);
     wait_for_dispute(&first);
@@ -114,6 +113,30 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
         });
     }
     assert_eq!(rows_at(&second), 6);
+}
+
+#[test]
+fn a_failure_during_a_dispute_is_blamed_on_the_data_unless_the_disk_is_full() {
+    for is_full in [false, true] {
+        let mut group = Group::new(2, 0, true);
+        group.disks.config.call_timeout = DEADLINE;
+        let [first, second] = group.bootstrap();
+        group.machine(2).garbles_next_row.store(true, SeqCst);
+        first.submit("row".into()).wait().unwrap();
+        wait_until("the dispute", || {
+            first.health().members.iter().all(|it| it.last_check.is_some_and(|it| it.differs))
+        });
+        let apply = &group.machine(2).apply;
+        let fault = if is_full { &apply.fills_disk } else { &apply.fails };
+        fault.store(true, SeqCst);
+        let _ = second.submit("row".into());
+        if is_full {
+            wait_until_eq(|| second.health().phase, Phase::Stopped);
+        } else {
+            wait_until("the advice", || second.health().reason.contains("replace-data"));
+            assert_eq!(first.submit("row".into()).wait(), Ok(3));
+        }
+    }
 }
 
 #[test]

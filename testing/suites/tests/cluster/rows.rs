@@ -5,7 +5,7 @@ use little_raft_cluster::{Batch, Handle, Position, SnapshotWriter, Store, StoreR
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::Read;
+use std::io::{self, ErrorKind, Read};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -31,6 +31,7 @@ pub(crate) struct Machine {
     pub(crate) snapshot: Method,
     pub(crate) restore: Method,
     pub(crate) sync: Method,
+    pub(crate) garbles_next_row: AtomicBool,
     pub(crate) open_stores: AtomicUsize,
 }
 
@@ -43,6 +44,8 @@ pub(crate) struct Method {
     pub(crate) fails: AtomicBool,
     /// The next call panics halfway.
     pub(crate) panics: AtomicBool,
+    /// The next call runs out of space halfway.
+    pub(crate) fills_disk: AtomicBool,
 }
 
 impl Method {
@@ -54,6 +57,9 @@ impl Method {
         self.calls.fetch_add(1, SeqCst);
         drop(self.gate.lock());
         assert!(!self.panics.swap(false, SeqCst), "the store has a bug");
+        if self.fills_disk.swap(false, SeqCst) {
+            return Err(io::Error::from(ErrorKind::StorageFull).into());
+        }
         if self.fails.swap(false, SeqCst) { Err("the disk is on fire".into()) } else { Ok(()) }
     }
 }
@@ -87,7 +93,10 @@ impl Store for Rows {
     type Outcome = usize;
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
-        let position = batch.for_each(|text, _| {
+        let position = batch.for_each(|mut text, _| {
+            if self.machine.garbles_next_row.swap(false, SeqCst) {
+                text.push('?');
+            }
             if !text.starts_with('#') {
                 self.table.insert(self.len(), text);
             }
