@@ -172,6 +172,12 @@ fn a_slow_query_that_gets_no_view_fails_and_stops_nothing() {
 }
 
 #[test]
+#[should_panic = "`Fragile` fails on disk"]
+fn the_check_finds_a_durable_state_that_keeps_nothing() {
+    crate::check::check::<Fragile>(0..1);
+}
+
+#[test]
 #[cfg(unix)]
 fn only_the_owner_can_enter_the_directory_of_a_state() {
     use std::os::unix::fs::MetadataExt;

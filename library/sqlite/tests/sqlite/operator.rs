@@ -5,11 +5,12 @@ use crate::support::{Cluster, gauge, make_leader, wait_for, wait_for_phase, wait
 use little_raft_cluster::backup;
 use little_raft_cluster::health::Phase;
 use little_raft_methods::console::Value;
-use little_raft_methods::{CallError, Consistency, Replicated, replicated};
+use little_raft_methods::{CallError, Consistency, Replicated, cli, replicated};
 use little_raft_sqlite::{Database, Extensions, Result, rusqlite};
+use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
-use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, thread};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -125,6 +126,35 @@ fn keys_take_no_memory_and_survive_a_restart_a_join_and_a_restore() {
         wait_for_phase(node, Phase::Serving);
         assert_eq!(add_all(node), [1, 2]);
         assert_eq!(gauge(node, "idempotency_keys"), 2);
+    }
+}
+
+#[test]
+fn recover_finds_the_keys_and_the_writes_since_the_checkpoint_and_changes_nothing() {
+    let cluster = Cluster::new(2);
+    let nodes = cluster.start_all::<v1::Notes, 2>();
+    assert_eq!(add_once(&nodes[0], "first", DAY), Some(1));
+    nodes[0].handle().snapshot().wait().unwrap();
+    let path = |name| cluster.path(name).display().to_string();
+    let [node, other] = nodes;
+    drop(node);
+    // The stop has made a checkpoint. We put it back later, as if the node had been killed.
+    let checkpoint = Command::new("cp").args(["-a", &path("0/state"), &path("state")]).status();
+    assert!(checkpoint.unwrap().success());
+    let node = cluster.start::<v1::Notes>(0);
+    assert_eq!(add_once(&node, "second", DAY), Some(2));
+    drop([node, other]);
+    fs::remove_dir_all(path("0/state")).unwrap();
+    fs::rename(path("state"), path("0/state")).unwrap();
+
+    let recover = ["notes", "recover", &path("backup"), &path("0"), "--accept-loss"];
+    assert_eq!(cli::main::<v1::Notes>(recover, |_| Ok(())), ExitCode::SUCCESS);
+    let (_restored, restored) = Cluster::restore(&cluster.path("backup"));
+    let [original, _other] = cluster.start_all::<v1::Notes, 2>();
+    for node in [restored, original] {
+        wait_for_phase(&node, Phase::Serving);
+        let ids = ["first", "second", "third"].map(|text| add_once(&node, text, DAY).unwrap());
+        assert_eq!(ids, [1, 2, 3]);
     }
 }
 

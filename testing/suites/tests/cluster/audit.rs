@@ -154,6 +154,23 @@ fn a_random_outcome() {
 }
 
 #[test]
+#[should_panic = "two copies differ after the same commands (a command returns <secret>"]
+fn a_random_outcome_that_is_not_printed() {
+    #[derive(PartialEq)]
+    struct Token(u64);
+
+    impl Debug for Token {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("<secret>")
+        }
+    }
+
+    let as_token = |(_, number)| Token(number);
+    let cluster = TestCluster::comparing_outcomes_by(as_token, Config::for_tests(1), |_| Ok(Dice));
+    short_test(cluster, [()], |_| ());
+}
+
+#[test]
 fn a_test_can_choose_what_is_compared_of_an_outcome() {
     let config = Config::for_tests(1);
     short_test(

@@ -168,9 +168,10 @@ pub(super) fn compare_outcomes(
         if found.equals(&**expected) {
             continue;
         }
+        // An outcome with a NaN is not even equal to itself, so we go by how it is printed.
+        let is_comparable = expected.equals(&**expected);
         let [found, expected] = [found, expected].map(|outcome| format!("{outcome:?}"));
-        // A NaN is not even equal to itself.
-        if found != expected {
+        if is_comparable || found != expected {
             let evidence = Evidence::Outcomes { found, expected };
             return Err(AuditFailure { mistake, evidence, command: Some(command) });
         }

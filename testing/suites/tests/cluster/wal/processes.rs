@@ -7,27 +7,27 @@ use little_raft::Storage;
 use little_raft_cluster::storage::{DiskStorage, append};
 use little_raft_simulator::conformance::Write as Transition;
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Write, read_to_string};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+use test_support::Process;
 
 const DIR: &str = "LITTLE_RAFT_WAL_DIR";
 
 /// Runs one of this file's tests in a separate process, through the command `launcher` if that is
 /// not empty.
-fn start(launcher: &[&str], test: &str, dir: &Path) -> Child {
+fn start(launcher: &[&str], test: &str, dir: &Path) -> Process {
     let program = std::env::current_exe().expect("this program");
     let mut words: Vec<String> = launcher.iter().map(|word| (*word).to_owned()).collect();
     words.push(program.to_string_lossy().into_owned());
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).arg("--exact").arg(format!("wal::processes::{test}"));
     command.args(["--ignored", "--nocapture"]).env(DIR, dir);
-    command.stdout(Stdio::piped()).spawn().expect("started")
+    Process::spawn(command.stdout(Stdio::piped()))
 }
 
-fn output(child: Child) -> String {
-    let output = child.wait_with_output().expect("ended");
-    String::from_utf8_lossy(&output.stdout).into_owned()
+fn output(mut child: Process) -> String {
+    read_to_string(child.stdout.take().expect("piped")).expect("text")
 }
 
 /// In a process that `start` has launched, the directory that it should use.
