@@ -1,6 +1,7 @@
 //! What is where in a node's data directory. `docs/formats.md` describes the files.
 
 use little_raft_cluster::store::{create_dir, sync_dir};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
@@ -47,6 +48,15 @@ impl Directory {
     /// Whoever can read this file may upload a backup to the node while that is empty.
     pub(crate) fn bootstrap_token(&self) -> PathBuf {
         self.path.join(BOOTSTRAP_TOKEN)
+    }
+
+    /// systemd-tmpfiles skips a directory on which somebody holds a lock, as we do until the result is
+    /// dropped. The library only locks its own part, which is what keeps a second node out.
+    pub(crate) fn keep_cleaners_out(&self) -> io::Result<File> {
+        let directory = File::open(&self.path)?;
+        // This fails while a cleaner is in there, which is no reason to refuse a start.
+        let _ = directory.try_lock_shared();
+        Ok(directory)
     }
 
     /// Whether the node is, or was, a member of a cluster.

@@ -15,6 +15,7 @@ use little_raft_cluster::transport::{Tls, Traffic, Transport};
 use little_raft_cluster::{self as raft, Error, Handle, Host, Pending};
 use metrics::histogram;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
@@ -49,6 +50,7 @@ struct Parts {
     handle: Arc<Handle<DurableStore>>,
     host: Host,
     readers: watch::Sender<Option<Arc<Store>>>,
+    _directory_lock: File,
 }
 
 /// What a replica shares with the rest of its node.
@@ -155,6 +157,7 @@ impl Replica {
             settings.bootstrap =
                 if restored.is_some() { Bootstrap::Restore } else { Bootstrap::New };
         }
+        let _directory_lock = directory.keep_cleaners_out()?;
         let mut store = open_store(&directory, restored)?;
         store.serve(config.release, readers.clone());
         let handle = Arc::new(host.start(GROUP, settings, store)?);
@@ -175,7 +178,7 @@ impl Replica {
             clock,
             started,
             heartbeat: config.heartbeat,
-            parts: RwLock::new(Some(Parts { handle, host, readers })),
+            parts: RwLock::new(Some(Parts { handle, host, readers, _directory_lock })),
             failure: OnceLock::new(),
         })
     }

@@ -22,6 +22,14 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 #[tokio::test]
+#[cfg(target_os = "linux")]
+async fn systemd_tmpfiles_leaves_a_running_node_alone() {
+    let cluster = Cluster::start(1).await;
+    test_support::assert_tmpfiles_skips(&cluster.config.dir_of(&cluster.config.nodes[0]));
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn a_cluster_keeps_its_id_until_it_is_created_again() {
     let id_at = async |cluster: &Cluster, index| {
         eventually("a read", async || cluster.database(index).read().await.is_ok()).await;

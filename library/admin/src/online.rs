@@ -202,7 +202,7 @@ impl Client<'_> {
         let bar = Bar::new(format!("{group}: waiting"));
         let mut seen_at = Instant::now();
         loop {
-            let health = self.healths()?.remove(group).ok_or("it has stopped")?;
+            let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
             show_progress(&bar, group, &health, Some(address));
             let member = member_at(&health, Some(address));
             let promotion = member.and_then(|member| member.promotion);
@@ -272,7 +272,7 @@ impl Client<'_> {
         let mut active_at = Instant::now();
         let mut divergence = None;
         loop {
-            let health = self.healths()?.remove(group).ok_or("it has stopped")?;
+            let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
             show_progress(&bar, group, &health, Some(&health.address));
             if is_healthy(&health) {
                 return Ok(());
@@ -372,7 +372,7 @@ impl Client<'_> {
                 self.act(group, &Action::Check, None)?;
                 ask_at += Duration::from_secs(30);
             }
-            let health = self.healths()?.remove(group).ok_or("it has stopped")?;
+            let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
             let is_pending = |it: &MemberHealth| {
                 it.is_ready() && it.last_check.is_none_or(|it| it.requested <= index)
             };

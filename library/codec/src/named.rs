@@ -192,13 +192,15 @@ pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, CodecError> {
 }
 
 /// What a simulation compares of two states, also across releases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub struct StateDigest {
     /// Ignores the order within lists and texts, because a `HashSet` may be written as either.
     pub in_any_order: u64,
     /// `None` if nobody has asked for it, or if we have seen that the order is arbitrary. We cannot
     /// always see that.
     pub in_order: Option<u64>,
+    /// The size of the encoded state, if we had to encode it. Equal states may differ in this.
+    pub encoded_bytes: Option<usize>,
 }
 
 impl StateDigest {
@@ -211,7 +213,7 @@ impl StateDigest {
 
 impl From<u64> for StateDigest {
     fn from(hash: u64) -> StateDigest {
-        StateDigest { in_any_order: hash, in_order: None }
+        StateDigest { in_any_order: hash, in_order: None, encoded_bytes: None }
     }
 }
 
@@ -232,7 +234,8 @@ pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(
     let keeps_order =
         with_order && structure_of(&copy, Between::Releases, MAX_DEPTH)?.digest == in_order;
     let in_any_order = structure_of(&copy, Between::Replicas, MAX_DEPTH)?.digest;
-    Ok(StateDigest { in_any_order, in_order: keeps_order.then_some(in_order) })
+    let in_order = keeps_order.then_some(in_order);
+    Ok(StateDigest { in_any_order, in_order, encoded_bytes: Some(written.len()) })
 }
 
 /// Decodes a value, and makes sure that `V` knows all its fields and variants.

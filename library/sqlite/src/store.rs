@@ -490,7 +490,7 @@ fn has_lost_a_file(database: &Database) -> bool {
     files(database).iter().any(|file| !file.exists())
 }
 
-/// A snapshot is usually about as large as the database's file.
+/// A snapshot may be much smaller than the database's file, but it begins with a copy of all that.
 pub fn size_hint(database: &Database) -> u64 {
     let Ok(dir) = database.dir() else { return 0 };
     dir.join(FILE).metadata().map_or(0, |file| file.len())

@@ -11,9 +11,9 @@ use crate::os::network;
 use crate::os::scheduler::{self, MachineID, Time, check, count, now};
 use crate::scenario::{DATA, scenario};
 use crate::service::{expect, expect_service};
-use crate::situations::time_of_write;
 use crate::situations::{SPARE, add_spare, any_follower, keep_writing, leader_of};
 use crate::situations::{make_leader_of_all, millis, seconds, throttle_links_to_spare, time_of};
+use crate::situations::{set_fsyncs, time_of_write};
 use crate::stories::{expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on};
 use crate::{audit, logs, os, program, replicas, rules};
 use little_raft_testkit::engine::faults::{trap, trap_anywhere};
@@ -175,8 +175,16 @@ pub(crate) fn relayed_snapshot() {
 
 /// A leader that is cut off fills its log, while the others commit fewer entries in a later term.
 /// We recover from each quorum, and then let a snapshot replace that log.
+///
+/// If that snapshot ends at the same index as the log, installing it looks like an append. So in some
+/// runs it does, and the disks are slow enough for appends to be written in the background.
 pub(crate) fn conflicting_logs() {
     make_leader_of_all(1);
+    let ends_at_same_index = chance(0.3);
+    if ends_at_same_index {
+        set_fsyncs(millis(5));
+        (0..20).for_each(|_| _ = time_of_write(1));
+    }
     let end = now() + seconds(4);
     deafen(1, end);
     cut(1, 2, end);
@@ -191,6 +199,12 @@ pub(crate) fn conflicting_logs() {
         audit::begin_recovery_from(machines, 0);
     }
     compact(&[2, 3]);
+    if ends_at_same_index {
+        while logs::with(0, |logs| logs.last_committed().index) < stale.index {
+            time_of_write(leader_of(0));
+        }
+        program::ask(leader_of(0), 0, |client| client.take_snapshot());
+    }
     // Without one of those, nothing can be committed until the old leader has caught up.
     let absent = BTreeSet::from_iter(dice::maybe(dice::any([2, 3]), 0.4));
     absent.iter().copied().for_each(switch_off);

@@ -36,6 +36,10 @@ pub enum Situation {
     CloudDisks,
     /// A member that was off is removed, and deleting its segments takes seconds. No write waits.
     SlowDeletions,
+    /// Freeing the blocks of an old snapshot takes a second. No write waits.
+    FreedSnapshots,
+    /// Slow disks all pause for 4 s, during the same write. The group keeps its leader.
+    PausedDisks,
     /// Only the leader's fsyncs are slow. After 20 s, no write waits for them.
     SlowLeaderDisk,
     /// A new leader has a slow link to one voter. After 15 s, no write crosses that link.
@@ -56,6 +60,8 @@ pub enum Situation {
     SlowCommits,
     /// Beside such commits, 400 awaited reads of 2 ms each all succeed within 2 s.
     AwaitedReads,
+    /// The leader of a `State` gets 1,500 such reads at once. They all succeed, and it stays in office.
+    ManyReaders,
     /// A commit fails, and the restart applies its commands one by one.
     FailedCommits,
     /// Stores are deleted, and fetched again while their processes keep getting killed.
@@ -253,8 +259,16 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
     use Situation::*;
     let mut scenario = Scenario::usual();
     // The first is always the same, and the others take as long as dozens of runs.
-    let left_out =
-        [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart, LargeWrites, SlowCommits];
+    let left_out = [
+        ForeignStore,
+        ElectionStorm,
+        SnapshotStorm,
+        LargeRollingRestart,
+        LargeWrites,
+        SlowCommits,
+        FreedSnapshots,
+        ManyReaders,
+    ];
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
     // These are cheap, and reach rules that little else does.
@@ -472,6 +486,22 @@ impl Scenario {
             Situation::RareHeartbeats => {
                 self.config = self.config.clone().for_many_groups();
                 self.groups = 4;
+                self.slow_code = 0.0;
+                self.locks_per_preemption = 1_000_000;
+            }
+            Situation::FreedSnapshots => {
+                self.spares = 1;
+                self.state_bytes = 1_100_000;
+                self.command_bytes = 50_000;
+                self.config.catch_up_bytes = 0;
+                self.config.consistency_check_interval = None;
+                self.slow_code = 0.0;
+                self.locks_per_preemption = 1_000_000;
+            }
+            Situation::PausedDisks | Situation::ManyReaders => {
+                self.kind = Kind::State;
+                self.config.snapshot_bytes = 16 << 20;
+                self.config.consistency_check_interval = None;
                 self.slow_code = 0.0;
                 self.locks_per_preemption = 1_000_000;
             }

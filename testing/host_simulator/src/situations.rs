@@ -44,7 +44,7 @@ pub(crate) fn any_follower() -> MachineID {
     dice::any((1..=3).filter(|machine| *machine != leader_of(0))).expect("there are two")
 }
 
-fn set_fsyncs(time: Duration) {
+pub(crate) fn set_fsyncs(time: Duration) {
     scenario().machines().for_each(|machine| disk::with(machine, |disk| disk.fsync = time));
 }
 
@@ -135,6 +135,30 @@ pub(crate) fn cloud_disks() {
     check!(time <= seconds(3), IN_TIME, "a write has waited {time:?} for a hung disk");
 }
 
+/// The machines share their network storage, which pauses while all of them write the same entry.
+/// The leader's write ends first, and it has not heard from its followers for seconds.
+pub(crate) fn paused_disks() {
+    set_fsyncs(millis(10));
+    let leader = leader_of(0);
+    let follower = any_follower();
+    for _ in 0..30 {
+        time_of_write(leader);
+    }
+    scheduler::sleep(millis(100));
+    let term = term_of(0);
+    for machine in scenario().machines() {
+        let delay = if machine == leader { millis(0) } else { millis(50) };
+        disk::with(machine, |disk| disk.busy_until = now() + seconds(4) + delay);
+    }
+    for _ in 0..40 {
+        program::call(follower, 0, "client", |client| _ = client.write_one());
+        scheduler::sleep(millis(20));
+    }
+    scheduler::sleep(seconds(5));
+    time_of_write(follower);
+    check!(term_of(0) == term, IN_TIME, "the pause has cost the leader of term {term}");
+}
+
 pub(crate) fn slow_deletions() {
     let leader = leader_of(0);
     let absent = any_follower();
@@ -147,7 +171,7 @@ pub(crate) fn slow_deletions() {
         time_of_write(leader);
     }
     for machine in scenario().machines() {
-        disk::with(machine, |disk| disk.segment_removal = millis(200));
+        disk::with(machine, |disk| disk.freeing = millis(200));
     }
     program::call(leader, 0, "operator", move |client| client.change(&Change::Remove(absent)));
     for _ in 0..20 {
@@ -156,6 +180,22 @@ pub(crate) fn slow_deletions() {
         scheduler::sleep(millis(400));
     }
     check!(segments() < 10, IN_TIME, "m{leader} still has {} segments", segments());
+}
+
+/// A leader keeps the snapshot that a new member has fetched for a minute.
+pub(crate) fn freed_snapshots() {
+    let leader = leader_of(0);
+    for machine in scenario().machines() {
+        disk::with(machine, |disk| disk.freeing = seconds(1));
+    }
+    program::ask(leader, 0, |client| client.take_snapshot());
+    add_spare(0);
+    let end = now() + seconds(70);
+    while now() < end {
+        let time = time_of_write(leader);
+        check!(time < millis(400), IN_TIME, "a write has waited {time:?} for a file to be closed");
+        scheduler::sleep(millis(400));
+    }
 }
 
 /// Only the leader's fsyncs are slow, so it hands over. Although it has the highest priority, it
@@ -534,6 +574,20 @@ pub(crate) fn awaited_reads() {
     let time = time_of_write(1);
     check!(time < seconds(3), IN_TIME, "a write takes {time:?} beside two slow readers");
     scheduler::sleep(seconds(8));
+}
+
+/// The replica's own thread applies a `State`, and has heartbeats to send while readers queue up.
+pub(crate) fn many_readers() {
+    const READS: usize = 1500;
+    let leader = leader_of(0);
+    let term = term_of(0);
+    let end = now() + seconds(5);
+    program::call(leader, 0, "client", move |client| while now() < end && client.write_one() {});
+    let successes = program::ask(leader, 0, |client| client.await_reads(READS));
+    check!(successes == Some(READS), IN_TIME, "{successes:?} reads have succeeded");
+    scheduler::sleep_until(end);
+    time_of_write(leader);
+    check!(term_of(0) == term, IN_TIME, "the readers have cost the leader of term {term}");
 }
 
 pub(crate) fn steady_load() {

@@ -12,8 +12,11 @@ pub use waiting::{DEADLINE, SetOnDrop, insist, wait_for, wait_until, wait_until_
 
 use std::io::{self, Write};
 use std::net::TcpStream;
+use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::{env, thread};
+use std::{env, fs, thread};
+use tempfile::NamedTempFile;
 
 /// A loopback address that nothing listens on. Each call returns a different one.
 ///
@@ -31,6 +34,25 @@ pub fn free_address() -> String {
             return address;
         }
     }
+}
+
+/// Lets systemd-tmpfiles clean the parent of `dir`, and checks that it skips `dir`. Version 252 does
+/// that if somebody holds a `flock` on the directory.
+///
+/// # Panics
+/// If it deletes a file in `dir`, or keeps one beside it.
+#[track_caller]
+pub fn assert_tmpfiles_skips(dir: &Path) {
+    let inside = dir.join("unused");
+    let beside = dir.with_file_name("unused");
+    fs::write(&inside, "").unwrap();
+    fs::write(&beside, "").unwrap();
+    let rule = NamedTempFile::new().unwrap();
+    fs::write(&rule, format!("d {} - - - 0", dir.parent().unwrap().display())).unwrap();
+    if Command::new("systemd-tmpfiles").arg("--clean").arg(rule.path()).status().is_err() {
+        return skip("systemd-tmpfiles is missing");
+    }
+    assert!(inside.exists() && !beside.exists());
 }
 
 /// Call this before a test returns early because a tool is missing on this machine.

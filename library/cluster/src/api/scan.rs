@@ -67,7 +67,11 @@ impl Scan {
     /// Not part of the public API.
     #[doc(hidden)]
     pub fn run(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<u64> {
-        Ok((self.run)(is_cancelled, /* with_order */ false).map_err(to_io)?.in_any_order)
+        Ok(self.run_with_size(is_cancelled)?.in_any_order)
+    }
+
+    pub(crate) fn run_with_size(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<StateDigest> {
+        (self.run)(is_cancelled, /* with_order */ false).map_err(to_io)
     }
 
     /// Not part of the public API. A simulation is stricter than a replica.

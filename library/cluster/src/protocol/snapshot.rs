@@ -12,6 +12,7 @@
 use crate::api::health::SnapshotTask;
 use crate::api::progress::{Meter, Metered, Meters};
 use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotWriter};
+use crate::util::background::close_in_background;
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
 use little_raft_system::files::File;
@@ -54,11 +55,21 @@ struct FileTail {
 }
 
 struct SharedFile {
-    file: Mutex<File>,
+    /// It is only `None` while we are being dropped.
+    file: Mutex<Option<File>>,
     /// Only for errors.
     path: PathBuf,
     /// Whether a read has failed, or has found the file too short.
     is_unreadable: AtomicBool,
+}
+
+/// The last reference is often dropped on the replica's thread.
+impl Drop for SharedFile {
+    fn drop(&mut self) {
+        if let Some(file) = self.file.get_mut().take() {
+            close_in_background(file);
+        }
+    }
 }
 
 impl SnapshotData {
@@ -90,8 +101,8 @@ impl SnapshotData {
         file.seek(SeekFrom::Start(position + size))?;
         file.read_exact(&mut checksum)?;
         let checksum = u32::from_le_bytes(checksum);
-        let shared =
-            SharedFile { file: Mutex::new(file), path: path.into(), is_unreadable: false.into() };
+        let file = Mutex::new(Some(file));
+        let shared = SharedFile { file, path: path.into(), is_unreadable: false.into() };
         let tail = FileTail { shared: Arc::new(shared), position };
         Ok(Some(SnapshotData { size, checksum, location: Some(Location::File(tail)) }))
     }
@@ -184,6 +195,7 @@ pub(crate) fn hash(from: &mut dyn Read) -> io::Result<crc32fast::Hasher> {
 impl Read for FileTail {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut file = self.shared.file.lock();
+        let file = file.as_mut().expect("we hold a reference");
         let result = file.seek(SeekFrom::Start(self.position)).and_then(|_| file.read(buffer));
         // Nobody reads beyond the snapshot, so we should never reach the end of the file.
         if !matches!(result, Ok(1..)) && !buffer.is_empty() {

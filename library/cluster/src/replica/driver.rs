@@ -228,7 +228,7 @@ impl Driver {
     /// Begins the next write. If we lead, our next entry waits until the log is durable.
     fn advance_log(&mut self, status: &Status, now: Instant) {
         let mut log = self.log.lock();
-        log.end_iteration(status, now).unwrap_or_else(|error| self.shared.fail(error));
+        log.end_iteration(status);
         if log.is_durable() {
             self.router.on_persisted(now);
         }
@@ -375,6 +375,7 @@ impl Driver {
                         self.on_digest(index, outcome, cost, now);
                     }
                 }
+                Event::Measured(bytes) => self.snapshot_policy.on_measured(bytes),
                 Event::Restored(index) if self.installing == Some(index) => {
                     self.verifier.on_installed();
                     // Until that has been compared, the group is less able to outvote anybody.
@@ -620,6 +621,9 @@ impl Cluster<Transition, SnapshotData> for Driver {
 
     // The core calls this at the end of each iteration.
     fn register_status(&mut self, status: Status) {
+        // This comes first, so that the core's timeouts are adapted to that write before it goes on.
+        let result = self.log.lock().wait_if_overdue(system::now());
+        result.unwrap_or_else(|error| self.shared.fail(error));
         self.end_iteration(status, system::now());
     }
 

@@ -193,11 +193,7 @@ impl LogWriter {
         self.durable < id && id <= self.last
     }
 
-    pub(super) fn end_iteration(&mut self, status: &Status, now: Instant) -> io::Result<()> {
-        if self.is_overdue(now) {
-            self.thread.wait();
-            self.end_write()?;
-        }
+    pub(super) fn end_iteration(&mut self, status: &Status) {
         self.write_in_background();
 
         let is_alone = || status.membership.reached_by_quorum(|id| id == self.shared.mailbox.id());
@@ -211,16 +207,19 @@ impl LogWriter {
         if !self.held.is_empty() && self.held_at != self.durable {
             self.shared.mailbox.wake();
         }
-        Ok(())
     }
 
     /// Rule 7, and the limit on our memory.
-    fn is_overdue(&self, now: Instant) -> bool {
+    pub(super) fn wait_if_overdue(&mut self, now: Instant) -> io::Result<()> {
         let Shared { config, timers, .. } = &*self.shared;
         let patience = config.shortest_election_timeout() / config.slowdown();
         let is_hung = timers.writing_for(now).is_some_and(|time| time > patience);
         let queued = self.queued.iter().flat_map(|update| &update.entries);
-        is_hung || queued.map(entry_size).sum::<usize>() > MAX_QUEUED_BYTES.get()
+        if is_hung || queued.map(entry_size).sum::<usize>() > MAX_QUEUED_BYTES.get() {
+            self.thread.wait();
+            self.end_write()?;
+        }
+        Ok(())
     }
 
     /// Rule 4: whether this update only adds commands, or compacts the durable part of the log.

@@ -83,8 +83,10 @@ impl Shared {
     ) -> io::Result<Shared> {
         let (notify_transition, recv_transition) = bounded(1);
         let status = StatusWatch::default();
+        let apply_mode = ApplyMode::of(&*store);
+        let max_round = (apply_mode == ApplyMode::Inline).then(|| config.max_pause());
         Ok(Shared {
-            apply_mode: ApplyMode::of(&*store),
+            apply_mode,
             has_restored_backup: AtomicBool::new(false),
             seeds: config.check()?,
             notes: Mutex::new(Notes::new(mailbox.id())),
@@ -92,7 +94,7 @@ impl Shared {
             host,
             dir,
             timers: IoTimers::default(),
-            state: StateLock::new(store, status.clone()),
+            state: StateLock::new(store, status.clone(), max_round),
             calls: Mutex::new(Calls::new(&config)),
             status,
             stamp: Mutex::default(),

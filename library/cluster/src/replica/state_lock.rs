@@ -8,6 +8,9 @@
 //! We cannot simply hand the lock to a task, because nobody may ever poll that task again. So if no
 //! woken reader turns up for a moment, the writer goes ahead. A reader that was only late queues
 //! again, and the writer waits longer for it next time.
+//!
+//! The writer of a `State` is the replica's thread, which has heartbeats to send. So there, a round
+//! also has a time limit, after which the remaining readers queue again, in the same order.
 
 use super::status::StatusWatch;
 use crate::api::dyn_store::DynStore;
@@ -45,6 +48,7 @@ pub(crate) struct StateLock {
     begun: AtomicUsize,
     queue: Mutex<Queue>,
     reader_left: Condvar,
+    max_round: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -87,13 +91,16 @@ struct WriteTurn<'a> {
 }
 
 impl StateLock {
-    pub(super) fn new(store: Box<dyn DynStore>, status: StatusWatch) -> StateLock {
+    pub(super) fn new(
+        store: Box<dyn DynStore>, status: StatusWatch, max_round: Option<Duration>,
+    ) -> StateLock {
         StateLock {
             store: RwLock::new(Some(store)),
             status,
             begun: AtomicUsize::new(0),
             queue: Mutex::default(),
             reader_left: Condvar::default(),
+            max_round,
         }
     }
 
@@ -200,8 +207,15 @@ impl StateLock {
     /// `None` if no read ends within `patience`.
     fn wait_for_readers(&self, patience: Duration) -> Option<WriteTurn<'_>> {
         let turn = self.queue_writer();
+        // Dropping a waker may run any code, so this has to outlive our lock on the queue.
+        let mut passed_over = BTreeMap::new();
         let mut queue = self.queue.lock();
+        let max_round = self.max_round.filter(|_| !queue.woken.is_empty());
+        let round_ends_at = max_round.map(|time| system::now() + time);
         loop {
+            if round_ends_at.is_some_and(|end| system::now() > end) {
+                passed_over.append(&mut queue.woken);
+            }
             if !queue.reading.is_empty() {
                 if !self.reader_left.wait(&mut queue, Some(system::now() + patience)) {
                     return None;
@@ -212,9 +226,7 @@ impl StateLock {
             let Some(oldest) = queue.woken.values().next() else { return Some(turn) };
             let deadline = system::now() + oldest.grace;
             if !self.reader_left.wait(&mut queue, Some(deadline)) && queue.reading.is_empty() {
-                let _absent = take(&mut queue.woken);
-                drop(queue);
-                return Some(turn);
+                passed_over.append(&mut queue.woken);
             }
         }
     }

@@ -86,8 +86,7 @@ impl Storage<Transition, SnapshotData> for GroupStorage {
         self.wal.lock().end_write(write)?;
         if let Some(snapshot) = snapshot {
             self.size_segments(Some(&snapshot));
-            let deleted = self.snapshots.delete_before(snapshot.last())?;
-            self.wal.lock().close_later(deleted);
+            self.snapshots.delete_before(snapshot.last())?;
         }
         Ok(())
     }

@@ -16,10 +16,11 @@ use crate::api::progress::{Meter, Meters};
 use crate::api::snapshot_writer::{Encoder, Loss, SnapshotWriter};
 use crate::protocol::entry::{Transition, contains, snapshot_at};
 use crate::protocol::snapshot::{SnapshotData, hash, write_to_file};
+use crate::util::background::close_in_background;
 use little_raft::{LogId, LogUpdate, Snapshot};
 use little_raft_system::files::{Access, File};
 use little_raft_system::{self as system, files};
-use std::io::{self, Seek, SeekFrom, Write};
+use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 const MAGIC: &str = "little_raft_cluster state";
@@ -67,8 +68,7 @@ impl SnapshotFiles {
         &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
         check: BeforeStep<'_>,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
-        // Somebody may have replaced the directory since we opened it.
-        check_owner(&self.dir.path, self.dir.identity)?;
+        self.check_dir()?;
         let path = &self.path(last);
         let written = write_atomically(path, |file, _| {
             file.write_all(self.header(last).as_bytes())?;
@@ -77,6 +77,15 @@ impl SnapshotFiles {
         });
         let (file, loss) = written.map_err(|error| explain(error, "write", path))?;
         Ok((self.data_in(file, path, last)?, loss))
+    }
+
+    /// Somebody may have replaced the directory since we opened it. A corrupt identity is no sign of
+    /// that, and the scrubber is going to write it again.
+    fn check_dir(&self) -> io::Result<()> {
+        match check_owner(&self.dir.path, self.dir.identity) {
+            Err(error) if error.kind() == ErrorKind::InvalidData => Ok(()),
+            result => result,
+        }
     }
 
     /// Creates a file without a name, so its space is free again once nobody has it open.
@@ -168,7 +177,7 @@ impl SnapshotFiles {
     }
 
     /// Deletes the snapshots that end before `last`, even those that have only partly arrived.
-    pub(crate) fn delete_before(&self, last: LogId) -> io::Result<Vec<File>> {
+    pub(crate) fn delete_before(&self, last: LogId) -> io::Result<()> {
         let is_older = |name: &str| last_of(name).is_some_and(|other| other.index < last.index);
         self.delete(|name| is_older(name) && !name.ends_with(".new"))
     }
@@ -179,20 +188,21 @@ impl SnapshotFiles {
         self.delete(|name| {
             let is_unfinished = name.ends_with(".new") && last_of(name).is_some();
             is_other(name) || is_unfinished || name.ends_with(".scratch")
-        })?;
-        Ok(())
+        })
     }
 
-    /// Returns the files still open. Deleting a name is quick, but closing a large file is not.
-    fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<Vec<File>> {
-        check_owner(&self.dir.path, self.dir.identity)?;
-        let mut deleted = Vec::new();
+    fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
+        self.check_dir()?;
         for name in list_dir(&self.dir.path)?.iter().filter(|name| is_unwanted(name)) {
             let path = self.dir.path.join(name);
-            deleted.extend(files().open(&path, Access::Read));
+            // While the file is open, deleting its name is quick.
+            let file = files().open(&path, Access::Read);
             remove(&path)?;
+            if let Ok(file) = file {
+                close_in_background(file);
+            }
         }
-        Ok(deleted)
+        Ok(())
     }
 
     pub(crate) fn path(&self, LogId { term, index }: LogId) -> PathBuf {
@@ -223,7 +233,7 @@ impl PartialFile {
 
     /// Makes the file durable, and turns it into a snapshot.
     pub(crate) fn finish(mut self, checksum: u32) -> io::Result<SnapshotData> {
-        check_owner(&self.files.dir.path, self.files.dir.identity)?;
+        self.files.check_dir()?;
         let mut complete = || {
             self.file.seek(SeekFrom::End(0))?;
             self.file.write_all(&checksum.to_le_bytes())?;
@@ -237,7 +247,8 @@ impl PartialFile {
     }
 
     pub(crate) fn discard(self) -> io::Result<()> {
-        self.files.delete(|name| name.ends_with(".part")).map(drop)
+        drop(self.file);
+        self.files.delete(|name| name.ends_with(".part"))
     }
 
     /// After a failed fsync, the file may show bytes that will never reach the disk, so we must not

@@ -1,5 +1,6 @@
-//! A thread that only exists while it has work, so that idle groups cost none.
+//! Threads that only exist while they have work, so that idle groups cost none.
 
+use little_raft_system::files::File;
 use little_raft_system::sync::{Condvar, Mutex};
 use little_raft_system::{self as system, thread};
 use std::collections::VecDeque;
@@ -10,6 +11,17 @@ use std::time::Duration;
 
 /// The thread ends after this long without a job. The value is arbitrary.
 const IDLE_TIME: Duration = Duration::from_secs(2);
+/// Freeing a smaller file takes less than a millisecond.
+const LARGE_FILE_BYTES: u64 = 1 << 20;
+
+/// Closes a large file on another thread. If the file has been deleted, that is when its blocks are
+/// freed, which has taken us 0.7 s for a gigabyte on ext4.
+pub(crate) fn close_in_background(file: File) {
+    if file.metadata().is_ok_and(|metadata| metadata.len >= LARGE_FILE_BYTES) {
+        // If there is no thread to be had, the file is closed here.
+        let _ = thread::spawn("raft closer", move || drop(file));
+    }
+}
 
 /// Runs jobs on another thread, one after the other. Dropping it waits for all of them.
 pub(crate) struct Background {

@@ -1,6 +1,6 @@
 //! Small tools that know nothing of Raft.
 //!
-//! * `background`: a thread that only exists while it has work.
+//! * `background`: threads that only exist while they have work.
 //! * `logger`: warnings that don't flood the log.
 //! * `stack`: threads with enough stack for the user's values.
 //! * `ticker`: the thread that keeps time for all replicas of a process.

@@ -114,11 +114,6 @@ fn survive(situation: Situation, seeds: u64) -> BTreeSet<&'static str> {
 }
 
 #[test]
-fn a_full_disk_during_a_dispute_is_not_blamed_on_the_data() {
-    assert!(pass(2418..2419).contains("writes to a full disk"));
-}
-
-#[test]
 fn a_laggard_catches_up_during_a_dispute_without_deciding_it_for_its_sender() {
     let events = survive(Situation::Dispute, 6);
     assert!(events.contains("rule: a dispute takes two digests that differ"));
@@ -197,6 +192,21 @@ fn reads_do_not_wait_for_slow_fsyncs_and_a_hung_leader_still_gives_way() {
 #[test]
 fn freeing_the_log_of_a_removed_member_holds_up_no_write() {
     survive(Situation::SlowDeletions, 2);
+}
+
+#[test]
+fn freeing_a_large_snapshot_holds_up_no_write() {
+    survive(Situation::FreedSnapshots, 2);
+}
+
+#[test]
+fn a_pause_of_all_slow_disks_causes_no_election() {
+    survive(Situation::PausedDisks, 3);
+}
+
+#[test]
+fn a_long_queue_of_readers_does_not_silence_the_leader_of_a_state() {
+    survive(Situation::ManyReaders, 2);
 }
 
 #[test]

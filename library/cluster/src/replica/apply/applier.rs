@@ -60,6 +60,8 @@ pub(crate) enum Event {
     /// The same, from a scan. It has no `outcome` if the stored digest was reported already. If the store
     /// has both, we learn whether that `matches` its data.
     Scanned { index: Index, outcome: Option<DigestOutcome>, cost: Duration, matches: Option<bool> },
+    /// A scan has found that a snapshot of the state would have about this many bytes.
+    Measured(usize),
     /// The store has restored the snapshot that ends at this index.
     Restored(Index),
 }
@@ -552,10 +554,18 @@ impl Applier {
         let began = system::now();
         let scans = self.scans.clone();
         let shared = self.shared.clone();
+        let events = self.events.clone();
         self.digest_thread = self.in_background(
             "raft digest",
             |store| store.scan(),
-            |shared, scan| scan.map(|scan| scan.run(&|| shared.mailbox.should_halt())).transpose(),
+            move |shared, scan| {
+                let Some(scan) = scan else { return Ok(None) };
+                let digest = scan.run_with_size(&|| shared.mailbox.should_halt())?;
+                if let Some(bytes) = digest.encoded_bytes {
+                    let _ = events.send(Event::Measured(bytes));
+                }
+                Ok(Some(digest.in_any_order))
+            },
             move |result| {
                 let cost = system::now() - began;
                 let outcome = outcome_of_scan(&shared, result.map(|it| it.or(stored)));

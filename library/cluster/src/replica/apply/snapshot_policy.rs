@@ -1,7 +1,8 @@
 //! Decides when to take a snapshot, and so when the log is compacted (§7).
 //!
 //! If a snapshot has to write out all data, the next one is due when the log has grown by the size
-//! of the last, which keeps the cost of snapshots proportional to the cost of the log.
+//! of the last, which keeps the cost of snapshots proportional to the cost of the log. If a
+//! consistency check finds that the state has shrunk since, we go by its new size.
 //!
 //! The core keeps the entries between its last two snapshots. If there are far more of those than
 //! usual, as after a slow snapshot, a failed one or many restarts, another snapshot is due at once.
@@ -56,6 +57,8 @@ pub(crate) struct SnapshotPolicy {
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
+    /// The size that we expect of the next snapshot.
+    state_size: usize,
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
     /// The same since the last one that has succeeded.
@@ -106,6 +109,7 @@ impl SnapshotPolicy {
             shared,
             latest: LogId::default(),
             latest_size: 0,
+            state_size: 0,
             earlier_bytes: 0,
             paused_until: None,
             ask_at: None,
@@ -166,6 +170,12 @@ impl SnapshotPolicy {
         self.uncompacted_bytes = self.log_bytes;
         self.paused_until = None;
         self.latest_size = snapshot.data.size.try_into().unwrap_or(usize::MAX);
+        self.state_size = self.latest_size;
+    }
+
+    /// Without this, a large state that is emptied would keep its large snapshot and its long log.
+    pub(crate) fn on_measured(&mut self, state_bytes: usize) {
+        self.state_size = self.latest_size.min(state_bytes);
     }
 
     fn record_success(&self, snapshot: &Snapshot<SnapshotData>) {
@@ -205,7 +215,7 @@ impl SnapshotPolicy {
             verifier.awaits_first_round() && !self.is_durable && self.excess_bytes().is_none();
         let is_long = self.log_bytes >= due_at || self.is_oversized(is_catching_up, now);
         let has_grown = is_long && queued > self.latest && !can_wait;
-        let is_small = !self.is_durable && self.latest_size <= SMALL_STATE_BYTES;
+        let is_small = !self.is_durable && self.state_size <= SMALL_STATE_BYTES;
         let is_unsaved = |changed_at| changed_at > self.latest.index.max(self.begun_at);
         let is_quiet = is_small && verifier.quiet_since().is_some_and(is_unsaved);
         let is_urgent = take(&mut self.is_urgent);
@@ -295,7 +305,7 @@ impl SnapshotPolicy {
         let config = &self.shared.config;
         let mut interval = config.snapshot_bytes;
         if !self.is_durable {
-            interval = interval.max(self.latest_size);
+            interval = interval.max(self.state_size);
         }
         // Without a disk, we cannot keep any entries that we compact.
         if is_catching_up && self.shared.dir.is_none() {

@@ -25,7 +25,6 @@ use little_raft_system::thread::{self, JoinHandle};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// While this many bytes are queued, a leader proposes nothing, and a follower accepts no entries.
 /// It is four times what the callers of one replica can have in flight.
@@ -97,7 +96,8 @@ impl ApplyWorker {
         self.entry.push(transition.clone());
         let mut rest = commands.clone();
         while self.background.is_none() {
-            rest = self.applier.lock().apply_to_value(*stream, rest, self.patience());
+            rest =
+                self.applier.lock().apply_to_value(*stream, rest, self.shared.config.max_pause());
             if rest.len() == 0 {
                 return;
             }
@@ -105,11 +105,6 @@ impl ApplyWorker {
             self.settle_calls();
             let _ = self.move_to_background();
         }
-    }
-
-    /// For how long a `State` may hold up the replica's thread, if we can help it.
-    fn patience(&self) -> Duration {
-        self.shared.config.shortest_election_timeout() / 4
     }
 
     pub(crate) fn finish_entry(&mut self, id: LogId) {
@@ -138,7 +133,7 @@ impl ApplyWorker {
         work(&mut applier);
         let is_cloning = applier.take_has_begun_snapshot();
         drop(applier);
-        if is_cloning && !self.shared.state.is_unlocked_within(self.patience()) {
+        if is_cloning && !self.shared.state.is_unlocked_within(self.shared.config.max_pause()) {
             // Without a thread, we have to wait for this clone, and try again at the next.
             let _ = self.move_to_background();
         }

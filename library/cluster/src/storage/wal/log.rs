@@ -11,7 +11,7 @@ use crate::storage::files::{numbered_files, open_patiently, remove, sync_dir};
 use crate::util::background::Background;
 use little_raft::{Entry, Index, LogId, LogUpdate, Snapshot, Storage};
 use little_raft_system::files;
-use little_raft_system::files::{Access, File};
+use little_raft_system::files::Access;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -158,13 +158,6 @@ impl<T, D> Wal<T, D> {
     pub(crate) fn retain(&mut self, retention: Retention) {
         self.retention = retention;
         self.free_segments();
-    }
-
-    /// Closes these deleted files on another thread, because that is when their space is freed.
-    pub(crate) fn close_later(&mut self, deleted: Vec<File>) {
-        if !deleted.is_empty() {
-            self.deleter.run(|| drop(deleted));
-        }
     }
 
     /// We can read all entries after this index.

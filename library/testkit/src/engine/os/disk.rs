@@ -22,12 +22,12 @@ pub struct Disk {
     pub volume: Volume,
     /// The disk does one fsync at a time, and each takes about this long.
     pub fsync: Duration,
-    busy_until: Time,
+    pub busy_until: Time,
     /// Until `slow_until`, they take this much longer.
     pub slowdown: Duration,
     pub slow_until: Time,
-    /// How long it takes to delete a segment of the log.
-    pub segment_removal: Duration,
+    /// How long it takes to delete a segment of the log, or to close a deleted file of a megabyte.
+    pub freeing: Duration,
     pub hung_until: Time,
     pub full_until: Time,
     /// Until then, it has room for a log, but for nothing large.
@@ -191,7 +191,9 @@ impl FileSystem for Files {
             (Err(_), Access::Create | Access::WriteOrCreate) => create(path, false)?,
             (found, _) => found?,
         };
-        let description = Description { path: path.into(), inode, access, position: 0.into() };
+        let process = scheduler::process();
+        let description =
+            Description { path: path.into(), process, inode, access, position: 0.into() };
         Ok(Box::new(Descriptor { file: Arc::new(description) }))
     }
 
@@ -223,7 +225,7 @@ impl FileSystem for Files {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.metadata(path)?;
-        let time = with_own(|disk| Ok(disk.segment_removal))?;
+        let time = with_own(|disk| Ok(disk.freeing))?;
         if !time.is_zero() && path.extension() == Some("segment".as_ref()) {
             wait_until(now() + time);
         }
@@ -262,9 +264,35 @@ struct Descriptor {
 #[derive(Debug)]
 struct Description {
     path: PathBuf,
+    process: ProcessID,
     inode: Inode,
     access: Access,
     position: AtomicUsize,
+}
+
+impl Description {
+    /// A test's records may keep a snapshot's file open, and drop it while another process runs.
+    fn with_disk<R>(&self, use_it: impl FnOnce(&mut Disk) -> R) -> io::Result<R> {
+        if self.process != scheduler::process() {
+            return Err(io::Error::other("the file belongs to another process"));
+        }
+        with_own(|disk| Ok(use_it(disk)))
+    }
+}
+
+/// The blocks of a deleted file are only freed when it is closed.
+impl Drop for Description {
+    fn drop(&mut self) {
+        let time = self.with_disk(|disk| {
+            let is_large = disk.volume.bytes(self.inode).len() >= 1 << 20;
+            let is_deleted =
+                || disk.volume.files(Path::new("/")).iter().all(|(_, it)| *it != self.inode);
+            (!disk.freeing.is_zero() && is_large && is_deleted()).then_some(disk.freeing)
+        });
+        if let Ok(Some(time)) = time {
+            wait_until(now() + time);
+        }
+    }
 }
 
 impl Descriptor {
@@ -345,7 +373,7 @@ impl Seek for Descriptor {
 
 impl OpenFile for Descriptor {
     fn metadata(&self) -> io::Result<Metadata> {
-        with_own(|disk| Ok(disk.metadata(self.file.inode)))
+        self.file.with_disk(|disk| disk.metadata(self.file.inode))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
