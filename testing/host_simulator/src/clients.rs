@@ -59,8 +59,9 @@ pub(crate) trait AnyClient {
     /// Whether a read succeeds.
     fn read_one(&self) -> bool;
 
-    /// Awaits this many reads of 2 ms each in one task, and returns how many succeed.
-    fn await_reads(&self, count: usize) -> usize;
+    /// Awaits this many reads of 2 ms each in one task, and returns how many succeed. Its
+    /// executor is late by `delay` each time.
+    fn await_reads(&self, count: usize, delay: Duration) -> usize;
 
     fn read_locally(&self);
     fn read_locally_for(&self, time: Duration);
@@ -442,13 +443,13 @@ impl<S: Release> AnyClient for Client<S> {
         self.read()
     }
 
-    fn await_reads(&self, count: usize) -> usize {
+    fn await_reads(&self, count: usize, delay: Duration) -> usize {
         let slow_read = |_| self.handle.read(|_| scheduler::sleep(Duration::from_millis(2)));
         let mut reads = Vec::from_iter((0..count).map(slow_read));
         let mut successes = 0;
         block_on(poll_fn(|context| {
             // A busy executor is late, and has other work between two polls.
-            scheduler::sleep(Duration::from_millis(3));
+            scheduler::sleep(delay);
             for mut read in take(&mut reads) {
                 scheduler::sleep(Duration::from_micros(20));
                 match Pin::new(&mut read).poll(context) {

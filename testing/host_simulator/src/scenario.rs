@@ -58,7 +58,8 @@ pub enum Situation {
     ThinFollower,
     /// A store's commit takes 100 ms. Of 400 writes a second, 99 % take less than five commits.
     SlowCommits,
-    /// Beside such commits, 400 awaited reads of 2 ms each all succeed within 2 s.
+    /// Beside such commits, 400 awaited reads of 2 ms each all succeed within 2 s, and so, in the
+    /// end, do those of a late executor.
     AwaitedReads,
     /// The leader of a `State` gets 1,500 such reads at once. They all succeed, and it stays in office.
     ManyReaders,

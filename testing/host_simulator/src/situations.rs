@@ -545,22 +545,24 @@ pub(crate) fn slow_commits() {
 pub(crate) fn awaited_reads() {
     const READS: usize = 400;
     COMMIT_TIME.set(millis(100));
-    let end = now() + seconds(4);
+    let end = now() + seconds(15);
     scheduler::spawn("writers", move || {
-        for _ in 0..130 {
+        for _ in 0..490 {
             program::call(1, 0, "client", |client| _ = client.write_one());
             scheduler::sleep(millis(30));
         }
     });
     scheduler::sleep(seconds(1));
     let began = now();
-    let successes = program::ask(1, 0, |client| client.await_reads(READS));
+    let successes = program::ask(1, 0, |client| client.await_reads(READS, millis(3)));
     let time = now() - began;
     check!(
         successes == Some(READS) && time < seconds(2),
         IN_TIME,
         "{successes:?} reads in {time:?}"
     );
+    let successes = program::ask(1, 0, |client| client.await_reads(5, millis(300)));
+    check!(successes == Some(5), IN_TIME, "{successes:?} reads on a late executor have succeeded");
     COMMIT_TIME.take();
     scheduler::sleep_until(end);
 
@@ -583,7 +585,7 @@ pub(crate) fn many_readers() {
     let term = term_of(0);
     let end = now() + seconds(5);
     program::call(leader, 0, "client", move |client| while now() < end && client.write_one() {});
-    let successes = program::ask(leader, 0, |client| client.await_reads(READS));
+    let successes = program::ask(leader, 0, |client| client.await_reads(READS, millis(3)));
     check!(successes == Some(READS), IN_TIME, "{successes:?} reads have succeeded");
     scheduler::sleep_until(end);
     time_of_write(leader);

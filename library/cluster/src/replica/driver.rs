@@ -50,6 +50,7 @@ pub(super) struct Driver {
     shared: Arc<Shared>,
     /// The router holds our directory, so this has to be dropped first.
     log: Arc<Mutex<LogWriter>>,
+    wal: WalHandle,
     worker: ApplyWorker,
     events: Receiver<Event>,
     /// The last entry that we have given to the worker. For the core, that is the last applied one.
@@ -68,6 +69,8 @@ pub(super) struct Driver {
     verifier: DigestVerifier,
     /// What we have last told the lifecycle about the verifier's conclusion.
     published: Standing,
+    /// Unlike `published`, this stays set while a restart gives our data another chance.
+    has_diverged: bool,
     /// A snapshot that has arrived to repair our store, until the worker has got far enough.
     repair: Option<Snapshot<SnapshotData>>,
     scrubber: Scrubber,
@@ -100,6 +103,7 @@ impl Driver {
 
         let mut driver = Driver {
             log: Arc::new(Mutex::new(log)),
+            wal: wal.clone(),
             worker: ApplyWorker::start(&shared, applier)?,
             events,
             queued: LogId::default(),
@@ -112,6 +116,7 @@ impl Driver {
             scrubber: Scrubber::new(shared.clone(), snapshots, wal),
             verifier,
             published: Standing::default(),
+            has_diverged: false,
             repair: None,
             core_id: shared.mailbox.id(),
             router,
@@ -269,6 +274,8 @@ impl Driver {
 
         // The core may have yet to store the snapshot that replaces a lost one.
         if self.snapshot_policy.latest() <= self.shared.log.lock().snapshot {
+            let excess = self.wal.with(|wal| wal.segment_excess());
+            self.snapshot_policy.count_segment_excess(excess.unwrap_or(0));
             let repair_small_files = || self.router.repair_small_files();
             self.scrubber.poll(&mut self.log.lock(), repair_small_files, status.commit, now)?;
         }
@@ -328,6 +335,12 @@ impl Driver {
         let standing = self.verifier.standing();
         if replace(&mut self.published, standing) != standing {
             self.shared.set_standing(standing);
+        }
+        let had_diverged = self.has_diverged;
+        self.has_diverged = self.verifier.meta().diverged_at.is_some();
+        if had_diverged && !self.has_diverged {
+            // This is a warning, so that whoever has seen the error in the log sees this too.
+            log::warn!("{} no longer counts as diverged", self.shared.mailbox.logger.name());
         }
         is_stored
     }

@@ -125,11 +125,9 @@ impl Shared {
 
     /// Publishes what the consistency check has concluded.
     pub(super) fn set_standing(&self, standing: Standing) {
-        let name = self.mailbox.logger.name();
         if let Standing::Diverged { index } = standing {
+            let name = self.mailbox.logger.name();
             log::error!("{name} refuses calls: {}", Error::Diverged { index });
-        } else if self.lifecycle().has_diverged() && standing == Standing::Good {
-            log::info!("{name} no longer counts as diverged");
         }
         self.update_lifecycle(|lifecycle| lifecycle.standing = standing);
         self.update_calls(|calls, wakers| self.release_reads(calls, wakers));

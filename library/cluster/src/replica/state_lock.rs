@@ -34,9 +34,9 @@ use std::time::{Duration, Instant};
 /// because a reader's closure may be waiting for another read. The value is arbitrary.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the writer waits for a reader that it has woken. An idle executor needs far less than
-/// the first, and the second is well below an election timeout.
+/// the first. Only a reader that has been late five times gets the second, which is arbitrary.
 const MIN_GRACE: Duration = Duration::from_millis(1);
-const MAX_GRACE: Duration = Duration::from_millis(64);
+const MAX_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) struct StateLock {
     /// It is only `None` once the handle has been dropped.
@@ -225,6 +225,7 @@ impl StateLock {
             // The oldest reader has missed the most turns.
             let Some(oldest) = queue.woken.values().next() else { return Some(turn) };
             let deadline = system::now() + oldest.grace;
+            let deadline = round_ends_at.map_or(deadline, |end| end.min(deadline));
             if !self.reader_left.wait(&mut queue, Some(deadline)) && queue.reading.is_empty() {
                 passed_over.append(&mut queue.woken);
             }

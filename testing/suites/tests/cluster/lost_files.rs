@@ -158,6 +158,8 @@ fn a_large_state_that_is_emptied_gives_its_space_back_without_further_writes() {
         insist(|| replica.read(|_| ()).wait());
         replica.snapshot().wait().unwrap();
     }
+    // This goes into a segment that is sized for the large state, and so does the next command.
+    insist(|| replicas[0].submit("y".repeat(3 << 20)).wait());
     let bytes_at = |id| bytes_of(&files(&disks, id, ""));
     assert!((1..=3).all(|id| bytes_at(id) > 4 << 20));
     insist(|| replicas[0].submit(String::new()).wait());

@@ -204,6 +204,7 @@ fn a_small_state_is_saved_after_a_check_so_that_a_kill_leaves_nothing_to_replay(
 
 #[test]
 fn a_replay_that_differs_from_an_agreed_digest_is_noticed_without_a_quorum() {
+    keep_warnings();
     let bank = Bank::large(3);
     (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
     let alone = bank.start(1, Release::HigherFee);
@@ -211,6 +212,7 @@ fn a_replay_that_differs_from_an_agreed_digest_is_noticed_without_a_quorum() {
     assert!(!alone.stop().unwrap().has_saved);
     let repaired = bank.restart(1, alone, Release::Original);
     wait_until_eq(|| repaired.read_stale(|account| account.balance), Ok(99));
+    wait_for_warning(&format!("{} of main no longer counts as diverged", repaired.address()));
 }
 
 #[test]

@@ -163,6 +163,12 @@ impl SnapshotPolicy {
         self.earlier_bytes = bytes;
     }
 
+    /// A segment that was sized for a larger state stays on the disk for the sake of its last entries,
+    /// so its excess counts as a part of the log.
+    pub(crate) fn count_segment_excess(&mut self, bytes: u64) {
+        self.earlier_bytes = self.earlier_bytes.max(bytes.try_into().unwrap_or(usize::MAX));
+    }
+
     fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
         self.record_success(snapshot);
         self.latest = snapshot.last();

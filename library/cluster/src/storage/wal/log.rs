@@ -125,6 +125,18 @@ impl<T, D> Wal<T, D> {
         Ok(())
     }
 
+    /// By how many bytes a file is too long to be reused, as after the size of segments has shrunk.
+    fn excess_of(&self, segment: &Segment) -> u64 {
+        segment.length.saturating_sub(self.segment_size.saturating_add(SPARE_EXCESS))
+    }
+
+    /// The largest such excess among the segments that only another compaction would free. That
+    /// includes the one with the entry at `base`, which we keep for other members.
+    pub(crate) fn segment_excess(&self) -> u64 {
+        let needed = self.segments.iter().filter(|segment| segment.max_index >= self.base);
+        needed.map(|segment| self.excess_of(segment)).max().unwrap_or(0)
+    }
+
     /// Whether a start would miss one.
     pub(crate) fn has_lost_a_segment(&self) -> io::Result<bool> {
         for segment in self.segments.range(self.compacted_segments()..) {
@@ -243,8 +255,7 @@ impl<T, D> Wal<T, D> {
     fn free_segments(&mut self) {
         self.index.trim(self.retention);
         for remaining in (0..self.unused_segments()).rev() {
-            let is_spare = remaining == 0
-                && self.segments[0].end <= self.segment_size.saturating_add(SPARE_EXCESS);
+            let is_spare = remaining == 0 && self.excess_of(&self.segments[0]) == 0;
             if !is_spare && let Some(segment) = self.pop_segment() {
                 self.delete_later(segment.path);
             }
@@ -262,9 +273,15 @@ impl<T, D> Wal<T, D> {
         });
     }
 
+    /// A file that is too long counts as full too, so that we get rid of it.
+    fn is_full(&self, segment: &Segment) -> bool {
+        segment.end >= self.segment_size || (segment.end > 0 && self.excess_of(segment) > 0)
+    }
+
     /// Starts the next segment, reusing the file of an unused one if possible.
     fn begin_segment(&mut self) -> io::Result<()> {
-        let unused = if self.unused_segments() > 0 { self.pop_segment() } else { None };
+        let can_reuse = self.unused_segments() > 0 && self.excess_of(&self.segments[0]) == 0;
+        let unused = if can_reuse { self.pop_segment() } else { None };
         let segment = match unused {
             Some(unused) if !is_missing(&unused.path) => {
                 unused.reuse(&self.dir, self.next_record)?
@@ -350,7 +367,7 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         }
         let last = last_index(&update)?;
         let snapshot = update.snapshot.take();
-        let is_full = self.segments.back().is_none_or(|segment| segment.end >= self.segment_size);
+        let is_full = self.segments.back().is_none_or(|segment| self.is_full(segment));
         if is_full || snapshot.is_some() {
             self.check_dir()?;
         }

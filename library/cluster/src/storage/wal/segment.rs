@@ -33,7 +33,7 @@ pub(crate) struct Segment {
     /// The offset at which the next record goes.
     pub(crate) end: u64,
     /// The length of the file.
-    length: u64,
+    pub(crate) length: u64,
 }
 
 impl Segment {

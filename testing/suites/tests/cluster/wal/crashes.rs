@@ -127,6 +127,8 @@ impl Checked {
         let persisted_before = self.persisted.clone();
         append(&mut self.persisted, update.clone());
         self.storage.persist(update).expect("persisted");
+        // This also waits for the thread that deletes old segments.
+        assert_eq!(self.storage.load().expect("loaded"), self.persisted);
         let crash = CrashStates::new(&before, &read_files(self.dir.path()));
         let crashed = new_dir();
         for (number, state) in crash.states.iter().enumerate() {
