@@ -507,7 +507,8 @@ impl Control {
     /// Changes the members to exactly these voters and learners (§6), and blocks until the change is
     /// committed. Call it at the leader. Start a new replica with
     /// [`joining`](little_raft::Replica::joining) first. We add it as a learner, and then give it
-    /// its vote as soon as a quorum of the new voters has caught up (thesis §4.2.1).
+    /// its vote as soon as a quorum of the new voters has caught up (thesis §4.2.1). That quorum need
+    /// not include the new replica, so a mistyped ID can become a voter too.
     ///
     /// # Errors
     /// [`RejectionReason::NotLeader`] unless this replica leads. After `timeout`, the error says what

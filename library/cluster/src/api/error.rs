@@ -227,9 +227,9 @@ impl fmt::Display for Error {
             Error::Outdated(reason) => {
                 return write!(
                     f,
-                    "this replica cannot read a command or a snapshot ({reason}): upgrade its \
-                     program. If you have just upgraded, roll back, and see \"Changing your \
-                     types\" in docs/upgrades.md"
+                    "this replica cannot read a command or a snapshot ({reason}). If it runs an \
+                     older release than the other replicas, upgrade it. If it runs a newer one, \
+                     roll it back, and see \"Changing your types\" in docs/upgrades.md"
                 );
             }
             Error::Diverged { index } => {
@@ -237,7 +237,9 @@ impl fmt::Display for Error {
                     f,
                     "this replica has diverged: at log index {index}, its state differs from the \
                      one that a quorum agreed on. If you have just upgraded this replica, start \
-                     the previous build. If it is still diverged then, run `replace-data` here to \
+                     the previous build. If you have just upgraded the others, this state may be \
+                     the only right one: see \"Roll back a bad release\" in docs/upgrades.md. \
+                     Otherwise, or if this replica stays diverged, run `replace-data` here to \
                      fetch the data of a healthy member. If no member is healthy, start the \
                      previous build everywhere, or restore a backup. As a last resort, \
                      `keep-state` keeps this state as it is"
@@ -299,7 +301,9 @@ impl fmt::Display for BootstrapRefusal {
 impl fmt::Display for NotMemberReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NotMemberReason::Bootstrapping => f.write_str("the group is about to be bootstrapped"),
+            NotMemberReason::Bootstrapping => {
+                f.write_str("it is looking for its group, and will bootstrap one if there is none")
+            }
             NotMemberReason::Joining => {
                 f.write_str("it has asked to be added: check that the group has a leader")
             }

@@ -4,7 +4,7 @@ use crate::audit::{EDITS, Edit, short_test};
 use crate::consistency::{JobCommand, Jobs};
 use little_raft_cluster::store::Scan;
 use little_raft_cluster::testing::TestCluster;
-use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreResult};
+use little_raft_cluster::{Batch, Config, Position, SnapshotWriter, Store, StoreResult};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -342,6 +342,17 @@ finds! {
 #[should_panic = "writes before the commit"]
 fn a_write_that_a_failed_batch_leaves_behind() {
     test_without_kills(Quirk::EarlyWrite);
+}
+
+#[test]
+fn a_store_may_keep_its_position_outside_of_its_directory() {
+    let elsewhere = tempfile::tempdir().unwrap();
+    let open = move |dir: &Path| {
+        let dir = elsewhere.path().join(dir.file_name().unwrap());
+        fs::create_dir_all(&dir)?;
+        Db::open(&dir, Quirk::None)
+    };
+    short_test(TestCluster::comparing_outcomes_by(drop, Config::for_tests(1), open), EDITS, |_| ());
 }
 
 #[test]

@@ -23,7 +23,9 @@ fn groups_keep_their_own_states_and_go_on_when_another_one_stops() {
 
     pears[1].stop().unwrap();
     let [one, two] = hosts.each_ref().map(Host::address);
-    wait_for_warning(&format!("{one} of pears cannot reach {two}, whose process lacks that group"));
+    wait_for_warning(&format!(
+        "{one} of pears cannot reach {two}, whose process is not running that group"
+    ));
     assert_eq!(apples[1].submit(1).wait(), Ok(4));
     let restarted = hosts[1].start("pears", disks.config.clone(), Sum::default()).unwrap();
     assert_eq!(restarted.submit(1).wait(), Ok(5));

@@ -279,7 +279,7 @@ impl Applier {
             }
         }
         if self.shared.status.stage() != ReplicaStage::Current {
-            return Err(io::Error::other("its store is not up to date with its own log"));
+            return Err(io::Error::other("it has not applied all of its log"));
         }
         let is_durable =
             self.make_durable().ok_or_else(|| io::Error::other("its store has failed"))?;

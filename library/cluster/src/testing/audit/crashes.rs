@@ -15,7 +15,7 @@ use super::{Audit, admit};
 use crate::api::error::StoreResult;
 use crate::api::store::{AnyOutcome, CommandSource, Position};
 use crate::testing::files::Image;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{io, slice};
 
 /// The lengths of the victim's batches, and whether a `sync` follows.
@@ -40,7 +40,9 @@ impl Audit<'_> {
         self.expect_one_of(&[(victim.position, full)], &mut victim, Mistake::NotDurable)?;
         victim = self.fail_batches(victim, commands)?;
 
-        let Some(dir) = victim.dir.as_ref().map(|dir| dir.path.clone()) else {
+        // A store may ignore the directory that it is given.
+        let has_files = |dir: &PathBuf| dir.read_dir().is_ok_and(|mut it| it.next().is_some());
+        let Some(dir) = victim.dir.as_ref().map(|dir| dir.path.clone()).filter(has_files) else {
             admit("has not tried any kills: use `TestCluster::on_disk`");
             return Ok(());
         };

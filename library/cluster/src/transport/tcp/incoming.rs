@@ -323,7 +323,8 @@ impl Reader<'_> {
                 Frame::NotRunning { group } => {
                     if let Some(group) = self.peers.group(group) {
                         group.mailbox.tell(from, PeerEventKind::Down);
-                        let text = format!("cannot reach {from}, whose process lacks that group");
+                        let text =
+                            format!("cannot reach {from}, whose process is not running that group");
                         group.mailbox.logger.warn_if_lasting(&text);
                     }
                 }
