@@ -132,8 +132,7 @@
 //! 4. Watch the learner's [`Progress`] in the leader's status. Once `matched` reaches `commit`,
 //!    send another request that makes it a voter.
 //!
-//! `little_raft_cluster::Handle::add_voter` does the last three steps in one call. So does
-//! `Control::change_members`, if you only use that package's `Endpoint` as your network.
+//! `little_raft_cluster::Handle::add_voter` does the last three steps in one call.
 //!
 //! To remove a replica, send a request that lists only the others, and stop the replica once the
 //! change is complete. If a replica has lost its data, never use its id again, not even after you

@@ -271,9 +271,9 @@ struct Description {
 }
 
 impl Description {
-    /// A test's records may keep a snapshot's file open, and drop it while another process runs.
+    /// A test's records may keep a snapshot's file open, and drop it in another process or after the run.
     fn with_disk<R>(&self, use_it: impl FnOnce(&mut Disk) -> R) -> io::Result<R> {
-        if self.process != scheduler::process() {
+        if !scheduler::is_current(self.process) {
             return Err(io::Error::other("the file belongs to another process"));
         }
         with_own(|disk| Ok(use_it(disk)))

@@ -46,6 +46,7 @@ thread_local! {
     static SCHEDULER: RefCell<Scheduler> = RefCell::default();
     static NOW: Cell<Time> = const { Cell::new(Time::ZERO) };
     static IS_PROBING: Cell<bool> = const { Cell::new(false) };
+    static IS_IN_RUN: Cell<bool> = const { Cell::new(false) };
 }
 
 #[derive(Default)]
@@ -172,6 +173,7 @@ pub fn run(is_tracing: bool, main: impl FnOnce() + 'static) -> Report {
     start_process(0, main);
     let mut coroutines: Vec<Coroutine> = Vec::new();
     let mut watchers = Vec::new();
+    IS_IN_RUN.set(true);
     while let Some(thread) = with(Scheduler::next) {
         while coroutines.len() <= thread {
             coroutines.push(Gn::new_opt(STACK_WORDS, run_jobs));
@@ -191,6 +193,7 @@ pub fn run(is_tracing: bool, main: impl FnOnce() + 'static) -> Report {
             violate("threads come to rest", format!("{:?} keep running", running_threads()));
         }
     }
+    IS_IN_RUN.set(false);
     finish(coroutines)
 }
 
@@ -250,6 +253,11 @@ pub fn thread_name() -> String {
 
 pub fn process() -> ProcessID {
     with(|scheduler| scheduler.threads[scheduler.current].process)
+}
+
+/// Whether the caller is a thread of this process. You may ask after the run, and on any real thread.
+pub fn is_current(id: ProcessID) -> bool {
+    IS_IN_RUN.get() && process() == id
 }
 
 pub fn machine() -> MachineID {
