@@ -296,9 +296,8 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
     ];
     let drawn = drawn.or(maybe(any(cheap), if is_recorded { 0.1 } else { 0.7 }));
     // The specification knows of no disk that goes back, and of no second group.
-    let drawn = drawn.filter(|it| {
-        !is_recorded || ![RolledBackDisk, ReturningVolume, Restore, LeftoverBackup].contains(it)
-    });
+    let unspecified = [RolledBackDisk, ReturningVolume, Restore, LeftoverBackup, RollingRestart];
+    let drawn = drawn.filter(|it| !is_recorded || !unspecified.contains(it));
     if let Some(situation) = situation.or(drawn) {
         scenario.prepare(situation);
     }

@@ -155,9 +155,13 @@ impl Validator<'_> {
                 self.heard.entry(id).or_default().insert(received.clone());
             }
             // A core without the initial state rejects everything. And the library makes heartbeats
-            // from real messages, after a write and while its store is behind. Neither is a step.
+            // from real messages, after a write and while its store is behind. Neither is `Accept`.
             if is_append && (!is_real || record.last.index == 0) {
-                self.heard_append(id, received.term)?;
+                let append = self.heard_append(id, received.term)?;
+                // The core may be in a later term by the time that its rejection is sent.
+                if record.last.index == 0 {
+                    self.try_step(id, Step::RespondEarly { append, index: 0 });
+                }
             } else {
                 check(is_real, &received)?;
                 self.try_step(id, Step::Accept { append: received.clone() });
@@ -273,6 +277,9 @@ impl Validator<'_> {
         let Some(sent) = self.translate(message)? else { return Ok(()) };
         *self.counts.entry("messages").or_default() += 1;
         let node = self.state.node(id);
+        let is_response = matches!(sent.body, model::Body::AppendResponse { .. });
+        *self.counts.entry("responses during a write").or_default() +=
+            usize::from(is_response && node.stored() != node.disk);
         match &sent.body {
             _ if self.state.net.contains(&sent) => {}
             model::Body::Append { prev, entries, commit, .. } => {
@@ -283,8 +290,6 @@ impl Validator<'_> {
                 )?;
             }
             model::Body::AppendResponse { last, .. } if sent.term == node.term => {
-                *self.counts.entry("responses during a write").or_default() +=
-                    usize::from(node.stored() != node.disk);
                 let append = self.heard_append(id, sent.term)?;
                 self.step(id, Step::RespondEarly { append, index: last.index })?;
             }
