@@ -129,7 +129,7 @@ fn a_failure_during_a_dispute_is_blamed_on_the_data_unless_the_disk_is_full() {
         let apply = &group.machine(2).apply;
         let fault = if is_full { &apply.fills_disk } else { &apply.fails };
         fault.store(true, SeqCst);
-        let _ = second.submit("row".into());
+        drop(second.submit("row".into()));
         if is_full {
             wait_until_eq(|| second.health().phase, Phase::Stopped);
         } else {
