@@ -99,6 +99,8 @@ struct Replica {
     /// What it has done in its current iteration.
     unchecked: Vec<Deed>,
     snapshot: LogId,
+    /// Where its core's log ended at the latest update.
+    last: LogId,
     /// What its disk has, and what it will have after the current write.
     written: Persisted,
     writing: Persisted,
@@ -175,6 +177,16 @@ pub(crate) fn observe(observation: Observation<'_>) {
     });
 }
 
+fn ids_in(update: &Update) -> impl Iterator<Item = LogId> {
+    (update.first..).zip(&update.entries).map(|(index, entry)| LogId { term: entry.term, index })
+}
+
+/// Where a log that ends at `last` is going to end after this update.
+fn end_after(update: &Update, last: LogId) -> LogId {
+    let kept = if update.first == update.base.index + 1 { update.base } else { last };
+    ids_in(update).last().unwrap_or(kept)
+}
+
 impl Replica {
     fn on_delivery(&mut self, message: &Message) {
         if let Body::AppendResponse { last, commit, sent_at, .. } = message.body {
@@ -186,9 +198,10 @@ impl Replica {
 
     fn on_sending(&mut self, message: &Message) {
         if let Body::AppendResponse { last, .. } = message.body {
-            // A newer leader may have replaced those entries in the same iteration.
-            let is_written = last <= self.written.last || message.term < self.written.term;
-            demand!(is_written, ACKNOWLEDGED, "it sends {message:?} with {}", self.written);
+            // A later message of the same iteration may have replaced an entry of an earlier term.
+            let is_replaced = last > self.last && last.term < self.written.term;
+            let is_true = last <= self.written.last || is_replaced;
+            demand!(is_true, ACKNOWLEDGED, "it sends {message:?} with {}", self.written);
         }
         if let Body::Append { sent_at, .. } | Body::InstallSnapshot { sent_at, .. } = message.body {
             self.latest_append = self.latest_append.max((message.term, sent_at));
@@ -205,7 +218,8 @@ impl Evidence {
     pub(crate) fn on_loaded(&mut self, raft: &Raft) {
         // A caller may yet collect an answer from the previous start in this process.
         let snapshot = self.own().snapshot.max(raft.log.snapshot_last());
-        *self.own() = Replica { snapshot, written: Persisted::of(raft), ..Replica::default() };
+        let written = Persisted::of(raft);
+        *self.own() = Replica { snapshot, last: written.last, written, ..Replica::default() };
     }
 
     /// Returns what the disk has to show after a power cut from now on. The core cannot tell us,
@@ -222,17 +236,15 @@ impl Evidence {
     }
 
     fn on_persisting(&mut self, update: &Update) {
+        self.own().last = end_after(update, self.own().last);
         self.own().unchecked.push(Deed::Wrote(update.clone()));
     }
 
     fn on_writing(&mut self, update: &Update) {
-        let Update { term, voted_for, base, first, .. } = *update;
-        let mut last = if first == base.index + 1 { base } else { self.own().written.last };
+        let Update { term, voted_for, .. } = *update;
+        let last = end_after(update, self.own().written.last);
         self.log_ends.insert(update.base);
-        for (index, entry) in (update.first..).zip(&update.entries) {
-            last = LogId { term: entry.term, index };
-            self.log_ends.insert(last);
-        }
+        self.log_ends.extend(ids_in(update));
         self.own().writing = Persisted { term, voted_for, last, ..Persisted::default() };
         if let Some(snapshot) = &update.snapshot {
             let previous = self.own().snapshot;
