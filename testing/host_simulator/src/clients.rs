@@ -176,7 +176,11 @@ impl<S: Release> Client<S> {
             let is_wrong =
                 is_early && update.applied > 0 && self.is_new && scenario().kind == Kind::State;
             // A replica that has just started hides its state again if it finds a digest to match.
-            let is_verifying = || self.handle.health().is_verifying;
+            // That may be over by the time we ask, and then a second read succeeds.
+            let is_verifying = || {
+                self.handle.health().is_verifying
+                    || self.read_stale(update.applied) != Err(Error::NotCurrent)
+            };
             check!(
                 !is_wrong || is_verifying(),
                 TRUE_STATUS,

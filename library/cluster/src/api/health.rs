@@ -166,6 +166,8 @@ pub struct Update {
     pub term: Term,
     /// The index up to which the log has been applied here. It grows whenever the state changes,
     /// and is 0 while [`Handle::read_stale`](crate::Handle::read_stale) has nothing to show.
+    /// Just after a start, a read may still be refused for a moment, because the replica hides its
+    /// state again whenever it finds a digest in the log that it has yet to compare.
     pub applied: Index,
 }
 
