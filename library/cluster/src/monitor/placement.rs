@@ -12,6 +12,10 @@
 //! replica remembers `max_rtt`, its longest round trip to a voter when it last led. If a
 //! successor's is much longer than ours, it hands back, and we then stop choosing it.
 //!
+//! A handover has to use the very link that is the problem, and is abandoned if the successor does
+//! not catch up within an election timeout. A leader that has failed to hand back therefore falls
+//! silent, so that the other voters elect a leader among themselves.
+//!
 //! Each move holds up writes for a moment, so a *cool-down* follows every election. It doubles with
 //! every attempt that fails.
 
@@ -71,6 +75,8 @@ pub(crate) struct Placement {
     move_interval: Duration,
     attempts: u32,
     quiet_until: Instant,
+    /// Whether our latest attempt to hand over was for a slow link.
+    is_handing_back: bool,
     slow_writes: u32,
     /// The shortest round trip to each voter in this term. Longer ones only show that it was busy.
     round_trips: BTreeMap<ReplicaID, Duration>,
@@ -90,6 +96,17 @@ pub(crate) struct Situation {
     /// Whether only our health may move us, because the operator has chosen us, or because a move
     /// would disturb a change of members or a follower that is catching up.
     pub(crate) should_stay: bool,
+    /// Whether a transfer of the leadership has been requested, and has not been abandoned yet.
+    pub(crate) is_transferring: bool,
+    /// Whether the other voters make a quorum that is ready, or would be without our slow link.
+    pub(crate) can_be_spared: bool,
+}
+
+/// How a leader leaves its office.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Move {
+    HandOver { successor: ReplicaID, reason: Reason },
+    FallSilent,
 }
 
 pub(crate) struct Candidate {
@@ -150,6 +167,7 @@ impl Placement {
             move_interval: config.heartbeat_interval * HEARTBEATS_PER_MOVE,
             attempts: 0,
             quiet_until: now + cool_down,
+            is_handing_back: false,
             slow_writes: 0,
             round_trips: BTreeMap::new(),
             unhealthy_since: None,
@@ -167,10 +185,8 @@ impl Placement {
         self.round_trips.values().max().copied()
     }
 
-    /// Returns the voter that should take over now. This runs about once per heartbeat.
-    pub(crate) fn choose(
-        &mut self, situation: &Situation, now: Instant,
-    ) -> Option<(ReplicaID, Reason)> {
+    /// Returns how we should leave our office now, if at all. This runs about once per heartbeat.
+    pub(crate) fn choose(&mut self, situation: &Situation, now: Instant) -> Option<Move> {
         let own = &situation.own;
         let best = situation.candidates.iter().max_by_key(|candidate| {
             let stats = &candidate.stats;
@@ -187,26 +203,32 @@ impl Placement {
         }
         let is_worse = situation.is_unhealthy && best.is_some();
         self.unhealthy_since = is_worse.then(|| self.unhealthy_since.unwrap_or(now));
+        let nearer = situation.candidates.iter().find(|it| self.is_nearer(it, own));
+        let has_failed_to_hand_back = self.is_handing_back && !situation.is_transferring;
+        if has_failed_to_hand_back && nearer.is_some() && situation.can_be_spared {
+            self.is_handing_back = false;
+            return Some(Move::FallSilent);
+        }
         // A divergence does not pass by itself, and only the leader gives snapshots to others.
         let must_leave = own.phase == Phase::Diverged && self.attempts == 0;
         if now < self.quiet_until && !must_leave {
             return None;
         }
-        let choice = if self.slow_writes >= MAX_SLOW_WRITES {
+        let (successor, reason) = if self.slow_writes >= MAX_SLOW_WRITES {
             (fastest?.id, Reason::SlowDisk)
         } else if must_leave
             || self.unhealthy_since.is_some_and(|since| now - since >= self.cool_down)
         {
             (best?.id, Reason::Unhealthy)
-        } else if let Some(nearer) = situation.candidates.iter().find(|it| self.is_nearer(it, own))
-        {
+        } else if let Some(nearer) = nearer {
             (nearer.id, Reason::SlowLink)
         } else {
             (best?.id, self.reason_to_prefer(best?, situation, now)?)
         };
         self.attempts = MAX_DOUBLINGS.min(self.attempts + 1);
         self.quiet_until = now + self.cool_down * (1 << self.attempts);
-        Some(choice)
+        self.is_handing_back = reason == Reason::SlowLink;
+        Some(Move::HandOver { successor, reason })
     }
 
     fn reason_to_prefer(
@@ -289,9 +311,12 @@ mod tests {
             has_written: false,
             is_unhealthy: true,
             should_stay: true,
+            is_transferring: false,
+            can_be_spared: true,
         };
+        let handover = Move::HandOver { successor: 2, reason: Reason::Unhealthy };
         for cool_downs in 0..20 {
-            let expected = [1, 3, 7, 15].contains(&cool_downs).then_some((2, Reason::Unhealthy));
+            let expected = [1, 3, 7, 15].contains(&cool_downs).then_some(handover);
             assert_eq!(placement.choose(&situation, elected_at + cool_down * cool_downs), expected);
         }
     }

@@ -70,6 +70,14 @@ impl GroupHealth {
         self.member(id).is_some_and(MemberHealth::is_ready)
     }
 
+    /// Whether a member is ready, or lacks nothing but the leader's messages. A slow link to the
+    /// leader makes a healthy member fall behind, and even lose touch.
+    pub(crate) fn is_ready_but_for_leader(&self, id: ReplicaID) -> bool {
+        let is_behind = matches!(self.phase_of(id), Phase::Loading | Phase::Leaderless);
+        let is_busy_with_snapshot = self.member(id).is_some_and(|it| it.progress.is_some());
+        self.is_ready(id) || (is_behind && !is_busy_with_snapshot)
+    }
+
     /// Whether a member is ready, or will be once it has verified its state.
     pub(crate) fn keeps_up(&self, id: ReplicaID) -> bool {
         self.is_ready(id) || self.verifying.contains(&id)

@@ -9,6 +9,7 @@ use crate::calls::commit_notifier::ResponseFilter;
 use crate::calls::reconfigure::ChangeRequest;
 use crate::consistency::leader::ConsistencyCheck;
 use crate::consistency::replica::DigestVerifier;
+use crate::monitor::placement::Move;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::ReadRequestID;
 use crate::protocol::message::{Change, Forward, Leadership, Output, PeerMessage, RaftMessage};
@@ -688,11 +689,14 @@ impl Router {
         let Router { bus, monitor, leader: Some(leader), shared, .. } = self else { return };
         let mut output = Output::default();
         leader.report_health(status, &bus.local_member, monitor, now, &mut output);
-        let handover = leader.hand_over_if_due(status, monitor, snapshots_fail, now);
-        if let Some((successor, reason)) = handover
-            && let Some(address) = bus.local_member.addresses().get(&successor)
-        {
-            reason.log(shared.mailbox.logger.name(), address);
+        match leader.hand_over_if_due(status, monitor, snapshots_fail, now) {
+            Some(Move::HandOver { successor, reason }) => {
+                if let Some(address) = bus.local_member.addresses().get(&successor) {
+                    reason.log(shared.mailbox.logger.name(), address);
+                }
+            }
+            Some(Move::FallSilent) => bus.fall_silent(monitor.timeouts.longest(), now),
+            None => {}
         }
         self.flush(output);
     }
