@@ -38,52 +38,27 @@
 //!
 //! We also check Election Safety, Log Matching and State Machine Safety (Figure 3).
 
-// Read the modules in this order:
+// The testkit's `engine` models threads, disks and the network. Read our modules in this order:
 //
-// 1. The testkit's `engine` models threads, disks and the network. `scenario` draws a kind of run.
-// 2. `history` checks the order of commands, and `ledger` is the state that reports to it.
-//    `database` turns that into a `Store`.
-// 3. `replicas`, `logs`, `rules` and `members` check the rest. `clients` make calls, and `program`
-//    runs them on a host.
-// 4. `replica_loop` looks at the cores, and `traffic` records their messages.
-// 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, often at the `moments` that hurt most.
-//    `service` demands a recovery,
-//    `stories`, `situations`, `laggards`, `comebacks` and `rollouts` make more, and `phases` directs them all.
-// 6. `services` stand apart from all that, and only use the testkit's public API.
-mod audit;
-mod bootstrap;
-mod clients;
-mod comebacks;
-mod database;
-mod history;
-mod laggards;
-mod ledger;
-mod logs;
-mod members;
-mod mistakes;
-mod moments;
-mod nemesis;
-mod operator;
+// 1. `scenario` draws a kind of run, and `phases` directs it.
+// 2. `workload` is the program on each machine, and `checks` is what we demand of the library.
+// 3. `faults` makes trouble at random, and `situations` by a script.
+// 4. `services` stand apart from all that, and only use the testkit's public API.
+mod checks;
+mod faults;
 mod phases;
-mod program;
-mod readiness;
-mod replica_loop;
-mod replicas;
-mod rollouts;
-mod rules;
 mod scenario;
-mod service;
 mod services;
 mod situations;
-mod stories;
-mod traffic;
+mod workload;
 
+pub use checks::rules::RULES;
+pub use checks::traffic::{Event, Record};
 pub use os::scheduler::Report;
-pub use rules::RULES;
 pub use scenario::Situation;
 pub use services::Service;
-pub use traffic::{Event, Record};
 
+use checks::{replica_loop, traffic};
 use little_raft_testkit::engine::settings::Settings;
 use little_raft_testkit::engine::{self, os};
 use std::panic::resume_unwind;

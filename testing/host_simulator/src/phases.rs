@@ -6,14 +6,17 @@
 //!    So some runs go on with a minority that stays faulty for good. Others end with one of the
 //!    `stories`, or skip the faults and play one of the `situations`.
 
-use crate::nemesis::{self, inject};
+use crate::checks::liveness::{expect_repair, expect_service, is_lost};
+use crate::checks::replicas;
+use crate::checks::{audit, logs, members};
+use crate::faults::nemesis::{self, inject};
+use crate::faults::{bootstrap, mistakes, moments, operator};
 use crate::os::dice::{self, chance, one_of};
 use crate::os::scheduler::{self, NEVER, count, trace};
 use crate::os::{self, disk, network};
-use crate::scenario::{Fault, Situation, scenario};
-use crate::service::{expect_repair, expect_service, is_lost};
-use crate::{audit, bootstrap, laggards, logs, members, mistakes, moments, operator, program};
-use crate::{comebacks, readiness, replicas, rollouts, situations, stories};
+use crate::scenario::{Fault, scenario};
+use crate::situations::{self, stories};
+use crate::workload::program;
 use little_raft_cluster::config::Joining;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,7 +34,7 @@ pub(crate) fn run() {
     expect_repair();
     expect_service(&BTreeSet::new());
     match scenario.situation {
-        Some(situation) => play(situation),
+        Some(situation) => situations::play(situation),
         _ if scenario.is_recorded => {}
         // Few runs have a group that has grown from one member, so those should not miss their
         // story.
@@ -146,66 +149,5 @@ fn harm_minority_for_good() {
         expect_service(&faulty);
         scheduler::sleep(LASTING);
         expect_service(&faulty);
-    }
-}
-
-fn play(situation: Situation) {
-    count("situations");
-    let voters = BTreeSet::from([1, 2, 3]);
-    match situation {
-        Situation::SlowDisks => situations::slow_disks(),
-        Situation::CloudDisks => situations::cloud_disks(),
-        Situation::SlowDeletions => situations::slow_deletions(),
-        Situation::FreedSnapshots => situations::freed_snapshots(),
-        Situation::PausedDisks => situations::paused_disks(),
-        Situation::SlowLeaderDisk => situations::slow_leader_disk(),
-        Situation::SlowLeaderLink => situations::slow_leader_link(),
-        Situation::HungLeaderDisk => situations::hung_leader_disk(),
-        Situation::HungFollowerDisk => situations::hung_follower_disk(),
-        Situation::HungLeaderStore => situations::hung_leader_store(),
-        Situation::HungFollowerStore => readiness::hung_follower_store(),
-        Situation::SlowImport => readiness::slow_import(),
-        Situation::ThinFollower => readiness::thin_follower(),
-        Situation::AwaitedReads => situations::awaited_reads(),
-        Situation::ManyReaders => situations::many_readers(),
-        Situation::SlowCommits => situations::slow_commits(),
-        Situation::DeletedStores => laggards::deleted_stores(),
-        Situation::LostFiles => laggards::lost_files(),
-        Situation::SteadyLoad => situations::steady_load(),
-        Situation::CorruptSnapshot => situations::corrupt_snapshot(),
-        Situation::ForeignStore => mistakes::swap_stores(),
-        Situation::LateRequests => situations::late_requests(),
-        Situation::Failovers => situations::failovers(),
-        Situation::RareHeartbeats => situations::rare_heartbeats(),
-        Situation::QuietSurvivor => stories::bootstrap_beside_survivor(),
-        Situation::Priority => situations::priority(),
-        Situation::DistantReplica => situations::distant_replica(),
-        Situation::LargeWrites => situations::large_writes(),
-        Situation::FatalCommand => situations::fatal_command(),
-        Situation::ElectionStorm => situations::election_storm(),
-        Situation::SnapshotStorm => situations::snapshot_storm(),
-        Situation::RollingRestart | Situation::LargeRollingRestart => situations::rolling_restart(),
-        Situation::DivergedLeader => laggards::diverged_leader(),
-        Situation::DivergedFollower => laggards::diverged_follower(),
-        Situation::TroubledCatchUps => laggards::troubled_catch_ups(),
-        Situation::ChangedQuorum => laggards::changed_quorum(),
-        Situation::LaggardInRollout => rollouts::laggard_in_rollout(),
-        Situation::BadReleaseEverywhere => rollouts::bad_release_everywhere(),
-        Situation::PanicAfterDivergence => rollouts::panic_after_divergence(),
-        Situation::FailedCommits => situations::failed_commits(),
-        Situation::BadRelease => rollouts::bad_release(),
-        Situation::RetiredCommands => rollouts::retired_commands(),
-        Situation::Dispute => laggards::dispute(),
-        Situation::UnwitnessedDivergence => laggards::unwitnessed_divergence(),
-        Situation::RelayedSnapshot => laggards::relayed_snapshot(),
-        Situation::ConflictingLogs => laggards::conflicting_logs(),
-        Situation::TornWrites => laggards::torn_writes(),
-        Situation::RolledBackDisk => stories::roll_back(&voters),
-        Situation::Restore => comebacks::restore(true),
-        Situation::LeftoverBackup => comebacks::restore(false),
-        Situation::ReturningVolume => comebacks::returning_volume(),
-        Situation::LateName => comebacks::late_name(),
-        Situation::ErasedMember => stories::erase_one_member(&voters),
-        Situation::DeletedGroup => stories::delete_group(&voters, &voters),
     }
 }

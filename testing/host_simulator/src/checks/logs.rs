@@ -3,10 +3,10 @@
 //! From their entries we work out by ourselves which state each log gives, without the library's
 //! code for applying, snapshots or restarts.
 
-use crate::history::{self, CommandID, DONE, DURABLE, FOLLOWS_LOG, MISTAKES, Summary};
-use crate::ledger::NewCommand;
+use crate::checks::history::{self, CommandID, DONE, DURABLE, FOLLOWS_LOG, MISTAKES, Summary};
 use crate::os::scheduler::{self, MachineID, ThreadID, Time, check, count, machine, now};
 use crate::scenario::{GroupID, scenario};
+use crate::workload::ledger::NewCommand;
 use little_raft::{Index, LogId, Membership, ReplicaID, Term};
 use little_raft_cluster::Transition;
 use little_raft_simulator::invariants::{ELECTION_SAFETY, LOG_MATCHING, STATE_MACHINE_SAFETY};

@@ -3,18 +3,18 @@
 //! No system survives the loss of a quorum's disks, so this operator only destroys data while a
 //! quorum has its own. `stories` has the mistakes that need a more careful setting.
 
-use crate::database::{Database, for_release};
-use crate::history::{self, Floors, MISTAKES};
-use crate::ledger::{Ledger, New, Release};
-use crate::logs::{self, Persisted};
+use crate::checks::history::{self, Floors, MISTAKES};
+use crate::checks::logs::{self, Persisted};
+use crate::checks::replicas::{self, ReplicaDir};
 use crate::os::dice::{self, chance};
 use crate::os::network::{self, name_of};
 use crate::os::scheduler::{self, MachineID, Time, check, count, now, trace};
 use crate::os::volume::Volume;
 use crate::os::{self, disk};
-use crate::program::{self, CLUSTER, group_dir};
-use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{DATA, FIRST_CLONE, GroupID, STRANGER, group_name, scenario};
+use crate::workload::database::{Database, for_release};
+use crate::workload::ledger::{Ledger, New, Release};
+use crate::workload::program::{self, CLUSTER, group_dir};
 use little_raft_cluster::{Config, Error, Handle, Host};
 use std::io::{self, ErrorKind};
 

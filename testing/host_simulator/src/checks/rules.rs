@@ -7,14 +7,14 @@
 //!
 //! `logs` only learns of new entries at the end of an iteration, so most checks wait until then.
 
-use crate::database::Database;
-use crate::ledger;
-use crate::logs::{self, Logs, Persisted, Raft};
-use crate::moments::{self, Moment};
+use crate::checks::logs::{self, Logs, Persisted, Raft};
+use crate::checks::replicas::{self, machine_of};
+use crate::faults::moments::{self, Moment};
 use crate::os::scheduler;
 use crate::os::scheduler::{MachineID, ProcessID, Time, check, count, is_alive, machine, now};
-use crate::replicas::{self, machine_of};
 use crate::scenario::{GroupID, scenario};
+use crate::workload::database::Database;
+use crate::workload::ledger;
 use little_raft::{Body, Index, LogId, Membership, ReplicaID, Snapshot, Term};
 use little_raft_cluster::check::{CheckResult, Finding};
 use little_raft_cluster::{SnapshotData, Transition};

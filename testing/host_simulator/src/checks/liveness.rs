@@ -1,13 +1,13 @@
 //! What we demand of a cluster once its faults are over. An operator repairs the members that have
 //! lost their data, and everything else has to happen by itself.
 
-use crate::logs;
-use crate::members::Change;
+use crate::checks::logs;
+use crate::checks::members::Change;
+use crate::checks::replicas::{self, is_intact, machine_of};
 use crate::os::scheduler::{self, MachineID, check, count, now, trace};
 use crate::os::{dice, disk};
-use crate::program::{self, group_dir};
-use crate::replicas::{self, is_intact, machine_of};
 use crate::scenario::{GroupID, scenario};
+use crate::workload::program::{self, group_dir};
 use little_raft::{Membership, ReplicaID};
 use little_raft_cluster::config::Joining;
 use std::cell::Cell;

@@ -1,18 +1,19 @@
 //! Machines, volumes and names that come back late.
 
-use crate::history::{self, MISTAKES};
-use crate::members::Change;
-use crate::mistakes::{self, Image};
-use crate::nemesis::inject;
+use crate::checks::history::{self, MISTAKES};
+use crate::checks::liveness::{expect, expect_service, machines};
+use crate::checks::members::Change;
+use crate::checks::{logs, replicas};
+use crate::faults::mistakes::{self, Image};
+use crate::faults::nemesis::inject;
+use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::network::{self, name_of};
 use crate::os::scheduler::{self, MachineID, NEVER, check, now};
-use crate::program::{self, CLUSTER};
 use crate::scenario::{FIRST_CLONE, Fault, scenario};
-use crate::service::{expect, expect_service, machines};
-use crate::situations::{millis, seconds};
-use crate::stories::{expect_fenced, switch_off, switch_on};
-use crate::{logs, os, replicas};
+use crate::situations::steps::{millis, seconds};
+use crate::situations::stories::{expect_fenced, switch_off, switch_on};
+use crate::workload::program::{self, CLUSTER};
 use little_raft_cluster::Error;
 use little_raft_cluster::error::FenceReason;
 use std::collections::BTreeSet;

@@ -1,19 +1,19 @@
 //! The mistakes that are only survivable in the right setting, and the deletion of a group. Each
 //! story begins with a healthy cluster that has a single group, and ends the run.
 
-use crate::history::{self, MISTAKES};
-use crate::ledger::{New, ROTS_ON};
-use crate::mistakes::{self, Image};
+use crate::checks::history::{self, MISTAKES};
+use crate::checks::liveness::{expect, expect_repair, expect_service, machines};
+use crate::checks::replicas::{self, ReplicaDir};
+use crate::checks::{audit, logs, rules};
+use crate::faults::mistakes::{self, Image};
 use crate::os::dice::{self, chance};
 use crate::os::network::{self, name_of};
 use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, trace};
 use crate::os::{self, disk};
-use crate::program::{self, CLUSTER};
-use crate::replicas::{self, ReplicaDir};
 use crate::scenario::{FIRST_CLONE, scenario, set_quiet};
-use crate::service::{expect, expect_repair, expect_service, machines};
-use crate::situations::time_of;
-use crate::{audit, logs, rules};
+use crate::situations::steps::time_of;
+use crate::workload::ledger::{New, ROTS_ON};
+use crate::workload::program::{self, CLUSTER};
 use little_raft_cluster::config::Joining;
 use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::health::Phase;

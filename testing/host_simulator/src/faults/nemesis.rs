@@ -1,15 +1,17 @@
 //! The faults of processes, disks and the network. Each knows from the start when it will end.
 
-use crate::history::MISTAKES;
-use crate::ledger::APPLY_PANICS_ON;
-use crate::moments::Moment;
+use crate::checks::history::MISTAKES;
+use crate::checks::{audit, logs};
+use crate::faults::moments::Moment;
+use crate::faults::{mistakes, operator};
+use crate::os;
 use crate::os::dice::{self, chance, one_of};
 use crate::os::disk::{self, Call};
 use crate::os::network;
 use crate::os::scheduler::{self, MachineID, Time, check, count, now, trace};
-use crate::program::{self, CLUSTER};
 use crate::scenario::{DATA, Fault, GroupID, STRANGER, is_stormy, scenario};
-use crate::{audit, logs, mistakes, operator, os};
+use crate::workload::ledger::APPLY_PANICS_ON;
+use crate::workload::program::{self, CLUSTER};
 use little_raft_cluster::Host;
 use little_raft_testkit::engine::faults::{self, each_link, extend, trap, trap_anywhere};
 use std::io::ErrorKind;

@@ -1,11 +1,11 @@
 //! Looks at each core when it has loaded its log, and around each iteration.
 
-use crate::ledger::{APPLY_PANICS_ON, DOOMED, PlannedPanic};
-use crate::logs::{self, Persisted, Raft};
+use crate::checks::logs::{self, Persisted, Raft};
+use crate::checks::traffic::{self, Event};
+use crate::checks::{replicas, rules};
 use crate::os::scheduler::{self, Time, count, is_alive, machine, now, trace};
 use crate::scenario::{GroupID, STRANGER, is_stormy, scenario};
-use crate::traffic::{self, Event};
-use crate::{replicas, rules};
+use crate::workload::ledger::{APPLY_PANICS_ON, DOOMED, PlannedPanic};
 use little_raft_system::simulator::{LoadedReplica, Observation};
 use little_raft_testkit::engine::replica_loop::raft_of;
 use little_raft_testkit::engine::settings::Observer;

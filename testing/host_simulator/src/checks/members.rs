@@ -3,10 +3,10 @@
 //! A leader can answer before we have seen the end of its iteration, so we only judge when the run
 //! is over.
 
-use crate::history::{DEFINITE, DONE};
-use crate::logs::{self, CommittedMembership, Logs};
+use crate::checks::history::{DEFINITE, DONE};
+use crate::checks::logs::{self, CommittedMembership, Logs};
+use crate::checks::replicas::{self, machine_of};
 use crate::os::scheduler::{MachineID, NEVER, Time, check, now};
-use crate::replicas::{self, machine_of};
 use crate::scenario::{GroupID, scenario};
 use little_raft::{Membership, ReplicaID, Term};
 use little_raft_cluster::Error;

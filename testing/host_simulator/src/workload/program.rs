@@ -1,17 +1,17 @@
 //! The program that each machine runs.
 
-use crate::clients::{AnyClient, Client, spell};
-use crate::database::for_release;
-use crate::history::{self, Floors, HEALTHY, MISTAKES};
-use crate::ledger::{Ledger, Release};
+use crate::checks::history::{self, Floors, HEALTHY, MISTAKES};
+use crate::checks::rules::{FENCE, demand};
+use crate::checks::{logs, replicas};
 use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::trace;
 use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, machine, now};
-use crate::rules::{FENCE, demand};
 use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
-use crate::{logs, replicas};
+use crate::workload::clients::{AnyClient, Client, spell};
+use crate::workload::database::for_release;
+use crate::workload::ledger::{Ledger, Release};
 use little_raft::ReplicaID;
 use little_raft_cluster::config::{Bootstrap, Consent, Joining};
 use little_raft_cluster::error::FenceReason;

@@ -1,93 +1,28 @@
 //! The troubles for which the library promises more than to recover sooner or later. Each begins
 //! with three healthy hosts that have the default timeouts, and checks the promised figure.
 
-use crate::clients::AnyClient;
-use crate::database::{COMMIT_FAILS_ON, COMMIT_TIME};
-use crate::history::{self, DURABLE};
-use crate::ledger::{FATAL_FROM, HANGS_ON};
-use crate::members::Change;
-use crate::nemesis::inject;
+use crate::checks::history::{self, DURABLE};
+use crate::checks::liveness::{expect, expect_service};
+use crate::checks::members::Change;
+use crate::checks::{audit, logs};
+use crate::faults::nemesis::inject;
 use crate::os::scheduler::{self, MachineID, NEVER, check, now, trace};
 use crate::os::{dice, disk, network};
-use crate::program::{self, group_dir};
-use crate::scenario::{Fault, GroupID, scenario, set_quiet};
-use crate::service::{expect, expect_service};
-use crate::{audit, logs};
+use crate::scenario::{Fault, scenario, set_quiet};
+use crate::situations::steps::{IN_TIME, SPARE, add_spare, any_follower, keep_writing};
+use crate::situations::steps::{leader_of, make_leader_of_all, millis, seconds, set_fsyncs};
+use crate::situations::steps::{
+    term_of, throttle_links_to_spare, time_of, time_of_write, wait_until_a_voter_can_be_spared,
+};
+use crate::workload::database::{COMMIT_FAILS_ON, COMMIT_TIME};
+use crate::workload::ledger::{FATAL_FROM, HANGS_ON};
+use crate::workload::program::{self, group_dir};
 use little_raft::Term;
 use little_raft_cluster::health::Phase;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
-
-const IN_TIME: &str = "trouble costs what we promise";
-/// The machine that is not an initial member, if there is one.
-pub(crate) const SPARE: MachineID = 4;
-
-pub(crate) const fn seconds(count: u64) -> Duration {
-    Duration::from_secs(count)
-}
-
-pub(crate) const fn millis(count: u64) -> Duration {
-    Duration::from_millis(count)
-}
-
-pub(crate) fn leader_of(group: GroupID) -> MachineID {
-    logs::with(group, |logs| logs.latest_leader()).expect("the group has served")
-}
-
-fn term_of(group: GroupID) -> Term {
-    logs::with(group, |logs| logs.last_committed().term)
-}
-
-pub(crate) fn any_follower() -> MachineID {
-    dice::any((1..=3).filter(|machine| *machine != leader_of(0))).expect("there are two")
-}
-
-pub(crate) fn set_fsyncs(time: Duration) {
-    scenario().machines().for_each(|machine| disk::with(machine, |disk| disk.fsync = time));
-}
-
-/// How long a call takes, including any attempts that fail.
-pub(crate) fn time_of(
-    machine: MachineID, group: GroupID, call: fn(&dyn AnyClient) -> bool,
-) -> Duration {
-    let began = now();
-    while program::ask(machine, group, call) != Some(true) {
-        check!(now() - began < seconds(45), IN_TIME, "m{machine} of g{group} fails its calls");
-        scheduler::sleep(millis(10));
-    }
-    now() - began
-}
-
-pub(crate) fn time_of_write(machine: MachineID) -> Duration {
-    time_of(machine, 0, |client| client.write_one())
-}
-
-pub(crate) fn keep_writing(machine: MachineID, time: Duration) {
-    let end = now() + time;
-    while now() < end {
-        time_of_write(machine);
-        scheduler::sleep(dice::up_to(seconds(1)));
-    }
-}
-
-pub(crate) fn make_leader_of_all(machine: MachineID) {
-    for group in 0..scenario().groups {
-        while leader_of(group) != machine {
-            program::ask(machine, group, move |client| client.change(&Change::Transfer(machine)));
-        }
-    }
-    scheduler::sleep(seconds(1));
-}
-
-fn wait_until_a_voter_can_be_spared(machine: MachineID) {
-    expect("a healthy quorum serves", || {
-        let can_spare = |group| program::ask(machine, group, |it| it.health().can_spare_a_voter);
-        let unready = (0..scenario().groups).find(|group| can_spare(*group) != Some(true));
-        Vec::from_iter(unready.map(|group| format!("g{group} is not ready at m{machine}")))
-    });
-}
 
 /// Every fsync takes about a second. The group keeps its leader, whether it is busy or idle, and
 /// elects another once that has died.
@@ -387,24 +322,6 @@ pub(crate) fn priority() {
     expect_leader(1);
     inject(Fault::Kill, 1, now());
     expect_leader(3);
-}
-
-pub(crate) fn throttle_links_to_spare(time_per_byte: Duration, lag: Duration) {
-    for member in 1..=3 {
-        for (from, to) in [(member, SPARE), (SPARE, member)] {
-            network::with(|wires| {
-                let link = wires.link(from, to);
-                link.time_per_byte = time_per_byte;
-                link.slow_until = NEVER;
-                link.lag = lag;
-                link.lags_until = NEVER;
-            });
-        }
-    }
-}
-
-pub(crate) fn add_spare(group: GroupID) {
-    program::call(1, group, "operator", |client| client.change(&Change::AddLearner(SPARE)));
 }
 
 /// A new replica is 150 ms away, behind a link of 100 kB/s. Its snapshot takes longer than the log

@@ -1,11 +1,11 @@
 //! Somebody who changes the members and the leader, at any replica and without waiting for the
 //! previous change. The clients of a replica keep calling it while it comes and goes.
 
-use crate::members::Change;
+use crate::checks::members::Change;
 use crate::os::dice;
 use crate::os::scheduler::{self, MachineID};
-use crate::program;
 use crate::scenario::{GroupID, STRANGER, is_stormy, scenario};
+use crate::workload::program;
 
 pub(crate) fn run() {
     let scenario = scenario();

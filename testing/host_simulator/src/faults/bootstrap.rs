@@ -1,13 +1,15 @@
 //! An operator who creates the groups with calls to machine 1. The first calls may come while an
 //! initial member is still off, and the program may be stopped or killed in the middle of one.
 
-use crate::history::DEFINITE;
-use crate::ledger::{Ledger, New};
-use crate::nemesis::inject;
+use crate::checks::history::DEFINITE;
+use crate::checks::replicas;
+use crate::faults::nemesis::inject;
+use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, check, count, now, trace};
 use crate::scenario::{Fault, GroupID, is_stormy, scenario};
-use crate::{os, program, replicas};
+use crate::workload::ledger::{Ledger, New};
+use crate::workload::program;
 use little_raft_cluster::{Error, backup};
 use little_raft_testkit::engine::faults::trap;
 

@@ -1,19 +1,23 @@
 //! The situations in which some machines get another release. Each run begins with the new
 //! release, so here it is the old one that is rolled out.
 
-use crate::database::RETIRED_BEFORE;
-use crate::history::{self, FOLLOWS_LOG, MISTAKES};
-use crate::laggards::{compact, lose_packets_now_and_then, wait_until_caught_up};
-use crate::ledger::{ALWAYS_PANICS_ON, ROTS_ON};
+use crate::checks::history::{self, FOLLOWS_LOG, MISTAKES};
+use crate::checks::liveness::expect_service;
+use crate::checks::{audit, logs, replicas, rules};
+use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::disk::Call;
 use crate::os::scheduler::{self, MachineID, check, count};
 use crate::scenario::{Kind, scenario};
-use crate::service::expect_service;
-use crate::situations::time_of_write;
-use crate::situations::{keep_writing, make_leader_of_all, millis, seconds, time_of};
-use crate::stories::{expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on};
-use crate::{audit, logs, os, program, replicas, rules};
+use crate::situations::laggards::{compact, lose_packets_now_and_then, wait_until_caught_up};
+use crate::situations::steps::time_of_write;
+use crate::situations::steps::{keep_writing, make_leader_of_all, millis, seconds, time_of};
+use crate::situations::stories::{
+    expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on,
+};
+use crate::workload::database::RETIRED_BEFORE;
+use crate::workload::ledger::{ALWAYS_PANICS_ON, ROTS_ON};
+use crate::workload::program;
 use little_raft_testkit::engine::faults::trap;
 use std::collections::BTreeSet;
 

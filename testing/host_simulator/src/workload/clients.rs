@@ -1,14 +1,14 @@
 //! The threads that call a replica, and check what they are told.
 
-use crate::history::{self, CommandID, HEALTHY, History, Summary};
-use crate::ledger::{Item, Release, dawdle};
-use crate::members::{self, Change};
+use crate::checks::history::{self, CommandID, HEALTHY, History, Summary};
+use crate::checks::members::{self, Change};
+use crate::checks::rules::{DIVERGENCE, demand};
+use crate::checks::{logs, replicas, rules};
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
-use crate::rules::{DIVERGENCE, demand};
 use crate::scenario::{GroupID, Kind, Situation, is_quiet, is_stormy, scenario};
-use crate::{logs, replicas, rules};
+use crate::workload::ledger::{Item, Release, dawdle};
 use little_raft::{Index, ReplicaID};
 use little_raft_cluster::health::{Health, Phase};
 use little_raft_cluster::{Error, Handle, Pending};

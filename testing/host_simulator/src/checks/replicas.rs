@@ -3,10 +3,10 @@
 //! The library draws the IDs, so we only learn them when a replica starts. But we know when a disk
 //! is wiped or copied, and so we know when an ID has to stay the same and when it must be new.
 
-use crate::history::MISTAKES;
+use crate::checks::history::MISTAKES;
+use crate::checks::{logs, traffic};
 use crate::os::scheduler::{MachineID, check, count, machine};
 use crate::scenario::{GroupID, scenario};
-use crate::{logs, traffic};
 use little_raft::ReplicaID;
 use little_raft_cluster::config::Joining;
 use std::cell::RefCell;

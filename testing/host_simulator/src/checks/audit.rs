@@ -6,19 +6,19 @@
 //!
 //! Some audits also damage the copy. Then the library may refuse it, but must not take it for less.
 
-use crate::clients::{Client, backup_path};
-use crate::database::{for_release, store_dir};
-use crate::history::{self, DONE, DURABLE, FOLLOWS_LOG, Floors, MISTAKES, Summary};
-use crate::ledger::{Ledger, Release};
-use crate::logs::{self, Persisted};
+use crate::checks::history::{self, DONE, DURABLE, FOLLOWS_LOG, Floors, MISTAKES, Summary};
+use crate::checks::logs::{self, Persisted};
+use crate::checks::replicas::{self, ReplicaDir};
+use crate::checks::rules::{self, QUORUM_RECOVERY, demand};
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, NEVER, check, count, machine, trace};
 use crate::os::volume::{SECTOR, Volume};
 use crate::os::{self, disk, network};
-use crate::program::{CLUSTER, group_dir};
-use crate::replicas::{self, ReplicaDir};
-use crate::rules::{self, QUORUM_RECOVERY, demand};
 use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
+use crate::workload::clients::{Client, backup_path};
+use crate::workload::database::{for_release, store_dir};
+use crate::workload::ledger::{Ledger, Release};
+use crate::workload::program::{CLUSTER, group_dir};
 use little_raft::LogId;
 use little_raft_cluster::backup::Recovery;
 use little_raft_cluster::error::NotMemberReason;

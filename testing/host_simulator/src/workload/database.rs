@@ -1,14 +1,14 @@
 //! The ledger as a [`Store`]. It does all that the trait allows: it takes its time, fails halfway,
 //! becomes durable when it likes, and leaves nonsense on its disk while it loads a snapshot.
 
-use crate::history::{self, CommandID, FOLLOWS_LOG, Summary};
-use crate::ledger::hang_if_chosen;
-use crate::ledger::{APPLY_PANICS_ON, Item, Ledger, New, NewCommand, Release, dawdle};
-use crate::logs;
-use crate::moments::{self, Moment};
+use crate::checks::history::{self, CommandID, FOLLOWS_LOG, Summary};
+use crate::checks::logs;
+use crate::faults::moments::{self, Moment};
 use crate::os::dice::chance;
 use crate::os::scheduler::{self, MachineID, check, count, is_alive, machine};
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
+use crate::workload::ledger::hang_if_chosen;
+use crate::workload::ledger::{APPLY_PANICS_ON, Item, Ledger, New, NewCommand, Release, dawdle};
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_cluster::storage::write_atomically;
 use little_raft_cluster::store::{create_dir, outdated};
@@ -27,12 +27,12 @@ macro_rules! for_release {
     ($is_new:expr, $($function:ident)::+($($argument:expr),*)) => {
         match ($crate::scenario::scenario().kind, $is_new) {
             ($crate::scenario::Kind::State, true) => {
-                $($function)::+::<$crate::ledger::New>($($argument),*)
+                $($function)::+::<$crate::workload::ledger::New>($($argument),*)
             }
             ($crate::scenario::Kind::State, false) => {
-                $($function)::+::<$crate::ledger::Old>($($argument),*)
+                $($function)::+::<$crate::workload::ledger::Old>($($argument),*)
             }
-            _ => $($function)::+::<$crate::database::Database>($($argument),*),
+            _ => $($function)::+::<$crate::workload::database::Database>($($argument),*),
         }
     };
 }

@@ -2,7 +2,7 @@
 //! against the specification. Messages are recorded as they go to the network, so that includes the
 //! old entries and the snapshots that the library sends by itself.
 
-use crate::logs::Raft;
+use crate::checks::logs::Raft;
 use crate::os::scheduler::{self, ThreadID, is_alive};
 use little_raft::{Index, LogId, LogUpdate, Message, ReplicaID, Role, Term};
 use little_raft_cluster::{SnapshotData, Transition};

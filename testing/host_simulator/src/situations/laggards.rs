@@ -1,21 +1,27 @@
 //! The situations in which a replica comes back after the others have compacted their logs. Random
 //! faults seldom get all their steps right. `rules` and the audits do most of the checking.
 
-use crate::database::store_dir;
-use crate::history::MISTAKES;
-use crate::ledger::SLOW_ON;
-use crate::members::Change;
+use crate::checks::history::MISTAKES;
+use crate::checks::liveness::{expect, expect_service};
+use crate::checks::members::Change;
+use crate::checks::{audit, logs, replicas, rules};
+use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::disk::{self, Call};
 use crate::os::network;
 use crate::os::scheduler::{self, MachineID, Time, check, count, now};
 use crate::scenario::{DATA, scenario};
-use crate::service::{expect, expect_service};
-use crate::situations::{SPARE, add_spare, any_follower, keep_writing, leader_of};
-use crate::situations::{make_leader_of_all, millis, seconds, throttle_links_to_spare, time_of};
-use crate::situations::{set_fsyncs, time_of_write};
-use crate::stories::{expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on};
-use crate::{audit, logs, os, program, replicas, rules};
+use crate::situations::steps::{SPARE, add_spare, any_follower, keep_writing, leader_of};
+use crate::situations::steps::{
+    make_leader_of_all, millis, seconds, throttle_links_to_spare, time_of,
+};
+use crate::situations::steps::{set_fsyncs, time_of_write};
+use crate::situations::stories::{
+    expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on,
+};
+use crate::workload::database::store_dir;
+use crate::workload::ledger::SLOW_ON;
+use crate::workload::program;
 use little_raft_testkit::engine::faults::{trap, trap_anywhere};
 use std::collections::BTreeSet;
 use std::path::Path;

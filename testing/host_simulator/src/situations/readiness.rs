@@ -1,15 +1,16 @@
 //! The situations in which a member has the log, or is in touch with the leader, but is not ready.
 
-use crate::ledger::HANGS_ON;
-use crate::members::Change;
-use crate::nemesis::inject;
+use crate::checks::liveness::expect_service;
+use crate::checks::logs;
+use crate::checks::members::Change;
+use crate::faults::nemesis::inject;
 use crate::os::scheduler::{self, MachineID, NEVER, check, now};
 use crate::os::{dice, network};
 use crate::scenario::Fault;
-use crate::service::expect_service;
-use crate::situations::{SPARE, keep_writing, leader_of, make_leader_of_all};
-use crate::situations::{millis, seconds, time_of_write};
-use crate::{logs, program};
+use crate::situations::steps::{SPARE, keep_writing, leader_of, make_leader_of_all};
+use crate::situations::steps::{millis, seconds, time_of_write};
+use crate::workload::ledger::HANGS_ON;
+use crate::workload::program;
 use little_raft_cluster::health::Phase;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The state that we replicate, in an old and a new release. It reports each command to the
 //! history, and sometimes takes its time.
 
-use crate::history::{self, CommandID, FOLLOWS_LOG, Summary};
+use crate::checks::history::{self, CommandID, FOLLOWS_LOG, Summary};
 use crate::os::scheduler::{self, MachineID, NEVER, ThreadID, check, count, is_alive, machine};
 use crate::os::{self, dice};
 use crate::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
