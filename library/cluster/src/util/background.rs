@@ -5,7 +5,7 @@ use little_raft_system::sync::{Condvar, Mutex};
 use little_raft_system::{self as system, thread};
 use std::collections::VecDeque;
 use std::fmt;
-use std::mem::replace;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ pub(crate) fn close_in_background(file: File) {
     }
 }
 
-/// Runs jobs on another thread, one after the other. Dropping it waits for all of them.
+/// Runs jobs on another thread, one after the other. Dropping it waits for the job that is running,
+/// and discards the others, so that a long queue of deletions cannot hold up a stop.
 pub(crate) struct Background {
     name: &'static str,
     queue: Arc<Queue>,
@@ -90,7 +91,11 @@ impl Queue {
 
 impl Drop for Background {
     fn drop(&mut self) {
-        self.queue.jobs.lock().is_closed = true;
+        let mut jobs = self.queue.jobs.lock();
+        jobs.is_closed = true;
+        let discarded = take(&mut jobs.waiting);
+        jobs.unfinished -= discarded.len();
+        drop(jobs);
         self.queue.changed.notify_all();
         self.wait();
     }

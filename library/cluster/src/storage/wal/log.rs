@@ -41,7 +41,7 @@ pub struct Wal<T, D = Vec<u8>> {
     dir: PathBuf,
     identity: Identity,
     owner: RecordOwner,
-    /// Frees the space of old files, which can take seconds.
+    /// Deletes old segments, which can take seconds. The next start finds those that a stop leaves.
     deleter: Background,
     /// Held while the directory is in use.
     lock: Option<Arc<Lock>>,
