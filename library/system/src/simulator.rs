@@ -79,6 +79,14 @@ pub enum Action<'a> {
     Unpacks(&'a [u8]),
     /// The calling thread has written a snapshot or a backup to a file.
     WritesSnapshot { checksum: u32 },
+    /// That file is a durable snapshot now, and ends at this entry.
+    StoresSnapshot { term: usize, index: usize },
+    /// It has decided to save its state as of the entry at `index`.
+    BeginsSnapshot { index: usize, purpose: SnapshotPurpose },
+    /// It tells the operator that a snapshot has failed.
+    ReportsFailedSnapshot,
+    /// It begins or ceases to hide its state from callers because of the consistency check.
+    Shows { is_trusted: bool },
     /// It is asked for a read index or a change.
     ReceivesRequest(RequestID),
     /// It answers with a read index.
@@ -89,6 +97,17 @@ pub enum Action<'a> {
     ChangesMembers(RequestID),
     /// It has computed the digest of its state for a round of the consistency check.
     Digests { round: usize, state: u64 },
+}
+
+/// Why a replica saves its state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotPurpose {
+    /// To compact its log.
+    Compaction,
+    /// To send the state to a follower.
+    Follower,
+    /// To stop cleanly.
+    Stop,
 }
 
 impl Action<'_> {

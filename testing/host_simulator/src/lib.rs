@@ -32,7 +32,7 @@
 //! | a healthy quorum can be repaired | after the faults, the group is bootstrapped, `add_voter` replaces lost members, joiners join, and removed replicas are fenced |
 //! | a healthy quorum serves | after the faults, and while a minority stays faulty, every healthy member answers writes and reads, says that it is serving, and compacts its log |
 //! | trouble costs what we promise | each [`Situation`] has a figure to meet, such as the longest wait for a write |
-//! | each of the [`RULES`] | packets, entries, snapshots, read indexes, promotions, digests, fences and the log that `recover` picks are compared with what has really happened, whether or not a client would notice |
+//! | each of the [`RULES`] | packets, entries, snapshots, read indexes, promotions, digests, fences and the log that `recover` picks are compared with what has really happened, whether or not a client would notice. So is each decision to save a state, and what snapshots and the log cost |
 //! | nothing panics | not even on damaged files |
 //! | threads come to rest | none spins, and all end once their host has stopped |
 //!
@@ -104,7 +104,7 @@ impl Run {
     fn run(self, is_recorded: bool) -> (Report, Vec<Record>) {
         let thread = std::thread::spawn(move || {
             os::dice::seed(self.seed);
-            scenario::draw(self.situation, is_recorded);
+            scenario::draw(self.seed, self.situation, is_recorded);
             if is_recorded {
                 traffic::start();
             }

@@ -7,6 +7,7 @@ use crate::os::scheduler::MachineID;
 use clap::ValueEnum;
 use little_raft_cluster::Config;
 use little_raft_cluster::config::Joining;
+use little_raft_testkit::engine::set_limit;
 use std::cell::{Cell, OnceCell};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -16,6 +17,10 @@ pub(crate) use little_raft_testkit::engine::settings::is_stormy;
 
 /// Each host's directory. Its parent does not exist at first either.
 pub(crate) const DATA: &str = "/srv/data";
+
+/// The library counts a write of 1 ms as slow. A machine's disk may take half of the scenario's time,
+/// and a single fsync half of that.
+const MIN_SLOW_FSYNC: Duration = Duration::from_millis(4);
 
 /// Groups are numbered from 0.
 pub(crate) type GroupID = usize;
@@ -34,7 +39,8 @@ pub enum Situation {
     SlowDisks,
     /// Every fsync takes about 30 ms. Beside a stream of writes, reads wait for none of them.
     CloudDisks,
-    /// A member that was off is removed, and deleting its segments takes seconds. No write waits.
+    /// A member that was off is removed, and deleting its segments takes seconds. Neither a write
+    /// nor a stop waits.
     SlowDeletions,
     /// Freeing the blocks of an old snapshot takes a second. No write waits.
     FreedSnapshots,
@@ -44,6 +50,8 @@ pub enum Situation {
     SlowLeaderDisk,
     /// A new leader has a slow link to one voter. After 15 s, no write crosses that link.
     SlowLeaderLink,
+    /// The same, but every handover is abandoned. After 20 s, no write crosses that link.
+    CongestedHandover,
     /// The leader's disk hangs. No write waits for more than 3 s.
     HungLeaderDisk,
     /// A follower's disk hangs in an idle group. Removing the other follower causes no outage.
@@ -256,9 +264,29 @@ pub(crate) fn scenario() -> Rc<Scenario> {
     SCENARIO.with(|scenario| scenario.get().expect("it is drawn first").clone())
 }
 
-pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
+/// Of ten seeds in a row, five have random faults beside slow disks, and two run a service. The other
+/// three usually play a situation.
+pub(crate) fn draw(seed: u64, situation: Option<Situation>, is_recorded: bool) {
+    let has_slow_disks = situation.is_none() && seed % 10 < 5;
+    let mut scenario = Scenario::usual(has_slow_disks);
+    if !has_slow_disks && let Some(situation) = situation.or_else(|| draw_situation(is_recorded)) {
+        scenario.prepare(situation);
+    }
+    if has_slow_disks {
+        // Each restart would otherwise take 16 writes to find out that the disk is slow.
+        set_limit("slow writes in a row", one_of([0, 1, 2]));
+    }
+    if is_recorded {
+        scenario.is_recorded = true;
+        scenario.groups = 1;
+        scenario.has_stranger = false;
+        scenario.faults.retain(|fault| !matches!(fault, Fault::CopiedDisk | Fault::Clones));
+    }
+    SCENARIO.with(|cell| cell.set(Rc::new(scenario))).expect("each run has its own thread");
+}
+
+fn draw_situation(is_recorded: bool) -> Option<Situation> {
     use Situation::*;
-    let mut scenario = Scenario::usual();
     // The first is always the same, and the others take as long as dozens of runs.
     let left_out = [
         ForeignStore,
@@ -297,23 +325,20 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
     let drawn = drawn.or(maybe(any(cheap), if is_recorded { 0.1 } else { 0.7 }));
     // The specification knows of no disk that goes back, and of no second group.
     let unspecified = [RolledBackDisk, ReturningVolume, Restore, LeftoverBackup, RollingRestart];
-    let drawn = drawn.filter(|it| !is_recorded || !unspecified.contains(it));
-    if let Some(situation) = situation.or(drawn) {
-        scenario.prepare(situation);
-    }
-    if is_recorded {
-        scenario.is_recorded = true;
-        scenario.groups = 1;
-        scenario.has_stranger = false;
-        scenario.faults.retain(|fault| !matches!(fault, Fault::CopiedDisk | Fault::Clones));
-    }
-    SCENARIO.with(|cell| cell.set(Rc::new(scenario))).expect("each run has its own thread");
+    drawn.filter(|it| !is_recorded || !unspecified.contains(it))
 }
 
 impl Scenario {
-    fn usual() -> Scenario {
-        let initial_members = one_of([1, 1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5]);
-        let heartbeat = Duration::from_millis(one_of([20, 50, 100]));
+    /// On slow disks, the library writes its log in the background, unless there is only one voter.
+    fn usual(has_slow_disks: bool) -> Scenario {
+        let initial_members = match has_slow_disks {
+            true => one_of([2, 3, 3, 3, 3, 3, 3, 3, 4, 5]),
+            false => one_of([1, 1, 1, 2, 3, 3, 4, 5]),
+        };
+        let heartbeat = Duration::from_millis(match has_slow_disks {
+            true => one_of([50, 100]),
+            false => one_of([20, 20, 50, 100]),
+        });
         let election = 5 * heartbeat;
         let mut config = Config::new((1..=initial_members).map(name_of));
         let joining = one_of([Joining::AsNewMember, Joining::Replacing]);
@@ -327,15 +352,24 @@ impl Scenario {
         config.stop_timeout = election * one_of([2, 16]);
         config.max_pending_bytes = one_of([256, 4 << 10, 64 << 20, 64 << 20]);
         let share = one_of([0.1, 0.2, 0.4, 1.0]);
-        let faults = sample(Fault::value_variants().iter().copied(), share);
+        let mut faults = sample(Fault::value_variants().iter().copied(), share);
+        if faults.is_empty() {
+            faults.push(Fault::PowerCut);
+        }
         let groups = one_of([1, 1, 1, 1, 2, 3]);
         let clients = within(1..=3);
         let operators = one_of([0, 0, 1, 3]);
         let can_grow = operators > 0 || config.joining != Joining::Never;
-        let has_calm_start = chance(0.6);
+        // Without a group, there is no log to write in the background.
+        let has_calm_start = has_slow_disks || chance(0.2);
         // It takes about this long to bootstrap a group.
         let bootstrap_time = 4 * election;
         let faults_end = bootstrap_time + election * one_of([5, 15, 30, 50]);
+        // All groups of a machine share its disk, which has to keep up with them.
+        let fsync = match has_slow_disks {
+            true => within(MIN_SLOW_FSYNC..=heartbeat / (4 * groups) as u32),
+            false => up_to(heartbeat / (8 * groups) as u32),
+        };
         let mut scenario = Scenario {
             kind: one_of([
                 Kind::State,
@@ -366,7 +400,7 @@ impl Scenario {
             new_commands: one_of([0.0, 0.01, 0.2]),
             operators,
             latency: up_to(heartbeat / 5),
-            fsync: up_to(heartbeat / (8 * groups) as u32),
+            fsync,
             locks_per_preemption: one_of([50, 1000, 1_000_000]),
             small_limits: one_of([0.0, 0.3, 0.7]),
             faults,
@@ -510,6 +544,7 @@ impl Scenario {
                 self.kind = Kind::State;
                 self.command_bytes = 50_000;
                 self.config.snapshot_bytes = 64 << 10;
+                self.config.stop_timeout = Duration::from_secs(1);
                 self.config.consistency_check_interval = None;
                 self.slow_code = 0.0;
                 self.locks_per_preemption = 1_000_000;

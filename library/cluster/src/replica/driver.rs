@@ -34,7 +34,7 @@ use crossbeam_channel::{Receiver, unbounded};
 use little_raft::{Cluster, Hint, Index, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
 use little_raft::{Request, Snapshot, StateMachine, Status, TransitionState};
 use little_raft_system as system;
-use little_raft_system::simulator::{Action, Observation, observe, simulator};
+use little_raft_system::simulator::{Action, Observation, SnapshotPurpose, observe, simulator};
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread;
 use std::io;
@@ -257,6 +257,9 @@ impl Driver {
 
     /// If we lead, sends old entries or a snapshot to the followers that are far behind.
     fn catch_up_followers(&mut self, status: &Status, now: Instant) {
+        if self.published != self.verifier.standing() {
+            self.follow_verifier();
+        }
         let supply = |is_in_use| self.snapshot_policy.supply(&self.verifier, is_in_use);
         self.router.catch_up_followers(status, supply, now);
         let has_diverged = matches!(self.verifier.standing(), Standing::Diverged { .. });
@@ -538,6 +541,9 @@ impl Driver {
 
     /// Sends the calls that are due, and begins a snapshot if one is needed.
     fn begin_work(&mut self, now: Instant) {
+        if self.published != self.verifier.standing() {
+            self.follow_verifier();
+        }
         self.router.send_calls(self.verifier.trusts_state(), now);
         self.router.schedule_work(now, self.worker.is_full());
         if self.is_in_entry || self.finished.is_some() {
@@ -553,6 +559,8 @@ impl Driver {
             && self.snapshot_policy.begin_for_follower(now)
         {
             let membership = self.shared.log.lock().membership_at(self.queued.index);
+            let purpose = SnapshotPurpose::Follower;
+            Action::BeginsSnapshot { index: self.queued.index, purpose }.observe();
             self.worker.push(Work::SnapshotForFollower(membership, max_bytes));
         }
         if self.scrubber.needs_snapshot() {
@@ -562,6 +570,8 @@ impl Driver {
         if let Some(encoder) =
             self.snapshot_policy.begin_snapshot(self.queued, &self.verifier, is_catching_up, now)
         {
+            let purpose = SnapshotPurpose::Compaction;
+            Action::BeginsSnapshot { index: self.queued.index, purpose }.observe();
             self.worker.push(Work::Snapshot(encoder));
         }
     }

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::Index;
 use little_raft_system as system;
+use little_raft_system::simulator::Action;
 use little_raft_system::sync::{Latch, Mutex};
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -129,6 +130,7 @@ impl Shared {
             let name = self.mailbox.logger.name();
             log::error!("{name} refuses calls: {}", Error::Diverged { index });
         }
+        Action::Shows { is_trusted: standing == Standing::Good }.observe();
         self.update_lifecycle(|lifecycle| lifecycle.standing = standing);
         self.update_calls(|calls, wakers| self.release_reads(calls, wakers));
     }
@@ -183,10 +185,14 @@ impl Shared {
         let deadline = self.stopping_since() + timeout;
         self.mailbox.halt();
         if self.exit.wait_until(deadline).is_none() {
+            let outcome = if self.has_saved.load(SeqCst) {
+                "has saved its state, but has not closed all of its files"
+            } else {
+                "has not saved its state, so start it with the same build"
+            };
             let text = format!(
                 "{} has not stopped within {timeout:?}, because its disk or its store's code does \
-                 not return. The replica has not saved its state, so start it with the same \
-                 build",
+                 not return. The replica {outcome}",
                 self.mailbox.logger.name()
             );
             self.has_given_up.store(true, SeqCst);

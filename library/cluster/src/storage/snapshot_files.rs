@@ -19,6 +19,7 @@ use crate::protocol::snapshot::{SnapshotData, hash, write_to_file};
 use crate::util::background::close_in_background;
 use little_raft::{LogId, LogUpdate, Snapshot};
 use little_raft_system::files::{Access, File};
+use little_raft_system::simulator::Action;
 use little_raft_system::{self as system, files};
 use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -76,6 +77,7 @@ impl SnapshotFiles {
             Ok((open_patiently(|| file.try_clone())?, loss))
         });
         let (file, loss) = written.map_err(|error| explain(error, "write", path))?;
+        Action::StoresSnapshot { term: last.term, index: last.index }.observe();
         Ok((self.data_in(file, path, last)?, loss))
     }
 

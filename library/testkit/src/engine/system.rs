@@ -23,6 +23,8 @@ thread_local! {
     static LIMITS: RefCell<BTreeMap<&'static str, usize>> = RefCell::default();
     /// We count locks down to the next preemption, which is cheaper than a draw for each.
     static LOCKS_LEFT: Cell<u64> = const { Cell::new(0) };
+    /// How long that preemption takes, if somebody has asked for it.
+    static NEXT_PREEMPTION: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
 struct System;
@@ -34,9 +36,16 @@ pub(crate) fn take_over(is_traced: bool) {
     }
 }
 
-/// Holds up the thread that takes one of the next locks, which is most likely the caller.
-pub fn preempt_soon() {
-    LOCKS_LEFT.set(dice::within(0..2));
+/// Holds up the thread that takes one of the next `locks` locks, which is most likely the caller.
+/// Unlike a random preemption, this also happens once the faults are over.
+pub fn preempt_within(locks: u64, time: Duration) {
+    LOCKS_LEFT.set(dice::within(0..locks));
+    NEXT_PREEMPTION.set(Some(time));
+}
+
+/// Gives the library's limit of this name a value, in the place of a random one.
+pub fn set_limit(name: &'static str, value: usize) {
+    LIMITS.with_borrow_mut(|limits| limits.insert(name, value));
 }
 
 impl Simulator for System {
@@ -98,9 +107,10 @@ impl Simulator for System {
             return LOCKS_LEFT.set(LOCKS_LEFT.get() - 1);
         }
         LOCKS_LEFT.set(dice::within(0..2 * settings().locks_per_preemption));
-        if is_stormy() {
+        let draw = || is_stormy().then(|| dice::up_to(dice::up_to(settings().longest_preemption)));
+        if let Some(time) = NEXT_PREEMPTION.take().or_else(draw) {
             count("preemptions");
-            scheduler::preempt(dice::up_to(dice::up_to(settings().longest_preemption)));
+            scheduler::preempt(time);
         }
     }
 

@@ -1,9 +1,9 @@
 //! What we demand of a cluster once its faults are over. An operator repairs the members that have
 //! lost their data, and everything else has to happen by itself.
 
-use crate::checks::logs;
 use crate::checks::members::Change;
 use crate::checks::replicas::{self, is_intact, machine_of};
+use crate::checks::{logs, saving};
 use crate::os::scheduler::{self, MachineID, check, count, now, trace};
 use crate::os::{dice, disk};
 use crate::scenario::{GroupID, scenario};
@@ -116,6 +116,7 @@ fn should_be_fenced(group: GroupID, machine: MachineID, members: &BTreeSet<Machi
 
 /// Waits until all members but the faulty ones have served calls that began after this moment.
 pub(crate) fn expect_service(faulty: &BTreeSet<MachineID>) {
+    let began_at = now();
     let mut served: BTreeMap<(GroupID, MachineID), Rc<Cell<bool>>> = BTreeMap::new();
     expect("a healthy quorum serves", || {
         let mut complaints = Vec::new();
@@ -127,6 +128,8 @@ pub(crate) fn expect_service(faulty: &BTreeSet<MachineID>) {
                     complaints
                         .push(format!("m{id} of g{group} fails its calls or does not compact"));
                     try_calls(id, group, is_served);
+                } else if !saving::with(group, id, |it| it.has_finished_snapshots(began_at)) {
+                    complaints.push(format!("m{id} of g{group} has lost a snapshot that it began"));
                 }
             }
         }

@@ -9,6 +9,7 @@ use crate::scenario::{GroupID, scenario};
 use crate::workload::ledger::NewCommand;
 use little_raft::{Index, LogId, Membership, ReplicaID, Term};
 use little_raft_cluster::Transition;
+use little_raft_cluster::check::{CheckResult, Finding};
 use little_raft_simulator::invariants::{ELECTION_SAFETY, LOG_MATCHING, STATE_MACHINE_SAFETY};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,8 @@ pub(crate) struct Logs {
     entries: BTreeMap<LogId, Entry>,
     /// By index.
     committed: Vec<LogId>,
+    /// For each round on which a quorum has agreed, the index of its result, and the digest.
+    agreed: BTreeMap<Index, (Index, u64)>,
     /// Each committed membership that differs from the one before it.
     pub(crate) memberships: Vec<CommittedMembership>,
     /// The membership of the first snapshot.
@@ -54,6 +57,8 @@ struct Entry {
     /// The latest membership up to here, unless that is still the initial one.
     in_effect: Option<Arc<Membership>>,
     state: Summary,
+    /// The size of the log up to here, by [`size_of`].
+    bytes: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -104,6 +109,18 @@ impl Logs {
     pub(crate) fn commands_up_to(&self, index: Index) -> usize {
         let id = self.committed.get(index).copied().unwrap_or(self.last_committed());
         self.state_after(id).unwrap_or_default().count
+    }
+
+    /// The size of the committed log up to this index.
+    pub(crate) fn bytes_up_to(&self, index: Index) -> usize {
+        let id = self.committed.get(index).copied().unwrap_or(self.last_committed());
+        self.entries.get(&id).map_or(0, |entry| entry.bytes)
+    }
+
+    /// The agreed digest of a round, if the log has it by the entry at `index`.
+    pub(crate) fn agreed_digest(&self, round: Index, index: Index) -> Option<u64> {
+        let (logged_at, digest) = *self.agreed.get(&round)?;
+        (logged_at <= index).then_some(digest)
     }
 
     pub(crate) fn committed_at(&self, index: Index) -> Option<LogId> {
@@ -269,12 +286,13 @@ impl Logs {
                 let state = history::with(self.group, |history| {
                     commands.iter().fold(before, |state, id| history.after(state, *id))
                 });
+                let bytes = self.entries.get(&previous).map_or(0, |it| it.bytes) + size_of(entry);
                 let little_raft::Entry { transitions, membership, .. } = entry.clone();
                 let in_effect =
                     membership.clone().or_else(|| self.entries.get(&previous)?.in_effect.clone());
                 self.entries.insert(
                     id,
-                    Entry { previous, transitions, commands, membership, in_effect, state },
+                    Entry { previous, transitions, commands, membership, in_effect, state, bytes },
                 );
             }
             previous = id;
@@ -292,6 +310,13 @@ impl Logs {
             state = history::with(self.group, |history| history.place(state, *command));
         }
         self.committed.push(id);
+        for transition in entry.transitions.iter() {
+            if let Transition::VerifyHash(CheckResult { round, finding }) = *transition
+                && let Finding::Agreed(digest) = finding
+            {
+                self.agreed.insert(round, (id.index, digest));
+            }
+        }
         if entry.membership != self.membership()
             && let Some(membership) = entry.membership.clone()
         {
@@ -318,6 +343,12 @@ impl fmt::Display for Persisted {
         write!(f, "term {term}, vote {voted_for:?}, log {}@{}, ", last.index, last.term)?;
         write!(f, "snapshot {snapshot}, applied {applied}")
     }
+}
+
+/// No less than what the library counts for an entry: a sector, and a little more than its commands.
+pub(crate) fn size_of(entry: &little_raft::Entry<Transition>) -> usize {
+    let commands = entry.transitions.iter().flat_map(Transition::commands);
+    512 + commands.map(|command| command.len() + 40).sum::<usize>()
 }
 
 fn id_of(command: &[u8]) -> Option<CommandID> {

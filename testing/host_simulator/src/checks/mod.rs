@@ -4,6 +4,7 @@
 //! * `logs`: the replicas' logs, and Raft's own invariants.
 //! * `replicas`: which replica is on which machine.
 //! * `rules`: what a replica may send, store and decide.
+//! * `saving`: when a replica may save its state, and what snapshots and the log may cost.
 //! * `members`: whether the changes of members are those that were asked for.
 //! * `audit`: what a power cut would leave of a disk at this moment.
 //! * `liveness`: what a cluster has to do once its faults are over.
@@ -18,4 +19,5 @@ pub(crate) mod members;
 pub(crate) mod replica_loop;
 pub(crate) mod replicas;
 pub(crate) mod rules;
+pub(crate) mod saving;
 pub(crate) mod traffic;

@@ -2,10 +2,12 @@
 
 use crate::checks::logs::{self, Persisted, Raft};
 use crate::checks::traffic::{self, Event};
-use crate::checks::{replicas, rules};
+use crate::checks::{replicas, rules, saving};
+use crate::faults::moments::{self, Moment};
 use crate::os::scheduler::{self, Time, count, is_alive, machine, now, trace};
 use crate::scenario::{GroupID, STRANGER, is_stormy, scenario};
 use crate::workload::ledger::{APPLY_PANICS_ON, DOOMED, PlannedPanic};
+use little_raft::Role;
 use little_raft_system::simulator::{LoadedReplica, Observation};
 use little_raft_testkit::engine::replica_loop::raft_of;
 use little_raft_testkit::engine::settings::Observer;
@@ -46,6 +48,7 @@ fn on_loaded(raft: &Raft, group: GroupID) -> ControlFlow<()> {
     }
     if is_ours() && is_alive() {
         rules::with(group, |evidence| evidence.on_loaded(raft));
+        saving::with(group, machine(), |saving| saving.on_loaded(raft));
         logs::with(group, |logs| logs.check_loaded(raft));
         replicas::with(group, |replicas| {
             let former_ids = replicas.dir(machine()).former_ids.clone();
@@ -72,6 +75,7 @@ fn iterate(
     let Raft { commit: earlier_commit, leader: earlier_leader, .. } = *raft_of(replica);
     traffic::on_core(raft_of(replica), None);
     let result = iterate_or_panic(replica, alarm);
+    let is_stopping = replica.should_halt();
     let raft = raft_of(replica);
     if !is_ours() {
         return result;
@@ -80,6 +84,10 @@ fn iterate(
     rules::with(group, |evidence| evidence.check_iteration(raft, earlier_commit));
     if result.is_ok() && is_alive() {
         traffic::on_core(raft, Some(Event::Iterated));
+        saving::with(group, machine(), |saving| saving.check_iteration(group, raft, is_stopping));
+        if matches!(raft.role, Role::Leader { transferee: Some(_), .. }) {
+            moments::report(Moment::HandoverRuns, group);
+        }
         let persisted = rules::with(group, |evidence| evidence.check_written(raft));
         let before = logs::with(group, |logs| logs.persisted.insert(machine(), persisted));
         if before != Some(persisted) || raft.leader != earlier_leader {

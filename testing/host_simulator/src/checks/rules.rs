@@ -9,10 +9,11 @@
 
 use crate::checks::logs::{self, Logs, Persisted, Raft};
 use crate::checks::replicas::{self, machine_of};
+use crate::checks::saving;
 use crate::faults::moments::{self, Moment};
 use crate::os::scheduler;
 use crate::os::scheduler::{MachineID, ProcessID, Time, check, count, is_alive, machine, now};
-use crate::scenario::{GroupID, scenario};
+use crate::scenario::{GroupID, is_stormy, scenario};
 use crate::workload::database::Database;
 use crate::workload::ledger;
 use little_raft::{Body, Index, LogId, Membership, ReplicaID, Snapshot, Term};
@@ -46,6 +47,12 @@ rules! {
     STORED: "a stored snapshot is that of a committed entry",
     INSTALLED: "an installed snapshot is that of a committed entry",
     CONTAINED: "a leader that can be outvoted sends its state to nobody",
+    SAVED: "a snapshot file holds the state of its entry",
+    TRUSTED: "a replica only saves or sends a state that it trusts",
+    AFTER_START: "a replica sends no state from before its start",
+    FINISHED: "a snapshot that was begun is stored or reported as failed",
+    SNAPSHOT_COST: "a replica takes no more snapshots than its load calls for",
+    LOG_COST: "a replica writes no more bytes than its log calls for",
     SNAPSHOT_CALL: "a snapshot call waits for a snapshot of all that was shown",
     READ_REQUEST: "a read has a new request",
     READ_INDEX: "a read index covers all that was committed",
@@ -59,6 +66,8 @@ rules! {
     RECOVERY: "recover ends at an entry that was stored",
     QUORUM_RECOVERY: "recover picks a log with all committed entries",
 }
+
+pub(crate) const COMPLETED_HANDOVERS: &str = "completed handovers";
 
 /// Like `check!`, but also counts that the rule was reached.
 macro_rules! demand {
@@ -152,6 +161,13 @@ pub(crate) fn observe(observation: Observation<'_>) {
     {
         with(group, |evidence| evidence.snapshots.insert((checksum, hash), is_rotten));
     }
+    let is_ours = || is_alive() && scenario().machines().contains(&machine());
+    if let Observation::Acting(Action::StoresSnapshot { term, index }) = observation
+        && let Some(ledger::Content { group, hash, .. }) = ledger::last_serialized()
+        && is_ours()
+    {
+        saving::with(group, machine(), |saving| saving.on_file(LogId { term, index }, hash));
+    }
     if let Observation::Applied { index, store } = observation
         && let Some(group) =
             store.downcast_ref().map(|it: &Database| it.group).or(ledger::group_of(store))
@@ -160,13 +176,19 @@ pub(crate) fn observe(observation: Observation<'_>) {
             let highest = evidence.applied.entry(machine()).or_default();
             *highest = index.max(*highest);
         });
+        if is_ours() {
+            saving::with(group, machine(), |saving| saving.on_applied(index));
+        }
     }
     // All else happens on a replica's own thread, whose name ends with that of its group.
     let name = scheduler::thread_name();
     let Some(group) = name.rsplit_once('g').and_then(|(_, it)| it.parse().ok()) else { return };
+    if is_ours() {
+        saving::observe(group, observation);
+    }
     with(group, |evidence| match observation {
         Observation::Acting(Action::Packs(bytes)) => _ = evidence.packets.insert(mix_bytes(bytes)),
-        _ if !is_alive() || !scenario().machines().contains(&machine()) => {}
+        _ if !is_ours() => {}
         Observation::Acting(action) => evidence.on_action(action),
         Observation::Delivering(it) => evidence.own().on_delivery(it.downcast_ref().expect(TYPES)),
         Observation::Sending(it) => evidence.own().on_sending(it.downcast_ref().expect(TYPES)),
@@ -197,6 +219,9 @@ impl Replica {
     }
 
     fn on_sending(&mut self, message: &Message) {
+        if matches!(message.body, Body::TimeoutNow) {
+            count(COMPLETED_HANDOVERS);
+        }
         if let Body::AppendResponse { last, .. } = message.body {
             // A later message of the same iteration may have replaced an entry of an earlier term.
             let is_replaced = last > self.last && last.term < self.written.term;
@@ -231,6 +256,9 @@ impl Evidence {
         demand!(has_vote && has_commit, WRITTEN, "it commits {} with {written}", raft.commit);
         if written.last != raft.log.last() {
             count("iterations during a write");
+            if is_stormy() && !scenario().faults.is_empty() {
+                count("iterations during a write beside faults");
+            }
         }
         Persisted { last: written.last, ..Persisted::of(raft) }
     }
@@ -257,7 +285,6 @@ impl Evidence {
 
     fn on_action(&mut self, action: Action<'_>) {
         match action {
-            Action::Packs(_) | Action::WritesSnapshot { .. } => {}
             Action::Unpacks(bytes) => {
                 let was_sent = self.packets.contains(&mix_bytes(bytes));
                 demand!(was_sent, PACKET, "g{} gets {} strange bytes", self.group, bytes.len());
@@ -282,6 +309,7 @@ impl Evidence {
                     self.own().unchecked.push(Deed::Digested { round, state });
                 }
             }
+            _ => {}
         }
     }
 

@@ -14,6 +14,8 @@ pub(crate) enum Moment {
     StoreSplitsEntry,
     /// With its next write, a replica puts the leader's snapshot in the place of its log.
     SnapshotReplacesLog,
+    /// A leader is waiting for its successor to show that it has all entries.
+    HandoverRuns,
 }
 
 thread_local! {

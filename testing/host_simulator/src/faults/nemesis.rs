@@ -14,8 +14,14 @@ use crate::workload::ledger::APPLY_PANICS_ON;
 use crate::workload::program::{self, CLUSTER};
 use little_raft_cluster::Host;
 use little_raft_testkit::engine::faults::{self, each_link, extend, trap, trap_anywhere};
+use std::cell::Cell;
 use std::io::ErrorKind;
 use std::time::Duration;
+
+thread_local! {
+    /// Whenever this machine hands over, the answers of machine 1 take longer than it can wait.
+    pub(crate) static CONGESTED_IN_HANDOVERS: Cell<Option<MachineID>> = const { Cell::new(None) };
+}
 
 pub(crate) fn run() {
     let scenario = scenario();
@@ -304,5 +310,16 @@ pub(crate) fn on_moment(moment: Moment, group: GroupID) {
         }
         Moment::StoreJoins | Moment::StoreSplitsEntry => audit::begin_for(machine, group),
         Moment::SnapshotReplacesLog => audit_next_write(machine, group),
+        Moment::HandoverRuns if CONGESTED_IN_HANDOVERS.get() == Some(machine) => {
+            count("congested handovers");
+            each_link(
+                |from, to| (from, to) == (1, machine),
+                |link| {
+                    link.lag = 3 * scenario().election_timeout();
+                    link.lags_until = now() + link.lag;
+                },
+            );
+        }
+        Moment::HandoverRuns => {}
     }
 }

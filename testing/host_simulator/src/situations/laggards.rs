@@ -4,7 +4,7 @@
 use crate::checks::history::MISTAKES;
 use crate::checks::liveness::{expect, expect_service};
 use crate::checks::members::Change;
-use crate::checks::{audit, logs, replicas, rules};
+use crate::checks::{audit, logs, replicas, rules, saving};
 use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::disk::{self, Call};
@@ -286,6 +286,7 @@ pub(crate) fn lost_files() {
         let newest = files.last().map(|(_, file)| *file);
         let Some((path, file)) = dice::any(files) else { continue };
         count("files that were lost under a running replica");
+        saving::on_damage(0, victim);
         let is_corrupted = !ending.starts_with("g0") && chance(0.4);
         disk::with(victim, |disk| {
             if is_corrupted {
@@ -325,6 +326,14 @@ pub(crate) fn diverged_follower() {
         make_leader_of_all(dice::any((1..=3).filter(|it| *it != victim)).expect("two are left"));
     }
     expect_diverged(victim);
+    // With writes going on, the snapshot is older than the data that it replaces.
+    let writer = dice::any((1..=3).filter(|it| *it != victim)).expect("two are left");
+    let end = now() + seconds(dice::one_of([0, 2]));
+    program::call(writer, 0, "client", move |client| {
+        while now() < end && client.write_one() {
+            scheduler::sleep(millis(100));
+        }
+    });
     replace_data(victim);
 }
 

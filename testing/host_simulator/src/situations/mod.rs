@@ -33,6 +33,7 @@ pub(crate) fn play(situation: Situation) {
         Situation::PausedDisks => timing::paused_disks(),
         Situation::SlowLeaderDisk => timing::slow_leader_disk(),
         Situation::SlowLeaderLink => timing::slow_leader_link(),
+        Situation::CongestedHandover => timing::congested_handover(),
         Situation::HungLeaderDisk => timing::hung_leader_disk(),
         Situation::HungFollowerDisk => timing::hung_follower_disk(),
         Situation::HungLeaderStore => timing::hung_leader_store(),

@@ -7,7 +7,7 @@ use crate::checks::{audit, logs, replicas, rules};
 use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::disk::Call;
-use crate::os::scheduler::{self, MachineID, check, count};
+use crate::os::scheduler::{self, MachineID, NEVER, check, count};
 use crate::scenario::{Kind, scenario};
 use crate::situations::laggards::{compact, lose_packets_now_and_then, wait_until_caught_up};
 use crate::situations::steps::time_of_write;
@@ -16,9 +16,9 @@ use crate::situations::stories::{
     expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on,
 };
 use crate::workload::database::RETIRED_BEFORE;
-use crate::workload::ledger::{ALWAYS_PANICS_ON, ROTS_ON};
+use crate::workload::ledger::{ALWAYS_PANICS_ON, ROTS_ON, SLOW_ON};
 use crate::workload::program;
-use little_raft_testkit::engine::faults::trap;
+use little_raft_testkit::engine::faults::{keep_off, trap};
 use std::collections::BTreeSet;
 
 /// Stops a machine cleanly if it is running, and starts it with the release that it did not have.
@@ -118,6 +118,24 @@ pub(crate) fn bad_release() {
     check!(!is_rotten(1), MISTAKES, "going back has not repaired m1");
 }
 
+/// Stops a replica cleanly while it may still be comparing a state that differs, and starts it again.
+fn upgrade_and_stop_while_verifying(machine: MachineID) {
+    SLOW_ON.set(Some(machine));
+    change_release(machine);
+    keep_off(machine, NEVER);
+    scheduler::sleep(millis(dice::within(0..400)));
+    if program::ask(machine, 0, |client| client.health().is_verifying) == Some(true) {
+        count("stops of a replica that differs, while it verifies");
+    }
+    program::shut_down(machine);
+    while !scheduler::processes_on(machine).is_empty() {
+        scheduler::sleep(millis(50));
+    }
+    SLOW_ON.set(None);
+    ROTS_ON.set(Some(machine));
+    switch_on(machine);
+}
+
 /// The operator then either goes back, or keeps the state of machine 1.
 pub(crate) fn bad_release_everywhere() {
     time_of_write(1);
@@ -127,7 +145,11 @@ pub(crate) fn bad_release_everywhere() {
     for machine in [3, 2, 1] {
         replicas::with(0, |replicas| replicas.dir(machine).is_rotten = true);
         ROTS_ON.set(Some(machine));
-        change_release(machine);
+        if chance(0.5) {
+            upgrade_and_stop_while_verifying(machine);
+        } else {
+            change_release(machine);
+        }
         expect_diverged(machine);
         switch_off(machine);
     }

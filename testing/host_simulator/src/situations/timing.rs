@@ -4,11 +4,12 @@
 use crate::checks::history::{self, DURABLE};
 use crate::checks::liveness::{expect, expect_service};
 use crate::checks::members::Change;
-use crate::checks::{audit, logs};
-use crate::faults::nemesis::inject;
-use crate::os::scheduler::{self, MachineID, NEVER, check, now, trace};
+use crate::checks::rules::COMPLETED_HANDOVERS;
+use crate::checks::{audit, logs, saving};
+use crate::faults::nemesis::{CONGESTED_IN_HANDOVERS, inject};
+use crate::os::scheduler::{self, MachineID, NEVER, check, count, now, trace};
 use crate::os::{dice, disk, network};
-use crate::scenario::{Fault, scenario, set_quiet};
+use crate::scenario::{Fault, Kind, scenario, set_quiet};
 use crate::situations::steps::{IN_TIME, SPARE, add_spare, any_follower, keep_writing};
 use crate::situations::steps::{leader_of, make_leader_of_all, millis, seconds, set_fsyncs};
 use crate::situations::steps::{
@@ -109,6 +110,13 @@ pub(crate) fn slow_deletions() {
         disk::with(machine, |disk| disk.freeing = millis(200));
     }
     program::call(leader, 0, "operator", move |client| client.change(&Change::Remove(absent)));
+    if dice::chance(0.5) {
+        scheduler::sleep(millis(500));
+        count("stops during deletions");
+        let has_saved = program::ask(leader, 0, |client| client.stop_and_save());
+        check!(has_saved == Some(true), IN_TIME, "a stop has waited for the deletions");
+        expect_service(&[absent].into());
+    }
     for _ in 0..20 {
         let time = time_of_write(leader);
         check!(time < millis(100), IN_TIME, "a write has waited {time:?} for deletions");
@@ -153,6 +161,39 @@ pub(crate) fn slow_leader_disk() {
 /// The leadership moves to a replica whose link to the third voter is slow, which the old leader
 /// cannot see. It comes back, and stays, although that replica has the highest priority.
 pub(crate) fn slow_leader_link() {
+    let lag = elect_behind_slow_link();
+    scheduler::sleep(seconds(15));
+    expect_no_write_to_cross(lag);
+}
+
+/// The same, but each attempt to hand back is abandoned. So the leader falls silent, unless the
+/// store of the third voter hangs, and the other two would be no working quorum.
+pub(crate) fn congested_handover() {
+    make_leader_of_all(1);
+    let has_hung_store = scenario().kind != Kind::State && dice::chance(0.5);
+    if has_hung_store {
+        HANGS_ON.set(Some(2));
+        keep_writing(1, seconds(10));
+    }
+    let lag = elect_behind_slow_link();
+    CONGESTED_IN_HANDOVERS.set(Some(3));
+    if has_hung_store {
+        count("congested leaders that cannot be spared");
+        let term = term_of(0);
+        let handovers = scheduler::counted(COMPLETED_HANDOVERS);
+        keep_writing(3, seconds(25));
+        // An answer that was already on its way can let a handover through.
+        let has_handed_over = scheduler::counted(COMPLETED_HANDOVERS) > handovers;
+        let is_right = term_of(0) == term || has_handed_over;
+        check!(is_right, IN_TIME, "m3 has left, although the store of m2 hangs");
+        HANGS_ON.set(None);
+    }
+    scheduler::sleep(seconds(20));
+    expect_no_write_to_cross(lag);
+}
+
+/// Machine 3 takes over from machine 1. Returns the lag between machines 2 and 3.
+fn elect_behind_slow_link() -> Duration {
     make_leader_of_all(1);
     let lag = millis(dice::one_of([60, 150]));
     for (from, to) in [(2, 3), (3, 2)] {
@@ -163,7 +204,10 @@ pub(crate) fn slow_leader_link() {
         });
     }
     make_leader_of_all(3);
-    scheduler::sleep(seconds(15));
+    lag
+}
+
+fn expect_no_write_to_cross(lag: Duration) {
     for _ in 0..20 {
         let time = time_of_write(2);
         check!(time < lag, IN_TIME, "a write takes {time:?} at m2, while m{} leads", leader_of(0));
@@ -232,6 +276,7 @@ pub(crate) fn corrupt_snapshot() {
     files.retain(|(path, _)| path.extension() == Some("state".as_ref()));
     // The audits expect intact disks, so they have to wait until the leader has repaired its own.
     disk::with(leader, |disk| disk.traps.clear());
+    saving::on_damage(0, leader);
     for (_, file) in &files {
         disk::with(leader, |disk| {
             let bytes = disk.volume.bytes(*file);

@@ -3,7 +3,8 @@
 use crate::checks::history::{self, CommandID, HEALTHY, History, Summary};
 use crate::checks::members::{self, Change};
 use crate::checks::rules::{DIVERGENCE, demand};
-use crate::checks::{logs, replicas, rules};
+use crate::checks::saving::Saving;
+use crate::checks::{logs, replicas, rules, saving};
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
@@ -83,7 +84,12 @@ pub(crate) trait AnyClient {
     /// Makes a single call.
     fn write_or_read(&self);
 
-    fn stop(&self);
+    fn stop(&self) {
+        self.stop_and_save();
+    }
+
+    /// Stops the replica, and returns whether it says that it has saved its state.
+    fn stop_and_save(&self) -> bool;
 }
 
 pub(crate) fn backup_path(group: GroupID) -> String {
@@ -334,6 +340,7 @@ impl<S: Release> Client<S> {
     fn snapshot(&self) {
         let shown = history::floors(self.group).shown;
         let stopwatch = Stopwatch::start();
+        saving::with(self.group, scheduler::machine(), Saving::excuse_snapshot);
         let result = self.handle.snapshot().wait();
         stopwatch.check();
         trace!("snapshot of g{}: {result:?}", self.group);
@@ -482,6 +489,9 @@ impl<S: Release> AnyClient for Client<S> {
     }
 
     fn keep_state(&self) -> bool {
+        if self.handle.health().phase == Phase::Diverged {
+            saving::with(self.group, scheduler::machine(), Saving::on_keeping_state);
+        }
         self.handle.keep_state().wait().is_ok()
     }
 
@@ -513,18 +523,19 @@ impl<S: Release> AnyClient for Client<S> {
         }
     }
 
-    fn stop(&self) {
+    fn stop_and_save(&self) -> bool {
         let shown = history::floors(self.group).shown;
         let stopwatch = Stopwatch::start();
         // The thread that has started the replica looks at its error.
-        let result = self.handle.stop();
+        let has_saved = self.handle.stop().is_ok_and(|stopped| stopped.has_saved);
         if !is_alive() || self.is_retired.get() {
-            return;
+            return has_saved;
         }
         stopwatch.check_against(scenario().config.stop_timeout);
-        if result.is_ok_and(|stopped| stopped.has_saved) {
+        if has_saved {
             count("clean stops");
             self.expect_in_snapshot(shown);
         }
+        has_saved
     }
 }

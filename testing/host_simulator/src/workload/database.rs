@@ -2,9 +2,9 @@
 //! becomes durable when it likes, and leaves nonsense on its disk while it loads a snapshot.
 
 use crate::checks::history::{self, CommandID, FOLLOWS_LOG, Summary};
-use crate::checks::logs;
+use crate::checks::{logs, saving};
 use crate::faults::moments::{self, Moment};
-use crate::os::dice::chance;
+use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, check, count, is_alive, machine};
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
 use crate::workload::ledger::hang_if_chosen;
@@ -16,7 +16,7 @@ use little_raft_cluster::{Batch, Position, SnapshotWriter, State, Store, StoreRe
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, encode};
 use little_raft_system::files;
-use little_raft_testkit::engine::preempt_soon;
+use little_raft_testkit::engine::preempt_within;
 use std::cell::Cell;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
@@ -63,6 +63,10 @@ pub(crate) struct Database {
 /// It lies beside the host's directory, so a store outlives the loss of its group's directory.
 pub(crate) fn store_dir(host_dir: &Path, group: GroupID) -> PathBuf {
     host_dir.with_extension("stores").join(group_name(group))
+}
+
+fn is_within_entry(position: Position) -> bool {
+    !position.to_bytes().ends_with(&[0; 8])
 }
 
 impl Database {
@@ -119,7 +123,7 @@ impl Database {
         // A reader waits for our lock, and gets its chance as soon as the library lets go of it.
         moments::report(Moment::StoreFails, self.group);
         scheduler::sleep(Duration::from_millis(1));
-        preempt_soon();
+        preempt_within(2, dice::up_to(scenario().config.heartbeat_interval));
         Err(io::Error::other("the store has failed"))
     }
 
@@ -147,8 +151,7 @@ impl Database {
             scheduler::sleep(COMMIT_TIME.get());
         }
         self.position = Some(position);
-        let is_within_entry = !position.to_bytes().ends_with(&[0; 8]);
-        if is_within_entry && is_alive() && scenario().machines().contains(&machine()) {
+        if is_within_entry(position) && is_alive() && scenario().machines().contains(&machine()) {
             self.save()?;
             moments::report(Moment::StoreSplitsEntry, self.group);
         }
@@ -232,6 +235,8 @@ impl Release for Database {
             database.file = Some(file);
             let count = database.summary().count;
             logs::with(database.group, |logs| logs.in_store.insert(machine(), count));
+            let is_within_entry = database.position.is_some_and(is_within_entry);
+            saving::with(database.group, machine(), |it| it.began_within_entry = is_within_entry);
         }
         Ok(database)
     }

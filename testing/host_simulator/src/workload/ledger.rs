@@ -7,6 +7,7 @@ use crate::os::{self, dice};
 use crate::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
 use little_raft_cluster::State;
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
+use little_raft_testkit::engine::preempt_within;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -214,6 +215,10 @@ impl Serialize for Ledger {
 
 impl<'de> Deserialize<'de> for Ledger {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Ledger, D::Error> {
+        // What follows a restore has to be right even if the replica's thread gets in between.
+        if SLOW_ON.get() == Some(machine()) {
+            preempt_within(8, scenario().config.heartbeat_interval);
+        }
         Ledger::deserialize(deserializer)
     }
 }

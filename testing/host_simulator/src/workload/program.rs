@@ -2,7 +2,7 @@
 
 use crate::checks::history::{self, Floors, HEALTHY, MISTAKES};
 use crate::checks::rules::{FENCE, demand};
-use crate::checks::{logs, replicas};
+use crate::checks::{logs, replicas, saving};
 use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
@@ -196,6 +196,9 @@ fn run_replica<S: Release>(
     }
     let (config, ledger) = configure(group, is_mistyped);
     let former_ids = replicas::dir(group, id).former_ids;
+    if is_alive() {
+        saving::on_start(group, !is_new);
+    }
     let handle = host.start(&group_name(group), config, S::open(ledger, is_new)?)?;
     replicas::with(group, |replicas| replicas.register(handle.id(), former_ids));
     if !is_alive() {

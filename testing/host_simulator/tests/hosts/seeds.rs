@@ -4,14 +4,20 @@ use host_simulator::{RULES, Run, Service, Situation};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Returns the kinds of events that have happened.
+/// Returns the kinds of events that have happened. About half of the seeds have to put the log
+/// writer to the test, which they only do if the group forms before the faults are over.
 fn pass(seeds: Range<u64>) -> BTreeSet<&'static str> {
     let mut events = BTreeSet::new();
-    for seed in seeds {
+    let mut with_background_writes = 0;
+    for seed in seeds.clone() {
         let report = Run::new(seed).finish();
         assert_eq!(report.violation, None, "seed {seed}");
+        if report.counts.contains_key("iterations during a write beside faults") {
+            with_background_writes += 1;
+        }
         events.extend(report.counts.keys());
     }
+    assert!(100 * with_background_writes >= 45 * seeds.count(), "only {with_background_writes}");
     events
 }
 
@@ -190,8 +196,8 @@ fn reads_do_not_wait_for_slow_fsyncs_and_a_hung_leader_still_gives_way() {
 }
 
 #[test]
-fn freeing_the_log_of_a_removed_member_holds_up_no_write() {
-    survive(Situation::SlowDeletions, 2);
+fn freeing_the_log_of_a_removed_member_holds_up_no_write_and_no_stop() {
+    assert!(survive(Situation::SlowDeletions, 5).contains("stops during deletions"));
 }
 
 #[test]
@@ -296,6 +302,13 @@ fn a_successor_with_a_slow_link_to_a_voter_hands_back() {
 }
 
 #[test]
+fn a_leader_that_cannot_hand_back_falls_silent_if_the_others_can_do_without_it() {
+    let events = survive(Situation::CongestedHandover, 4);
+    assert!(events.contains("congested handovers"));
+    assert!(events.contains("congested leaders that cannot be spared"));
+}
+
+#[test]
 fn the_leadership_goes_to_the_highest_priority_unless_the_operator_has_chosen() {
     survive(Situation::Priority, 1);
 }
@@ -356,7 +369,9 @@ fn a_follower_that_diverges_notices_even_if_it_is_new_or_slow() {
 fn a_bad_release_spreads_nothing_and_leaves_nobody_stuck() {
     survive(Situation::LaggardInRollout, 2);
     survive(Situation::BadRelease, 2);
-    assert!(survive(Situation::BadReleaseEverywhere, 8).contains("states that were kept"));
+    let events = survive(Situation::BadReleaseEverywhere, 8);
+    assert!(events.contains("states that were kept"));
+    assert!(events.contains("stops of a replica that differs, while it verifies"));
     survive(Situation::PanicAfterDivergence, 2);
     assert!(survive(Situation::RetiredCommands, 8).contains("clean stops"));
 }

@@ -31,7 +31,7 @@ use crate::util::stack::STACK_BYTES;
 use crossbeam_channel::Sender;
 use little_raft::{Index, LogId, Membership, Snapshot};
 use little_raft_system as system;
-use little_raft_system::simulator::{Observation, observe, simulator};
+use little_raft_system::simulator::{Action, Observation, SnapshotPurpose, observe, simulator};
 use little_raft_system::sync::{Latch, Mutex};
 use little_raft_system::thread::{self, JoinHandle};
 use std::fmt::Display;
@@ -281,6 +281,8 @@ impl Applier {
         if self.shared.status.stage() != ReplicaStage::Current {
             return Err(io::Error::other("it has not applied all of its log"));
         }
+        let purpose = SnapshotPurpose::Stop;
+        Action::BeginsSnapshot { index: self.applied.index, purpose }.observe();
         let is_durable =
             self.make_durable().ok_or_else(|| io::Error::other("its store has failed"))?;
         if is_durable || (has_snapshot && self.shared.state.inspect(|it| it.files()).is_empty()) {
@@ -405,13 +407,16 @@ impl Applier {
         };
         // Only now do we know that the store has not overlooked an error of its reader.
         let result = result.and_then(|()| self.checkpoint(last));
-        if self.check(result, "restore a snapshot").is_some() {
-            self.send(Event::Restored(last.index));
-            if !stage.is_applying() {
-                shared.enter(ReplicaStage::CatchingUp);
-            }
+        let is_restored = self.check(result, "restore a snapshot").is_some();
+        if is_restored && !stage.is_applying() {
+            shared.enter(ReplicaStage::CatchingUp);
         }
         self.finish_entry(last);
+        // A repair takes the store back to an earlier entry, and this event ends its divergence. If
+        // the status still had the later entry then, a read that waits for it would see old data.
+        if is_restored {
+            self.send(Event::Restored(last.index));
+        }
     }
 
     /// Whether this is the group's initial state, and the store has just that from a backup.

@@ -26,6 +26,7 @@ use crate::snapshot::sender::Supply;
 use little_raft::{Index, LogId, Snapshot};
 use little_raft_system as system;
 use little_raft_system::Limit;
+use little_raft_system::simulator::Action;
 use std::io::{self, ErrorKind};
 use std::mem::take;
 use std::ops::RangeInclusive;
@@ -194,6 +195,7 @@ impl SnapshotPolicy {
     fn record_failure(&self, text: String) {
         log::error!("{} {text}", self.shared.mailbox.logger.name());
         self.shared.status.edit(|status| status.snapshot_error = Some(text));
+        Action::ReportsFailedSnapshot.observe();
     }
 
     /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued

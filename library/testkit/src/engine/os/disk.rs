@@ -38,6 +38,8 @@ pub struct Disk {
     pub flaky_until: Time,
     pub flaky_suffix: &'static str,
     pub traps: Vec<Trap>,
+    /// How many bytes have been written to segments of a log.
+    pub bytes_to_segments: usize,
     /// How many threads are blocked in a call.
     pub waiting: usize,
     /// How many there have been, by thread and extension.
@@ -335,7 +337,7 @@ impl Read for Descriptor {
 
 impl Write for Descriptor {
     fn write(&mut self, mut bytes: &[u8]) -> io::Result<usize> {
-        let Description { inode, position, access, .. } = &*self.file;
+        let Description { path, inode, position, access, .. } = &*self.file;
         assert_ne!(*access, Access::Read, "the file is not open for writing");
         perform(Call::Write, |disk| {
             let offset = position.load(Relaxed);
@@ -347,6 +349,9 @@ impl Write for Descriptor {
                 disk.allocate()?;
             }
             disk.volume.write(*inode, offset, bytes);
+            if path.extension() == Some("segment".as_ref()) {
+                disk.bytes_to_segments += bytes.len();
+            }
             position.fetch_add(bytes.len(), Relaxed);
             Ok(bytes.len())
         })
