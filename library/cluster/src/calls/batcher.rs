@@ -29,7 +29,7 @@ const ENOUGH: usize = 100;
 pub(crate) struct Batcher {
     /// How many transitions we have proposed and not applied yet.
     in_flight: usize,
-    /// When we offered the entry that the core is writing, if a hold should follow that write.
+    /// When we proposed the entry that the core is writing, if a hold should follow that write.
     write_began_at: Option<Instant>,
     hold_until: Option<Instant>,
     /// The number of commands in the latest entry, which we expect again. 0 turns lingering off.
@@ -57,9 +57,9 @@ impl Batcher {
         are_more_likely
     }
 
-    /// Starts timing the write of a batch that we offer the core. If more proposals are waiting
+    /// Starts timing the write of a batch that we propose to the core. If more proposals are waiting
     /// than fit into it, a hold would only make that backlog longer.
-    pub(crate) fn on_offered(&mut self, now: Instant, has_backlog: bool) {
+    pub(crate) fn on_proposed(&mut self, now: Instant, has_backlog: bool) {
         self.write_began_at = if has_backlog { None } else { Some(now) };
     }
 
@@ -69,7 +69,7 @@ impl Batcher {
         self.expected += commands;
     }
 
-    /// Holds back proposals that the core has turned down, so that we don't offer them in a busy
+    /// Holds back proposals that the core has turned down, so that we don't repeat them in a busy
     /// loop.
     pub(crate) fn on_turned_down(&mut self, retry_at: Instant) {
         self.write_began_at = None;
@@ -107,7 +107,7 @@ mod tests {
     fn after_an_entry(has_backlog: bool) -> (Batcher, Instant) {
         let began = Instant::now();
         let mut batcher = Batcher::default();
-        batcher.on_offered(began, has_backlog);
+        batcher.on_proposed(began, has_backlog);
         batcher.on_appended(1);
         batcher.on_appended(1);
         batcher.on_persisted(began + FSYNC);
@@ -133,7 +133,7 @@ mod tests {
     fn after_sixteen_callers(write_time: Duration) -> (Batcher, Instant) {
         let began = Instant::now();
         let mut batcher = Batcher::default();
-        batcher.on_offered(began, false);
+        batcher.on_proposed(began, false);
         (0..16).for_each(|_| batcher.on_appended(1));
         batcher.on_persisted(began + write_time);
         (0..16).for_each(|_| batcher.on_applied());

@@ -37,7 +37,7 @@ pub(super) struct Scrubber {
     look_at: Instant,
     verify_at: Instant,
     is_slow: bool,
-    is_probed: bool,
+    is_requested: bool,
     /// Whether somebody else has found damage since our last verification began.
     is_damaged: bool,
     verification: Option<Verification>,
@@ -75,7 +75,7 @@ impl Scrubber {
             look_at: now,
             verify_at: now + VERIFY_INTERVAL,
             is_slow: false,
-            is_probed: false,
+            is_requested: false,
             is_damaged: false,
             verification: None,
             needs_snapshot: false,
@@ -96,14 +96,21 @@ impl Scrubber {
         self.files_checked
     }
 
-    pub(super) fn on_probe(&mut self) {
-        self.is_probed = true;
+    /// By how many bytes the log's segments are too long, because the state used to be larger.
+    pub(super) fn segment_excess(&self) -> u64 {
+        self.wal.with(|wal| wal.segment_excess()).unwrap_or(0)
+    }
+
+    /// Verifies the files at the next poll, unless that is slow. A probe waits for the result, and
+    /// its entry looks like that of a new leader.
+    pub(super) fn request_verification(&mut self) {
+        self.is_requested = true;
     }
 
     /// Verifies the files at once, however long that takes.
     pub(super) fn on_damage(&mut self) {
         self.is_damaged = true;
-        self.is_probed = true;
+        self.is_requested = true;
     }
 
     /// We have written or received a snapshot.
@@ -111,7 +118,7 @@ impl Scrubber {
         if self.needs_snapshot {
             self.set_needs_snapshot(false);
             self.verification = None;
-            self.is_probed = true;
+            self.is_requested = true;
         }
     }
 
@@ -125,10 +132,10 @@ impl Scrubber {
             return Ok(());
         };
         self.end_verification(log, now)?;
-        if self.verification.is_some() || (now < self.look_at && !self.is_probed) {
+        if self.verification.is_some() || (now < self.look_at && !self.is_requested) {
             return Ok(());
         }
-        let is_probed = take(&mut self.is_probed);
+        let is_requested = take(&mut self.is_requested);
         self.look_at = now + self.shared.config.longest_election_timeout() * LOOK_IN_ELECTIONS;
         let has_lost_a_segment =
             self.wal.with(|wal| wal.check_dir().and_then(|()| wal.has_lost_a_segment()));
@@ -148,7 +155,7 @@ impl Scrubber {
             snapshot.map_or(has_store == Some(false), |last| is_missing(&files.path(last)));
         if is_lost {
             self.set_needs_snapshot(true);
-        } else if now >= self.verify_at || self.is_damaged || (is_probed && !self.is_slow) {
+        } else if now >= self.verify_at || self.is_damaged || (is_requested && !self.is_slow) {
             self.verify(files, snapshot, index, now);
         } else if self.is_slow && !self.needs_snapshot {
             self.files_checked = index;
@@ -198,7 +205,7 @@ impl Scrubber {
         self.verify_at = now + VERIFY_INTERVAL.max(cost * REST_FACTOR);
         // A compaction may have deleted or reused the files while we were reading them.
         if self.shared.log.lock().snapshot != ended.latest && (is_log_corrupt || is_snapshot_bad) {
-            self.is_probed = true;
+            self.is_requested = true;
             return Ok(());
         }
         if is_log_corrupt {

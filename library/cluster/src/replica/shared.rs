@@ -68,7 +68,7 @@ pub(crate) struct Shared {
     /// When the replica was first told to stop, or began to stop by itself.
     stopping_since: Mutex<Option<Instant>>,
     /// Whether a consistency check has found something against our data.
-    pub(super) is_suspect: AtomicBool,
+    pub(super) is_in_doubt: AtomicBool,
     /// Whether it has saved its state at its stop, and whether we have stopped waiting for that.
     pub(super) has_saved: AtomicBool,
     has_given_up: AtomicBool,
@@ -105,7 +105,7 @@ impl Shared {
             failure: Mutex::default(),
             exit: Arc::default(),
             stopping_since: Mutex::default(),
-            is_suspect: AtomicBool::new(false),
+            is_in_doubt: AtomicBool::new(false),
             has_saved: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
             notify_transition,

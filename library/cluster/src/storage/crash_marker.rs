@@ -58,7 +58,7 @@ impl CrashMarker {
     }
 
     /// Whether each command of this entry needs a commit of its own.
-    pub(crate) fn is_suspect(&self, index: Index) -> bool {
+    pub(crate) fn may_be_fatal(&self, index: Index) -> bool {
         index <= self.failed_batch && self.watched.contains(&index)
     }
 

@@ -60,6 +60,20 @@ fn a_module_of_the_library_only_imports_from_lower_layers() {
     assert!(found.is_empty(), "{found:#?}");
 }
 
+/// A reader should learn when a replica trusts and saves its state without meeting a packet.
+#[test]
+fn the_local_state_and_its_parts_know_nothing_of_messages() {
+    let parts = ["replica/local_state", "replica/apply", "replica/scrubber", "consistency/replica"];
+    let forbidden = ["protocol/message", "transport", "replica/message_bus", "replica/leader"];
+    let mut all = imports("library/cluster");
+    all.retain(|file, _| parts.iter().any(|part| file.starts_with(part)));
+    assert!(all.len() > parts.len());
+    for (file, imports) in all {
+        let found = imports.iter().find(|it| forbidden.iter().any(|name| it.starts_with(name)));
+        assert_eq!(found, None, "{file}");
+    }
+}
+
 /// Code that is generic over the store is compiled again for each store of each program.
 #[test]
 fn only_the_public_api_knows_the_type_of_the_store() {

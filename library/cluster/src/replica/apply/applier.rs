@@ -106,7 +106,7 @@ impl Applier {
         crash_marker: Option<CrashMarker>, events: Sender<Event>,
     ) -> Applier {
         // If we have diverged because the data is damaged, the stored digest may still be right.
-        let scans = Scans { doubts_digest: shared.is_suspect.load(SeqCst), ..Scans::default() };
+        let scans = Scans { doubts_digest: shared.is_in_doubt.load(SeqCst), ..Scans::default() };
         Applier {
             shared,
             files,
@@ -232,7 +232,7 @@ impl Applier {
             let result = catch_unwind(AssertUnwindSafe(|| change(self, store)));
             // Code may well fail on a state that differs from the others. The group may need our vote, so
             // we only stop applying the log, until the operator has the data replaced.
-            let is_suspect = shared.is_suspect.load(SeqCst) && !shared.mailbox.should_halt();
+            let is_in_doubt = shared.is_in_doubt.load(SeqCst) && !shared.mailbox.should_halt();
             let give_up = |cause: &dyn Display| {
                 let advice =
                     "its data differs from the other replicas', so run `replace-data` here";
@@ -242,10 +242,10 @@ impl Applier {
             };
             let result = match result {
                 // Other data would not help against a full disk.
-                Ok(Err(error)) if is_suspect && error.kind() != ErrorKind::StorageFull => {
+                Ok(Err(error)) if is_in_doubt && error.kind() != ErrorKind::StorageFull => {
                     give_up(&error)
                 }
-                Err(panic) if is_suspect => give_up(&message_of(&*panic)),
+                Err(panic) if is_in_doubt => give_up(&message_of(&*panic)),
                 Ok(result) => result,
                 Err(panic) => {
                     self.stop_applying(ReplicaStage::Broken);

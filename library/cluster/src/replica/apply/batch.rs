@@ -96,12 +96,13 @@ impl CommandSource for LogBatch<'_> {
         let began_at = *self.began_at.get_or_insert_with(system::now);
         loop {
             let QueuedEntry { id, size, ref commands } = *self.entry.as_ref()?;
-            let is_suspect = self.crash_marker.as_ref().is_some_and(|it| it.is_suspect(id.index));
+            let may_be_fatal =
+                self.crash_marker.as_ref().is_some_and(|it| it.may_be_fatal(id.index));
             if let Some((_, command)) = commands.get(self.position.commands).cloned() {
                 // A `State` has no commit, so its readers and callers need not wait for a whole entry.
                 let is_late = self.shared.apply_mode == ApplyMode::Inline
                     && system::now() - began_at >= self.time_limit;
-                if (is_suspect || is_late) && !self.outcomes.is_empty() {
+                if (may_be_fatal || is_late) && !self.outcomes.is_empty() {
                     return None;
                 }
                 self.shared.state.begin(id.index);
@@ -112,7 +113,7 @@ impl CommandSource for LogBatch<'_> {
             self.bytes += size;
             let is_full =
                 self.bytes >= MAX_BYTES.get() || system::now() - began_at >= self.time_limit;
-            self.entry = if is_full || is_suspect { None } else { (self.next_entry)() };
+            self.entry = if is_full || may_be_fatal { None } else { (self.next_entry)() };
         }
     }
 

@@ -18,7 +18,6 @@ use super::mode::ApplyMode;
 use crate::api::error::Error;
 use crate::api::snapshot_writer::Encoder;
 use crate::consistency::replica::DigestVerifier;
-use crate::protocol::entry::ENTRY_BYTES;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::lifecycle::ReplicaStage;
 use crate::replica::shared::Shared;
@@ -88,10 +87,26 @@ pub(crate) struct SnapshotPolicy {
     /// `Streaming`, until that turns out to be unable to write this state.
     encoder: Encoder,
     is_taking: bool,
-    is_taking_for_follower: bool,
-    /// How many snapshots for a follower have failed in a row, and when we may try the next.
+    for_follower: ForFollower,
+    /// How many snapshots for a follower have failed in a row.
     failures: u32,
-    retry_at: Option<Instant>,
+}
+
+/// Where we stand with the snapshots that are only taken for a follower.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ForFollower {
+    Idle,
+    Taking,
+    /// The latest attempt has failed, and the next has to wait until then.
+    Failed {
+        retry_at: Instant,
+    },
+}
+
+impl ForFollower {
+    fn is_pausing(self, now: Instant) -> bool {
+        matches!(self, ForFollower::Failed { retry_at } if now < retry_at)
+    }
 }
 
 /// The result of an attempt to take a snapshot.
@@ -126,19 +141,14 @@ impl SnapshotPolicy {
             requested_at: 0,
             encoder: Encoder::Streaming,
             is_taking: false,
-            is_taking_for_follower: false,
+            for_follower: ForFollower::Idle,
             failures: 0,
-            retry_at: None,
         }
     }
 
     pub(crate) fn count_bytes(&mut self, bytes: usize) {
         self.log_bytes = self.log_bytes.saturating_add(bytes);
         self.uncompacted_bytes = self.uncompacted_bytes.saturating_add(bytes);
-    }
-
-    pub(crate) fn count_entry(&mut self) {
-        self.count_bytes(ENTRY_BYTES);
     }
 
     pub(crate) fn set_stalled(&mut self, is_stalled: bool) {
@@ -283,7 +293,7 @@ impl SnapshotPolicy {
         // A caller asks for a snapshot to be rid of the entries before it, so a new member should
         // not get an older one. But that is no reason to restart a transfer.
         let requested_at = if is_in_use { 0 } else { self.requested_at };
-        let has_failed = self.retry_at.is_some_and(|at| system::now() < at);
+        let has_failed = self.for_follower.is_pausing(system::now());
         Supply {
             floor: verifier.started_at().max(requested_at),
             can_take_one: !has_failed
@@ -372,18 +382,19 @@ impl SnapshotPolicy {
 
     /// Returns whether to begin the snapshot that a follower is waiting for.
     pub(crate) fn begin_for_follower(&mut self, now: Instant) -> bool {
-        let is_pausing = self.retry_at.is_some_and(|at| now < at);
-        if self.is_taking_for_follower || is_pausing || !self.shared.status.stage().is_applying() {
+        let is_taking = self.for_follower == ForFollower::Taking;
+        let is_pausing = self.for_follower.is_pausing(now);
+        if is_taking || is_pausing || !self.shared.status.stage().is_applying() {
             return false;
         }
-        self.is_taking_for_follower = true;
+        self.for_follower = ForFollower::Taking;
         true
     }
 
     pub(crate) fn on_taken_for_follower(
         &mut self, taken: Taken, now: Instant,
     ) -> Option<Snapshot<SnapshotData>> {
-        self.is_taking_for_follower = false;
+        self.for_follower = ForFollower::Idle;
         match taken {
             Taken::Done(snapshot) => {
                 self.failures = 0;
@@ -394,7 +405,9 @@ impl SnapshotPolicy {
             Taken::Failed(error) => {
                 self.record_failure(format!("cannot take a snapshot for a follower: {error}"));
                 let pause = self.shared.config.longest_election_timeout() * (1 << self.failures);
-                self.retry_at = now.checked_add(pause);
+                if let Some(retry_at) = now.checked_add(pause) {
+                    self.for_follower = ForFollower::Failed { retry_at };
+                }
                 self.failures = MAX_DOUBLINGS.min(self.failures + 1);
             }
         }
