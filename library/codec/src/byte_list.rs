@@ -15,7 +15,8 @@ pub(crate) fn is_byte<T>() -> bool {
 #[inline]
 pub(crate) fn sum_of_bytes(bytes: impl Iterator<Item: Serialize>, hashes: &[u64; 256]) -> u64 {
     bytes.fold(0, |sum, entry| {
-        // Serializing it is the only way to get at its value. The optimizer makes that one load.
+        // Serializing an entry is the only way to get at its value. The optimizer makes that one
+        // load.
         let mut byte = [0];
         let _ = postcard::to_slice(&entry, &mut byte);
         sum.wrapping_add(hashes[usize::from(byte[0])])

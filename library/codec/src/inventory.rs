@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::mem::replace;
 use std::sync::LazyLock;
 
-/// Identifies a place. It is a hash of the names on the way to it.
+/// The ID of a place, which is a hash of the names on the way to that place.
 pub(crate) type PlaceID = u32;
 
 /// The place of the value as a whole.
@@ -29,7 +29,7 @@ pub(crate) const ROOT: PlaceID = 0;
 
 pub(crate) type Inventory = BTreeMap<PlaceID, Place>;
 
-/// Nearly all names are constants, which we need not copy.
+/// The name of a field or a variant. Nearly all names are constants, which we need not copy.
 type Name = Cow<'static, str>;
 
 pub(crate) struct Place {
@@ -38,7 +38,7 @@ pub(crate) struct Place {
     /// The place of the enclosing field.
     pub(crate) parent: PlaceID,
     pub(crate) count: Count,
-    /// For a field, the sum for all that is in it, but not in a field further down.
+    /// The sum of the hashes of all that is in this field, but not in a field further down.
     pub(crate) sum: u64,
 }
 
@@ -100,7 +100,7 @@ struct Cursor {
 struct Context<'a> {
     walk: &'a Walk,
     cursor: Cursor,
-    /// For this occurrence of the field that we are in.
+    /// The sum for this occurrence of the field that we are in.
     sum: &'a Cell<u64>,
     /// The type of the value that is being serialized.
     rust_type: &'static str,

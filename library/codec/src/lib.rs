@@ -10,7 +10,7 @@ mod lenient;
 mod named;
 mod outline;
 
-// The library hashes a few things of its own with this. It may change in any release.
+// The library hashes a few things of its own with this module, which may change in any release.
 #[doc(hidden)]
 pub mod structure;
 mod values;

@@ -27,7 +27,7 @@ use std::{fmt, iter};
 /// Serde reads and writes a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// About how much of a footer a place takes.
+/// About how many bytes one place takes in a footer.
 const USUAL_PLACE_BYTES: usize = 32;
 
 /// Why a value cannot be encoded or decoded. The text is the reason, such as "it is nested too
@@ -37,9 +37,10 @@ pub struct CodecError(String);
 
 #[derive(Serialize, Deserialize)]
 struct Footer<'a> {
-    /// Nearly always, the reader's value has this digest too, and it need not look any further.
+    /// The digest of the writer's value. The reader's value nearly always has the same, and then
+    /// the reader need not look at the places.
     digest: u64,
-    /// In the order of their IDs.
+    /// The places of the writer's inventory, in the order of their IDs.
     #[serde(borrow)]
     places: Vec<(PlaceID, Listed<'a>)>,
 }
@@ -54,18 +55,18 @@ struct Listed<'a> {
     sum: u32,
 }
 
-/// What a reader compares.
+/// What a reader compares with the writer's inventory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
     Names,
     NamesAndValues,
 }
 
-/// How far we trust an encoding from which the value comes back changed. Later ones are better.
+/// How far we trust an encoding from which the value comes back changed. Later variants are better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fidelity {
     Readable,
-    /// It is in the format that the fewest types have trouble with.
+    /// The encoding is in the format that the fewest types have trouble with.
     PlainFormat,
     /// Only numbers and texts have changed.
     SameShape,
@@ -123,7 +124,8 @@ fn encode_with<V: Serialize + DeserializeOwned>(
         }
     }
     let (fidelity, bytes, read_back) = best.ok_or_else(|| first_error.unwrap_or_default())?;
-    // Here it would be our formats that lose something, rather than the user's type.
+    // A `Some(None)` would be lost because of our formats, rather than because of the user's type,
+    // so we refuse it.
     if original.has_nested_none && fidelity < Fidelity::SameShape {
         return Err(CodecError("no format keeps both its `Some(None)` and the rest of it".into()));
     }
@@ -174,7 +176,8 @@ pub fn digest(value: &impl Serialize) -> Result<u64, CodecError> {
     Ok(structure_of(value, Between::Versions, MAX_DEPTH)?.digest)
 }
 
-/// Like [`digest`], but for values of the same release. Only the order of maps makes no difference.
+/// Hashes a value for comparing it within one release. Unlike [`digest`], this notices the names of
+/// types, the order of fields, and default values. It still ignores the order of maps.
 ///
 /// # Errors
 /// As for [`digest`].
@@ -194,17 +197,18 @@ pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, CodecError> {
 /// What a simulation compares of two states, also across releases.
 #[derive(Clone, Copy, Debug)]
 pub struct StateDigest {
-    /// Ignores the order within lists and texts, because a `HashSet` may be written as either.
+    /// A digest that ignores the order within lists and texts, because a `HashSet` may be written
+    /// as either.
     pub in_any_order: u64,
-    /// `None` if nobody has asked for it, or if we have seen that the order is arbitrary. We cannot
-    /// always see that.
+    /// A digest in which order counts. It is `None` if nobody has asked for it, or if we have seen
+    /// that the order is arbitrary, which we cannot always see.
     pub in_order: Option<u64>,
     /// The size of the encoded state, if we had to encode it. Equal states may differ in this.
     pub encoded_bytes: Option<usize>,
 }
 
 impl StateDigest {
-    /// If this is false, the two states very likely differ.
+    /// Whether two states agree in their order too. If not, they very likely differ.
     pub fn matches_in_order(self, other: StateDigest) -> bool {
         self.in_any_order == other.in_any_order
             && self.in_order.zip(other.in_order).is_none_or(|(own, other)| own == other)
@@ -226,7 +230,7 @@ impl From<u64> for StateDigest {
 pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(
     value: V, with_order: bool,
 ) -> Result<StateDigest, CodecError> {
-    // This also makes sure that it is not nested too deeply to be written.
+    // This walk also makes sure that the value is not nested too deeply to be written.
     let in_order = structure_of(&value, Between::Releases, MAX_DEPTH)?.digest;
     let written = write_value(&value, Format::MessagePack, BytesMode::Normal)?;
     drop(value);
@@ -283,7 +287,8 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
 }
 
 impl<'a> Footer<'a> {
-    /// `read_back` is the inventory of what the writer gets when it decodes the value.
+    /// Makes the footer for a value. `read_back` is the inventory of what the writer gets when it
+    /// decodes that value.
     fn new(digest: u64, written: &'a Inventory, read_back: &Inventory) -> Footer<'a> {
         let mut places = Vec::with_capacity(written.len());
         for (id, place) in written.iter().filter(|(_, place)| place.count.written > 0) {
@@ -307,8 +312,8 @@ impl<'a> Footer<'a> {
         bytes
     }
 
-    /// We compare counts, because one variant of an `untagged` enum may have a field that another
-    /// one lacks.
+    /// Fails if the reader has lost a field or a variant. We compare counts, because one variant of
+    /// an `untagged` enum may have a field that another one lacks.
     fn check_names(&self, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
         let known = |id| read.get(&id).map_or(0, |ours| ours.count.known());
         let is_lost = |id, theirs: &Listed<'_>| known(id) < theirs.count.known();
@@ -362,7 +367,7 @@ impl<'a> Footer<'a> {
     }
 }
 
-/// Returns the value and the footer.
+/// Splits encoded bytes into the value and the footer.
 pub(crate) fn split_footer(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (rest, length) = bytes.split_last_chunk()?;
     Some(rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?))

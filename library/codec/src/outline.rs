@@ -13,11 +13,12 @@ const MAX_CHARS: usize = 200;
 /// A value without its type. It is only decoded when somebody asks for a difference.
 #[derive(Clone, Debug)]
 pub struct Outline {
-    /// As `write_value` returns them.
+    /// The value's bytes, as `write_value` returns them.
     bytes: Vec<u8>,
 }
 
-/// Serde cannot tell a list from a set, so order only counts if nothing else differs.
+/// Whether the order of lists counts. Serde cannot tell a list from a set, so order only counts if
+/// nothing else differs.
 #[derive(Clone, Copy, PartialEq)]
 enum Order {
     Ignored,
@@ -25,12 +26,13 @@ enum Order {
 }
 
 impl Outline {
-    /// `None` if the value cannot be serialized.
+    /// The outline of a value, or `None` if the value cannot be serialized.
     pub fn of<V: Serialize + ?Sized>(value: &V) -> Option<Outline> {
         Some(Outline { bytes: write_value(value, Format::MessagePack, BytesMode::Normal).ok()? })
     }
 
-    /// `None` unless [`encode`](crate::encode) has written these bytes.
+    /// The outline of an encoded value, or `None` unless [`encode`](crate::encode) has written
+    /// these bytes.
     pub fn of_encoded(bytes: &[u8]) -> Option<Outline> {
         let (value, _) = split_footer(bytes).filter(|(_, footer)| is_footer(footer))?;
         Some(Outline { bytes: value.to_vec() })
@@ -56,7 +58,7 @@ impl Outline {
     }
 }
 
-/// A value is `None` if its key is missing.
+/// Describes where two values first differ. A value is `None` if its key is missing.
 fn first_difference(
     path: &str, found: Option<&Value>, expected: Option<&Value>, order: Order,
 ) -> Option<String> {
@@ -102,7 +104,7 @@ fn normalized(value: &Value, order: Order) -> Value {
     }
 }
 
-/// A field and a key of a map look the same here.
+/// Appends a key to a path. A field and a key of a map look the same here.
 fn path_to(parent: &str, key: &Value) -> String {
     let is_name = |text: &str| {
         text.starts_with(char::is_alphabetic)

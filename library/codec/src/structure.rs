@@ -33,7 +33,7 @@ static BYTE_HASHES: LazyLock<[u64; 256]> = LazyLock::new(|| {
 /// What we have found out about a value.
 #[derive(Clone, Copy, Debug)]
 pub struct Structure {
-    /// The same for equal values, and almost always different otherwise.
+    /// A hash that is the same for equal values, and almost always differs otherwise.
     pub digest: u64,
     /// The value is empty: 0, an empty list, `None` or the like.
     is_empty: bool,
@@ -109,7 +109,7 @@ struct Parts {
     key: u64,
     /// Whether to ignore empty entries.
     skips_empty: bool,
-    /// In a sequence, whether the order counts.
+    /// Whether the order of a sequence's entries counts.
     is_ordered: bool,
 }
 
@@ -161,8 +161,8 @@ impl Hasher {
         Structure::new(if self.between == Between::Shapes { 0 } else { digest })
     }
 
-    /// Mixes in the name of the type, unless we are comparing versions. It may be the only thing
-    /// that distinguishes two variants of an `untagged` enum.
+    /// Mixes in the name of the type, unless we are comparing versions. The name may be the only
+    /// thing that distinguishes two variants of an `untagged` enum.
     #[inline(always)]
     fn of_type(self, name: &str, structure: Structure) -> Structure {
         if self.between.may_types_differ() {
@@ -363,7 +363,7 @@ impl ser::Serializer for Hasher {
         let mut parts = self.serialize_seq(None)?;
         if is_byte::<I::Item>() && self.between == Between::RoundTrip {
             let sum = sum_of_bytes(list.into_iter(), &BYTE_HASHES);
-            // This mode does not care whether it is empty.
+            // `Between::RoundTrip` does not care whether the list is empty.
             return Ok(Structure::new(parts.structure.digest.wrapping_add(sum)));
         }
         parts.is_ordered |=

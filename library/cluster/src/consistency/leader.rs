@@ -29,7 +29,8 @@ pub(crate) struct ConsistencyCheck {
     /// The least time between two rounds that nobody waits for. `None` if our own check is off.
     interval: Option<Duration>,
     retry_interval: Duration,
-    /// Until then, a member may only seem unreachable because we have just been elected.
+    /// The time by which we have heard from every member that is up. Until then, a member may only
+    /// seem unreachable because we have just been elected.
     knows_members_at: Instant,
     stage: RoundStage,
     request: Option<Urgency>,
@@ -39,13 +40,14 @@ pub(crate) struct ConsistencyCheck {
     was_due_at: Option<Instant>,
     ended_at: Option<Instant>,
     cost: Duration,
-    /// The latest round of ours that we have survived.
+    /// The latest round of ours that has ended, and so has had the chance to outvote us. We may
+    /// send snapshots up to there.
     survived: Index,
 }
 
 enum RoundStage {
     Idle,
-    /// We only learn the index of our `ComputeHash` when it is committed.
+    /// We have proposed a `ComputeHash`, and only learn its index when it is committed.
     Proposed,
     Collecting(Round),
     /// We have proposed the result of the round at this index.
@@ -55,7 +57,7 @@ enum RoundStage {
 struct Round {
     index: Index,
     reports: BTreeMap<ReplicaID, DigestReport>,
-    /// When we ask again for those that are missing, in case they were lost.
+    /// When we ask again for the reports that are missing, in case they were lost.
     ask_at: Instant,
 }
 
@@ -108,7 +110,7 @@ impl ConsistencyCheck {
         }
     }
 
-    /// A result has been committed.
+    /// The result of the round at this index has been committed.
     pub(crate) fn on_result(&mut self, round: Index, now: Instant) {
         if matches!(self.stage, RoundStage::Concluded(own) if own == round) {
             self.stage = RoundStage::Idle;
@@ -137,8 +139,8 @@ impl ConsistencyCheck {
         }
     }
 
-    /// Returns what we have to propose, if anything. `holds_snapshot` says that one is waiting for
-    /// a round.
+    /// Returns what we have to propose, if anything. `holds_snapshot` says that a snapshot is
+    /// waiting for a round.
     pub(crate) fn poll(
         &mut self, group: &Group<'_>, holds_snapshot: bool, now: Instant, output: &mut Output,
     ) -> Option<Transition> {
@@ -214,7 +216,8 @@ impl ConsistencyCheck {
 }
 
 impl Group<'_> {
-    /// Leaves out a member that is gone, because another replica answers at its address.
+    /// The members of the group, except for any that is gone because another replica answers at its
+    /// address.
     fn members(&self) -> impl Iterator<Item = &MemberHealth> {
         let is_gone =
             |it: &MemberHealth| it.phase == Phase::Unreachable && (self.is_displaced)(it.id);

@@ -3,10 +3,10 @@
 use little_raft::Index;
 use serde::{Deserialize, Serialize};
 
-/// What a replica's metadata has of the check.
+/// What a replica remembers of the consistency check across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CheckMeta {
-    /// Set if our state comes from another replica, and has not matched an agreed digest since.
+    /// Whether our state comes from another replica, and has not matched an agreed digest since.
     pub(crate) is_copy: bool,
     /// The entry after which our state was found to differ.
     pub(crate) diverged_at: Option<Index>,
@@ -20,7 +20,7 @@ pub(crate) struct CheckMeta {
 pub(crate) enum Urgency {
     Routine,
     Now,
-    /// The operator wants one now, in which no replica relies on a stored digest.
+    /// The operator wants a round now, in which no replica relies on a stored digest.
     Requested,
 }
 
@@ -28,9 +28,9 @@ pub(crate) enum Urgency {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DigestOutcome {
     Computed(u64),
-    /// It has none, its replica has diverged, or the check is switched off.
+    /// The store has no digest, its replica has diverged, or the check is switched off.
     NoDigest,
-    /// It could not take part this time.
+    /// The store could not take part in this round.
     Skipped,
 }
 
@@ -39,14 +39,14 @@ pub(crate) enum DigestOutcome {
 pub(crate) struct DigestReport {
     pub(crate) round: Index,
     pub(crate) outcome: DigestOutcome,
-    /// As in [`CheckMeta`].
+    /// Whether the sender's state comes from another replica, as in [`CheckMeta`].
     pub(crate) is_copy: bool,
 }
 
 /// The end of a round, as the leader logs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckResult {
-    /// The index of its `ComputeHash`.
+    /// The index of the round's `ComputeHash`.
     pub round: Index,
     /// What the leader has made of the reports.
     pub finding: Finding,
@@ -65,7 +65,7 @@ pub enum Finding {
     Inconclusive,
 }
 
-/// What a replica's log has of the check.
+/// The latest rounds of the consistency check that a replica has in its log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LoggedRounds {
     /// The index of the last `ComputeHash`.

@@ -6,16 +6,18 @@
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 
-/// More would save little, and a `State` keeps its readers waiting for all of them.
+/// The most commands that we pack together. More would save little, and a `State` keeps its readers
+/// waiting for all of them.
 const MAX_COUNT: usize = 32;
-/// A larger command is not worth copying, and stays by itself.
+/// A command of more bytes than this is not worth copying, and stays by itself.
 const MAX_SMALL_BYTES: usize = 2 << 10;
 
 /// Consecutive commands of one stream. As an iterator, it takes them off its front.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Commands {
     count: u8,
-    /// Each command but the last comes after its length as a `u16`, so a single one needs no copy.
+    /// The encoded commands. Each but the last comes after its length as a `u16`, so a single
+    /// command needs no copy.
     bytes: Bytes,
 }
 
@@ -43,13 +45,13 @@ impl Commands {
         Commands { count: commands.len() as u8, bytes: bytes.into() }
     }
 
-    /// The sum of their [queued sizes](queued_size).
+    /// The sum of the commands' [queued sizes](queued_size).
     pub(crate) fn size(&self) -> usize {
         self.bytes.len() + self.len() * OVERHEAD - 2 * self.len().saturating_sub(1)
     }
 }
 
-/// Even an empty item needs some bookkeeping.
+/// The bytes that we count for the bookkeeping of a queued item, even an empty one.
 const OVERHEAD: usize = 32;
 
 /// What we count for these bytes in a queue.

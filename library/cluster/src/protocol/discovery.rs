@@ -23,24 +23,25 @@ pub(crate) struct Header {
     pub(crate) succession: Succession,
     /// Since when the group has kept its quorum, in milliseconds since 1970.
     pub(crate) quorum_since: Option<u64>,
-    /// Set if the message has a snapshot, which may cover the entry that has named them.
+    /// The nominees, if the message has a snapshot, which may cover the entry that has named them.
     pub(crate) nominations: Option<Nominations>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DiscoveryRequest {
-    /// Random, so that we never take an old response for a new one.
+    /// A random number that the response repeats, so that we never take an old response for a new
+    /// one.
     pub(crate) nonce: u64,
-    /// Set if the sender wants to be added.
+    /// The sender, if it wants to be added to the group.
     pub(crate) join: Option<Newcomer>,
-    /// Set if the sender wants to bootstrap the group.
+    /// The sender's plan, if it wants to bootstrap the group.
     pub(crate) offer: Option<BootstrapOffer>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DiscoveryResponse {
     pub(crate) nonce: u64,
-    /// As in `MemberMeta`.
+    /// The IDs that the sender's directory has had before, oldest first.
     pub(crate) former_ids: Vec<ReplicaID>,
     pub(crate) presence: Presence,
 }
@@ -60,8 +61,8 @@ pub(crate) enum Presence {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BootstrapOffer {
     pub(crate) initial_members: BTreeSet<Address>,
-    /// A hash of the initial state. Its bytes would not do, because two equal `HashMap`s are
-    /// encoded in different orders.
+    /// A hash of the initial state. The state's bytes would not do, because two equal `HashMap`s
+    /// are encoded in different orders.
     pub(crate) digest: u64,
     pub(crate) is_restore: bool,
 }
@@ -71,24 +72,25 @@ pub(crate) struct BootstrapOffer {
 pub(crate) struct Newcomer {
     pub(crate) id: ReplicaID,
     pub(crate) address: Address,
-    /// As in `MemberMeta`.
+    /// The IDs that the newcomer's directory has had before, oldest first.
     pub(crate) former_ids: Vec<ReplicaID>,
-    /// Whether it has been admitted before. If so, and it is no member now, it was removed.
+    /// Whether the newcomer has been admitted before. If so, and it is no member now, it was
+    /// removed.
     pub(crate) is_initialized: bool,
     pub(crate) may_replace: bool,
-    /// The seat that it takes over, if it has asked to be added itself.
+    /// The [seat](Seats) that the newcomer takes over, if it has asked to be added itself.
     pub(crate) seat: Option<ReplicaID>,
 }
 
 impl Newcomer {
-    /// Whether it would take the place of `member`, because it has that member's address or
-    /// directory.
+    /// Whether the newcomer would take the place of `member`, because it has that member's address
+    /// or directory.
     pub(crate) fn replaces(&self, member: ReplicaID, addresses: &Addresses) -> bool {
         let has_its_address = addresses.get(&member) == Some(&self.address);
         member != self.id && (has_its_address || self.former_ids.contains(&member))
     }
 
-    /// Whether it would have to replace one of these members, but may not.
+    /// Whether the newcomer would have to replace one of these members, but may not.
     pub(crate) fn is_blocked_by(
         &self, members: impl IntoIterator<Item = ReplicaID>, addresses: &Addresses,
     ) -> bool {

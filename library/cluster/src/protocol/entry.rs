@@ -10,29 +10,33 @@ use crate::api::store::Position;
 use little_raft::{Entry, LogId, LogUpdate, Snapshot, StateMachineTransition};
 use serde::{Deserialize, Serialize};
 
-/// What we count for an entry besides its commands. On disk, each takes at least a sector.
+/// The bytes that we count for an entry besides its commands. On disk, each entry takes at least a
+/// sector.
 pub(crate) const ENTRY_BYTES: usize = 512;
 
 /// One item of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Transition {
-    /// What the core appends for each new leader.
+    /// An empty transition. The core appends one for each new leader, and the library whenever it
+    /// needs an entry.
     Noop,
-    /// Commands of the user's.
+    /// Commands that the user has submitted at one replica.
     Commands {
-        /// Lets the replica at which they were submitted recognize them.
+        /// The stream of the commands, by which the replica that has submitted them recognizes
+        /// them.
         stream: StreamID,
         /// The encoded commands.
         commands: Commands,
     },
     /// Asks every replica for a digest of its state.
     ComputeHash {
-        /// If so, the replicas read their data, rather than rely on a stored digest.
+        /// Whether the operator has asked for this round. If so, the replicas read their data,
+        /// rather than rely on a stored digest.
         is_requested: bool,
     },
     /// The result of a consistency check, against which each replica verifies its digest.
     VerifyHash(CheckResult),
-    /// From now on, these are the learners that are to become voters.
+    /// The learners that are to become voters from now on.
     Nominate(Nominees),
 }
 
@@ -47,7 +51,7 @@ impl StreamID {
 }
 
 impl Transition {
-    /// Roughly how many bytes this takes up in a queue or in the log.
+    /// Roughly how many bytes the transition takes up in a queue or in the log.
     pub(crate) fn size(&self) -> usize {
         match self {
             Transition::Commands { commands, .. } => commands.size(),
@@ -55,7 +59,7 @@ impl Transition {
         }
     }
 
-    /// Its commands, if it has any.
+    /// The transition's commands, if it has any.
     pub fn commands(&self) -> Commands {
         match self {
             Transition::Commands { commands, .. } => commands.clone(),

@@ -72,9 +72,9 @@ impl FromStr for ClusterID {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Identity {
-    /// The cluster that it belongs to.
+    /// The cluster that the replica belongs to.
     pub cluster: ClusterID,
-    /// Its ID in that cluster.
+    /// The replica's ID in that cluster.
     pub replica: ReplicaID,
 }
 

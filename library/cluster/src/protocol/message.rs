@@ -39,7 +39,7 @@ pub(crate) enum PeerMessage {
     /// Asks the leader of `term` to take the next step of a change. It is repeated until answered.
     /// The sender has stopped asking for all changes whose numbers are below `oldest`.
     Change { id: ChangeID, oldest: u64, term: Term, change: Change },
-    /// The leader's answer to a `Change`, once there is nothing more that it can do.
+    /// The leader's answer to a `Change`, once the leader can do nothing more about it.
     Changed { id: ChangeID, result: Result<(), ChangeError> },
     /// Asks who is at an address.
     DiscoveryRequest(DiscoveryRequest),
@@ -88,7 +88,8 @@ pub(crate) struct Gap {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct ReadRequestID {
-    /// Random, so that a replica never takes an answer from before its restart for a new one.
+    /// A random number for each start of a replica, so that it never takes an answer from before
+    /// its restart for a new one.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
 }
@@ -102,7 +103,7 @@ impl ReadRequestID {
 /// Lets the leader recognize a change that it has heard of before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangeID {
-    /// Each start of a replica draws a new one, because `number` begins at 0 again.
+    /// A random number for each start of a replica, because `number` begins at 0 again.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
 }
@@ -123,7 +124,7 @@ pub(crate) enum Change {
     Promote(Newcomer),
     /// No member has this address.
     Remove(Address),
-    /// These are the members.
+    /// The members are exactly these voters and learners.
     Set { voters: BTreeSet<Address>, learners: BTreeSet<Address> },
     /// This voter is the leader.
     Transfer(Address),
@@ -135,7 +136,7 @@ pub(crate) enum Change {
     KeepGroup,
     /// The member is a [nominee](super::nomination), or a voter.
     Nominate(Newcomer),
-    /// As for `Add`, and the replica is no nominee.
+    /// The replica is a member, as for `Add`, but not a nominee.
     AddLearner(Newcomer),
 }
 
@@ -156,7 +157,7 @@ pub(crate) enum ChangeError {
     OutcomeUnknown,
 }
 
-/// The leader of a term. Later ones are greater.
+/// The leader of a term. A later term compares as greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Leadership {
     pub(crate) term: Term,
@@ -207,7 +208,7 @@ impl PeerMessage {
         Ok(Packet::new(group_id, bytes))
     }
 
-    /// Fails with a description of what was wrong with the packet.
+    /// Decodes a packet. The error describes what was wrong with it.
     pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, PeerMessage), &'static str> {
         let decoded = postcard::take_from_bytes::<(Header, PeerMessage)>(&packet);
         let tail = decoded.as_ref().map_or(0, |(_, rest)| rest.len());
@@ -231,7 +232,7 @@ pub(crate) struct NoteUpdate {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct NoteVersion {
-    /// Each start of a replica draws a new one, because `number` begins at 0 again.
+    /// A random number for each start of a replica, because `number` begins at 0 again.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
 }

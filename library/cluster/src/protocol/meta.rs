@@ -19,13 +19,14 @@ const ID_MASK: u64 = (1 << 48) - 1;
 /// it, and index 1, because a replica with an empty log would otherwise seem to have it already.
 pub(crate) const ORIGIN: LogId = LogId { term: 0, index: 1 };
 
-/// Drawn when a group is bootstrapped, and never 0. It begins with the time in milliseconds, so of
-/// two groups, the later one has the greater ID if the clocks were about right. The lowest bit
-/// says whether it was restored from a backup.
+/// The ID of a group, which is drawn at its bootstrap, and is never 0. It begins with the time in
+/// milliseconds, so of two groups, the later one has the greater ID if the clocks were about right.
+/// The lowest bit says whether the group was restored from a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GroupID(pub(crate) u64);
 
-/// Where replicas are. A replica never changes its address, so an entry is never out of date.
+/// The addresses of replicas. A replica never changes its address, so an entry is never out of
+/// date.
 pub(crate) type Addresses = BTreeMap<ReplicaID, Address>;
 
 /// A replica that replaces the member at its address without an operator takes over that member's
@@ -36,8 +37,8 @@ pub(crate) type Seats = BTreeMap<ReplicaID, ReplicaID>;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "a replica only has one")]
 pub(crate) enum ReplicaMeta {
-    /// Not a member yet. An initial member has to keep its ID if it restarts during the bootstrap,
-    /// so the ID is derived from `salt`.
+    /// The replica is not a member yet. An initial member has to keep its ID if it restarts during
+    /// the bootstrap, so the ID is derived from `salt`.
     Uninitialized {
         salt: u64,
     },
@@ -53,7 +54,8 @@ pub(crate) struct MemberMeta {
     pub(crate) former_ids: Vec<ReplicaID>,
     /// The committed membership in which we first saw our ID.
     pub(crate) joined_in: CommittedMembership,
-    /// Covers every membership in our log. Otherwise we might not reach a quorum after a restart.
+    /// The addresses for every membership in our log. Without them, we might not reach a quorum
+    /// after a restart.
     pub(crate) addresses: Addresses,
     pub(crate) incarnations: IncarnationHistory,
     /// Whether we bootstrapped the group as its sole initial member, and not as a restore.
@@ -68,25 +70,25 @@ pub(crate) struct MemberMeta {
 /// What we know about restored groups at our members' addresses; see `membership::succession`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Succession {
-    /// The latest that any of us has found.
+    /// The latest restored group that any of our members has found.
     pub(crate) successor: Option<Successor>,
-    /// The latest beside which our group goes on.
+    /// The latest restored group beside which the operator has decided to keep ours.
     pub(crate) kept_beside: Option<GroupID>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Successor {
     pub(crate) group: GroupID,
-    /// Our member whose address it has.
+    /// The member of ours at whose address the restored group was found.
     pub(crate) found_at: ReplicaID,
 }
 
 /// A membership that is committed and not joint.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct CommittedMembership {
-    /// An index at which it was in effect.
+    /// An index at which the membership was in effect.
     pub(crate) index: Index,
-    /// The term of that entry, or of an earlier one.
+    /// The term of the entry at `index`, or of an earlier entry.
     pub(crate) term: Term,
     /// The voters and the learners.
     pub(crate) members: Addresses,
@@ -102,7 +104,7 @@ pub(crate) fn unix_millis() -> u64 {
 }
 
 impl GroupID {
-    /// The 42 bits above these hold the time, which is enough until the year 2109.
+    /// The time takes the 42 bits above this many, which is enough until the year 2109.
     const TIME_SHIFT: u32 = 22;
 
     pub(crate) fn draw(is_restored: bool) -> GroupID {
@@ -118,7 +120,7 @@ impl GroupID {
         bits & 1 == 1 && self > other
     }
 
-    /// In milliseconds since 1970.
+    /// When the group was bootstrapped, in milliseconds since 1970.
     pub(crate) fn created_at(self) -> u64 {
         let GroupID(bits) = self;
         bits >> Self::TIME_SHIFT
@@ -208,7 +210,8 @@ pub(crate) const MAX_EARLIER: usize = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Incarnation {
-    /// Counts the starts. An old copy of the directory reuses numbers, so we also need `nonce`.
+    /// How often the replica has started. An old copy of the directory reuses numbers, so we also
+    /// need `nonce`.
     pub(crate) number: usize,
     pub(crate) nonce: u32,
 }
@@ -225,7 +228,7 @@ pub(crate) type HighWaterMarks = BTreeMap<ReplicaID, HighWaterMark>;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct IncarnationHistory {
     current: Incarnation,
-    /// Oldest first, each with the end of the log that it left behind.
+    /// The earlier incarnations, oldest first, each with the end of the log that it left behind.
     earlier: VecDeque<HighWaterMark>,
 }
 

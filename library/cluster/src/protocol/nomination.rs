@@ -17,9 +17,10 @@ pub(crate) type Nominees = BTreeMap<ReplicaID, Nomination>;
 /// The wish to make one learner a voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nomination {
-    /// The time since 1970 at the leader. It is only shown, and decides nothing.
+    /// When the leader made the nomination, as the time since 1970. This is only shown, and decides
+    /// nothing.
     pub(crate) made_at: Duration,
-    /// As in `Newcomer`.
+    /// Whether the nominee may take the place of a member that has its address or directory.
     pub(crate) may_replace: bool,
 }
 

@@ -18,8 +18,8 @@ pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + (2 << 20);
 
 /// A packet on its way out. It is a reader, so that a chunk can be sent straight from its file.
 pub(crate) struct Packet {
-    /// Tells groups of the same name apart. It is the group's ID or, for an `Endpoint`, a checksum
-    /// of its initial members. `None` if the sender has no data yet.
+    /// The ID that tells groups of the same name apart. It is the group's own or, for an
+    /// `Endpoint`, a checksum of the initial members. `None` if the sender has no data yet.
     pub(crate) group_id: Option<GroupID>,
     /// How many bytes have not been read yet.
     remaining: usize,
@@ -37,7 +37,7 @@ impl Packet {
         Packet { remaining: self.remaining + size, tail: Some(tail), ..self }
     }
 
-    /// All its bytes, unless it has a tail.
+    /// All bytes of the packet, unless it has a tail.
     pub(crate) fn in_memory(&self) -> Option<&[u8]> {
         self.tail.is_none().then(|| self.head.get_ref().as_slice())
     }

@@ -31,9 +31,10 @@ const CHECKSUM_BYTES: usize = size_of::<u32>();
 /// Refers to the bytes of a snapshot. Clones refer to the same ones.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SnapshotData {
-    /// How many bytes there are.
+    /// The size of the snapshot in bytes.
     pub size: u64,
-    /// It has a fixed width, or the order of a `HashMap` could change the course of a simulation.
+    /// The CRC-32 of the bytes. It is encoded with a fixed width, or the order of a `HashMap` could
+    /// change the course of a simulation.
     #[serde(with = "postcard::fixint::le")]
     pub checksum: u32,
     #[serde(skip)]
@@ -55,15 +56,16 @@ struct FileTail {
 }
 
 struct SharedFile {
-    /// It is only `None` while we are being dropped.
+    /// The open file, which is only `None` while we are being dropped.
     file: Mutex<Option<File>>,
-    /// Only for errors.
+    /// The file's path, which we only need for errors.
     path: PathBuf,
     /// Whether a read has failed, or has found the file too short.
     is_unreadable: AtomicBool,
 }
 
-/// The last reference is often dropped on the replica's thread.
+/// The last reference to a file is often dropped on the replica's thread, which must not wait while
+/// its blocks are freed.
 impl Drop for SharedFile {
     fn drop(&mut self) {
         if let Some(file) = self.file.get_mut().take() {
@@ -77,7 +79,8 @@ impl SnapshotData {
         SnapshotData { size: 0, checksum: u32::MAX, location: None }
     }
 
-    /// Whether this stands for a store's own data. An empty snapshot has the checksum 0.
+    /// Whether this is a checkpoint, which stands for a store's own data. An empty snapshot is
+    /// different, because it has the checksum 0.
     pub fn is_checkpoint(&self) -> bool {
         self.size == 0 && self.checksum == u32::MAX
     }
@@ -213,8 +216,8 @@ impl fmt::Debug for SnapshotData {
     }
 }
 
-/// Two snapshots of the same state need not have the same bytes, so the last entry is not enough to
-/// identify one.
+/// Identifies a snapshot. Two snapshots of the same state need not have the same bytes, so the last
+/// entry is not enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotID {
     pub(crate) last: LogId,
@@ -225,7 +228,7 @@ pub(crate) struct SnapshotID {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Fetch {
     pub(crate) snapshot: SnapshotID,
-    /// Changes each time that the follower goes back to fill a gap.
+    /// A number that changes each time that the follower goes back to fill a gap.
     pub(crate) attempt: u64,
     pub(crate) offset: u64,
     pub(crate) length: u64,
@@ -235,8 +238,8 @@ pub(crate) struct Fetch {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Chunk {
     pub(crate) fetch: Fetch,
-    /// These follow the encoded message, so that the leader's replica thread need not read the
-    /// file.
+    /// The bytes of the chunk. They follow the encoded message, so that the leader's replica thread
+    /// need not read the file.
     #[serde(skip)]
     pub(crate) bytes: Bytes,
 }

@@ -10,27 +10,31 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PeerStats {
     pub(crate) phase: Phase,
-    /// Whether it holds its calls back until it has compared its state with an agreed digest. Its
-    /// `phase` does not show that.
+    /// Whether the replica holds its calls back until it has compared its state with an agreed
+    /// digest. Its `phase` does not show that.
     pub(crate) is_verifying: bool,
     pub(crate) applied: Index,
-    /// The core only tells a follower of commits for which that has the entries.
+    /// The replica's commit index. A follower needs the leader's from here, because the core only
+    /// tells it of commits for which it has the entries.
     pub(crate) commit: Index,
     pub(crate) progress: Option<SnapshotProgress>,
-    /// How long the latest write to its log took.
+    /// How long the latest write to the replica's log took.
     pub(crate) latest_write: Option<Measurement>,
-    /// The round trip to the furthest voter when it last led. Only a leader can measure that.
+    /// The round trip to the furthest voter when the replica last led. Only a leader can measure
+    /// that.
     pub(crate) max_rtt: Option<Measurement>,
-    /// As in `Config`.
+    /// The replica's `Config::leader_priority`.
     pub(crate) leader_priority: i32,
-    /// How many groups its host leads.
+    /// How many groups the replica's host leads.
     pub(crate) groups_led: usize,
     pub(crate) last_check: Option<LastCheck>,
-    /// Set if its store needs a snapshot although its log does not: the least index that will do.
+    /// The oldest snapshot that could repair the replica's store, or `None` if the store needs no
+    /// repair.
     pub(crate) wanted_snapshot: Option<Index>,
-    /// Whether it has installed a snapshot, and has not caught up since.
+    /// Whether the replica has installed a snapshot, and has not caught up since.
     pub(crate) has_new_snapshot: bool,
-    /// Some time after this entry, it has had all that it needs to start again.
+    /// The replica has checked at some time after this entry that it has all the files that it
+    /// needs to start again.
     pub(crate) files_checked: Index,
 }
 
@@ -50,7 +54,7 @@ pub(crate) struct Measurement {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupHealth {
-    /// These two are as in `Health`.
+    /// The members, and whether a voter can be spared, as `Health` shows them.
     pub(crate) members: Vec<MemberHealth>,
     pub(crate) can_spare_a_voter: bool,
     /// The members that keep up, and are only `Loading` because they are verifying their state.

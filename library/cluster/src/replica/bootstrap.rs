@@ -28,7 +28,8 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// Runs on the caller's thread, so that the replica keeps answering while we verify the backup.
+/// Carries out a call to bootstrap. It runs on the caller's thread, so that the replica keeps
+/// answering while we verify the backup.
 pub(crate) fn call(shared: &Shared, backup: Option<&Path>) -> Result<(), Error> {
     let is_restore = backup.is_some();
     // Verifying may take minutes, so we check both before and after it.
@@ -70,7 +71,8 @@ fn admit(shared: &Shared, calls: &Calls, is_restore: bool) -> Result<(), Error> 
     Ok(())
 }
 
-/// Whether a call has no reason to wait for its deadline.
+/// Whether this reason for not being a member makes a call to bootstrap hopeless, so that the call
+/// need not wait for its deadline.
 pub(super) fn rules_out_bootstrap(reason: &NotMemberReason) -> bool {
     reason.needs_operator() || *reason == NotMemberReason::Joining
 }
@@ -81,7 +83,8 @@ pub(super) fn offer_of_store(shared: &Shared, is_restore: bool) -> io::Result<Bo
         shared.state.inspect(|store| store.check_complete())?;
         shared.has_restored_backup.store(true, SeqCst);
     }
-    // This runs on a short-lived thread, so that the allocator can release its temporary copies.
+    // The digest is computed on a short-lived thread, so that the allocator can release its
+    // temporary copies.
     let digest = with_large_stack(|| {
         shared.state.inspect(|store| {
             // The fingerprint of a `State` also makes sure that it can be stored.
@@ -95,13 +98,15 @@ pub(super) fn offer_of_store(shared: &Shared, is_restore: bool) -> io::Result<Bo
     Ok(BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore })
 }
 
-/// We have not loaded the backup yet, so its size and its checksum stand in for the state's digest.
+/// The plan to bootstrap from a backup. We have not loaded the backup yet, so its size and its
+/// checksum stand in for the state's digest.
 pub(super) fn offer_of_backup(shared: &Shared, backup: &SnapshotData) -> BootstrapOffer {
     let digest = (backup.size << u32::BITS) | u64::from(backup.checksum);
     BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore: true }
 }
 
-/// The store keeps the position `RESTORING` until it gets the new group's first snapshot.
+/// Loads a backup into the store, which keeps the position `RESTORING` until it gets the new
+/// group's first snapshot.
 pub(super) fn load_backup(shared: &Shared, backup: &SnapshotData) -> Result<(), Error> {
     shared.has_restored_backup.store(true, SeqCst);
     let result = modify(shared, |store| {
@@ -116,7 +121,7 @@ pub(super) fn load_backup(shared: &Shared, backup: &SnapshotData) -> Result<(), 
 
 /// What a replica had before it loaded a backup.
 pub(super) struct Undo {
-    /// `None` if the store only had the remains of an earlier attempt.
+    /// The store's previous data, or `None` if it only had the remains of an earlier attempt.
     state: Option<SnapshotData>,
     has_had_data: bool,
 }
@@ -137,7 +142,8 @@ impl Undo {
     pub(super) fn run(self, shared: &Shared, storage: &ReplicaStorage) -> io::Result<()> {
         if let Some(state) = self.state {
             modify(shared, |store| {
-                // The replica's own meters would cancel this if it is stopping.
+                // We use new meters, because those of a replica that is stopping would cancel the
+                // restore.
                 state.restore(&Meters::default(), "check the disk", |from| store.restore(from))?;
                 store.sync_at(Position::NOWHERE)
             })?;
@@ -146,7 +152,8 @@ impl Undo {
     }
 }
 
-/// Nobody can read the store before we are a member, so there are no readers to give up on.
+/// Changes the store. Nobody can read it before we are a member, so there are no readers to give up
+/// on.
 fn modify(
     shared: &Shared, modify: impl FnOnce(&mut dyn DynStore) -> io::Result<()>,
 ) -> io::Result<()> {

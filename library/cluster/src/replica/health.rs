@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 /// A store is stuck once a single entry or checkpoint has taken this many of the longest election
 /// timeouts. The value is arbitrary.
 const STUCK_IN_ELECTIONS: u32 = 5;
-/// A learner that is slower than the writes makes progress forever. The value is arbitrary.
+/// We warn of a promotion that has taken this long, because a learner that is slower than the
+/// writes makes progress forever. The value is arbitrary.
 const LONG_PROMOTION: Duration = Duration::from_secs(600);
 
 fn is_loading(progress: &SnapshotProgress) -> bool {
@@ -30,8 +31,9 @@ fn is_loading(progress: &SnapshotProgress) -> bool {
 }
 
 impl Shared {
-    /// What we can tell about ourselves, provided that the replica's thread is running. The result may
-    /// be `Serving` although we are behind or still verifying, which the callers have to add.
+    /// The phase that we can tell for ourselves, provided that the replica's thread is running. The
+    /// result may be `Serving` although we are behind or still verifying, which the callers have to
+    /// add.
     pub(super) fn phase(
         &self, lifecycle: &Lifecycle, status: &Status, progress: &[SnapshotProgress], now: Instant,
     ) -> Phase {

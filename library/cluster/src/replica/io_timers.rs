@@ -10,7 +10,7 @@ pub(crate) struct IoTimers {
     log: Mutex<LogWrites>,
     /// Since when a store's thread has been working on its current batch or checkpoint.
     store_busy_since: Mutex<Option<Instant>>,
-    /// The command that it is in, if that has a name.
+    /// The name of the command that the store is applying, if it has one.
     command: Mutex<Option<&'static str>>,
 }
 

@@ -82,7 +82,8 @@ fn new_joiner(
     Ok(joiner)
 }
 
-/// A restore never replaces data. It is also how the operator chooses to keep a superseded group.
+/// Handles a restore at a replica that has data. A restore never replaces data, but it is how the
+/// operator chooses to keep a superseded group.
 fn keep_instead_of_restoring(shared: &Shared, member_meta: &mut MemberMeta) {
     shared.mailbox.logger.warn(
         "already has data, and keeps it: switch `restoring` off if the restore is done, and only \
@@ -105,7 +106,7 @@ struct Join<'a> {
     shared: &'a Shared,
     sender: &'a mut PacketSender,
     storage: &'a mut ReplicaStorage,
-    /// If we have moved here with our data, who we were before.
+    /// Who we were before, if we have moved here with our data.
     previous: Option<&'a MemberMeta>,
     joiner: Joiner,
     call: Option<Call>,
@@ -116,7 +117,7 @@ struct Join<'a> {
 struct Call {
     backup: Option<SnapshotData>,
     deadline: Instant,
-    /// The joiner that we had before.
+    /// The joiner that we had before the call, and go back to if the call fails.
     suspended: Joiner,
 }
 

@@ -23,10 +23,10 @@ pub(super) const IS_MISSING: &str = "its store is empty, is older than its log, 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {
     stage: ReplicaStage,
-    /// This is no stage of its own, because a stopped replica still allows stale reads if it was
-    /// `Current`.
+    /// Whether the replica has stopped. This is no stage of its own, because a stopped replica
+    /// still allows stale reads if it was `Current`.
     is_stopped: bool,
-    /// The consistency check has its own say. We go on applying the log, whatever that is.
+    /// What the consistency check says about our state. We go on applying the log in any standing.
     pub(super) standing: Standing,
     /// Whether a restored group has replaced ours. That does not keep us from applying the log.
     pub(super) is_obsolete: bool,
@@ -47,7 +47,7 @@ pub(crate) enum ReplicaStage {
     Missing,
     /// A change of the store has failed, panicked or been cut short, and the replica is stopping.
     Broken,
-    /// This one is final.
+    /// The replica has stopped for good, and no other stage follows.
     Fenced(FenceReason),
 }
 
@@ -145,7 +145,7 @@ impl Lifecycle {
         }
         // A replica that has asked for its own removal may be fenced before it gets the answer.
         let awaits_answers = matches!(self.stage, ReplicaStage::Fenced(_)) && !self.is_stopped;
-        // An obsolete one may have asked to keep its group.
+        // An obsolete replica may have asked to keep its group.
         if !awaits_answers
             && let Err(error) = self.admit_change()
             && error != Error::Obsolete

@@ -60,12 +60,13 @@ use std::time::{Duration, Instant};
 
 type Update = LogUpdate<Transition, SnapshotData>;
 
-/// The second thread makes a small write a third more expensive, so a fast disk does without it. A
-/// disk is slow once this many writes in a row have taken this long. A busy processor delays single
-/// writes too, but rarely all of them.
+/// A disk is slow once this many writes in a row have taken `SLOW_WRITE_TIME`. A busy processor
+/// delays single writes too, but rarely all of them. A fast disk does without the second thread,
+/// which makes a small write a third more expensive.
 const SLOW_WRITES: Limit = Limit::new("slow writes in a row", 16, 0);
 const SLOW_WRITE_TIME: Duration = Duration::from_millis(1);
-/// If more than this is waiting for the next write, the replica waits too. The value is arbitrary.
+/// If more bytes than this are waiting for the next write, the replica waits too. The value is
+/// arbitrary.
 const MAX_QUEUED_BYTES: Limit = Limit::new("bytes that wait for the log", 4 << 20, 256);
 
 pub(super) struct LogWriter {
@@ -139,7 +140,7 @@ impl LogWriter {
         self.durable == self.last
     }
 
-    /// Rule 1.
+    /// Lowers a response that would acknowledge an entry which is not durable yet (rule 1).
     pub(super) fn on_outgoing(&self, message: &mut RaftMessage) {
         if let Body::AppendResponse { last, .. } = &mut message.body
             && self.is_unwritten(*last)
@@ -166,7 +167,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Rules 2 and 3.
+    /// Hides the entries that are not durable yet from a message for the core, and keeps the
+    /// message for later (rules 2 and 3).
     fn lower(&mut self, message: &mut RaftMessage) {
         let end = last_entry_in(message);
         let for_later = match message.body {
@@ -209,7 +211,8 @@ impl LogWriter {
         }
     }
 
-    /// Rule 7, and the limit on our memory.
+    /// Waits for the current write if it seems to hang (rule 7), or if too much has queued up
+    /// behind it.
     pub(super) fn wait_if_overdue(&mut self, now: Instant) -> io::Result<()> {
         let Shared { config, timers, .. } = &*self.shared;
         let patience = config.shortest_election_timeout() / config.slowdown();
@@ -222,7 +225,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Rule 4: whether this update only adds commands, or compacts the durable part of the log.
+    /// Whether this update only adds commands, or compacts the durable part of the log (rule 4).
     fn is_routine(&self, update: &Update) -> bool {
         let keeps_vote = (update.term, update.voted_for) == self.hard_state;
         let keeps_entries = update.first == self.last.index + 1;
@@ -331,7 +334,8 @@ impl LogWriter {
         self.shared.update_calls(|calls, wakers| calls.snapshots.on_stored(end.index, wakers));
     }
 
-    /// We had to read the disk before the core starts, so the core gets a copy from the log cache.
+    /// Gives the core a copy of the log from the cache, because we had to read the disk before the
+    /// core starts.
     fn load(&mut self) -> io::Result<Option<Update>> {
         self.flush()?;
         self.held.clear();
@@ -340,7 +344,8 @@ impl LogWriter {
     }
 }
 
-/// A core owns its storage, but the driver needs the writer too, and so does the next core.
+/// The core's share of the writer. A core owns its storage, but the driver needs the writer too,
+/// and so does the next core.
 pub(super) struct CoreStorage {
     pub(super) writer: Arc<Mutex<LogWriter>>,
 }
@@ -358,7 +363,7 @@ impl Storage<Transition, SnapshotData> for CoreStorage {
 /// Returns one update with the effect of both.
 fn merge(earlier: Option<Update>, mut later: Update) -> Update {
     let Some(Update { first, mut entries, snapshot, .. }) = earlier else { return later };
-    // Otherwise a snapshot from the leader has replaced the log.
+    // If the base has reached the earlier entries, a snapshot from the leader has replaced them.
     if later.base.index < first {
         entries.truncate(later.first.saturating_sub(first));
         later.first -= entries.len();
@@ -369,8 +374,9 @@ fn merge(earlier: Option<Update>, mut later: Update) -> Update {
     later
 }
 
-/// Rule 6. Entries that are committed before we even get them count too, because the leader takes
-/// a batch of old entries for lost if we answer a later message before we acknowledge it.
+/// Whether a message helps us to catch up (rule 6). Entries that are committed before we even get
+/// them count too, because the leader takes a batch of old entries for lost if we answer a later
+/// message before we acknowledge the batch.
 fn is_for_catching_up(message: &RaftMessage) -> bool {
     match &message.body {
         Body::InstallSnapshot { .. } => true,

@@ -23,16 +23,17 @@ use std::time::{Duration, Instant};
 
 /// How often we look for the files, in the longest election timeouts.
 const LOOK_IN_ELECTIONS: u32 = 2;
-/// We verify them this often, unless that would take more than 2 % of the time.
+/// We verify the files this often, unless that would take more than 2 % of the time.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
-/// If it takes more than this fraction of a call's timeout, a probe makes do with the latest result.
+/// If a verification takes more than this fraction of a call's timeout, a probe makes do with the
+/// latest result.
 const SLOW_FRACTION: u32 = 4;
 
 pub(super) struct Scrubber {
     shared: Arc<Shared>,
     files: Option<SnapshotFiles>,
     wal: WalHandle,
-    /// Set if the store keeps its position.
+    /// The store's own files, if it keeps its position.
     store_files: Option<Vec<PathBuf>>,
     look_at: Instant,
     verify_at: Instant,
@@ -43,13 +44,13 @@ pub(super) struct Scrubber {
     verification: Option<Verification>,
     /// Whether our snapshot is missing or corrupt, and we have written no other yet.
     needs_snapshot: bool,
-    /// As in `PeerStats`.
+    /// The entry after which we have last found all files intact, which a probe waits for.
     files_checked: Index,
 }
 
-/// Another thread is reading the files.
+/// A verification of the files, which runs on another thread.
 struct Verification {
-    /// The snapshot or checkpoint that we had when it began.
+    /// The snapshot or checkpoint that we had when the verification began.
     latest: LogId,
     began_after: Index,
     findings: Arc<Latch<Findings>>,
@@ -83,7 +84,8 @@ impl Scrubber {
         }
     }
 
-    /// `files` is `None` while we don't know them, or if the store keeps no position.
+    /// Sets the store's own files. `files` is `None` while we don't know them, or if the store
+    /// keeps no position.
     pub(super) fn watch_store(&mut self, files: Option<Vec<PathBuf>>) {
         self.store_files = files;
     }
@@ -122,7 +124,8 @@ impl Scrubber {
         }
     }
 
-    /// Does what is due. We have got as far as the entry `index`.
+    /// Looks for the files, and verifies them, as far as that is due. We have got as far as the
+    /// entry `index`.
     pub(super) fn poll(
         &mut self, log: &mut LogWriter, repair_small_files: impl FnOnce() -> io::Result<()>,
         index: Index, now: Instant,
@@ -163,7 +166,7 @@ impl Scrubber {
         Ok(())
     }
 
-    /// `None` unless the store keeps its position.
+    /// Whether all of the store's files exist, or `None` unless the store keeps its position.
     fn look_for_store(&self) -> Option<bool> {
         let missing = self.store_files.as_ref()?.iter().find(|file| is_missing(file));
         if let Some(file) = missing {

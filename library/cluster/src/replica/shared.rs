@@ -47,14 +47,16 @@ pub(crate) struct Shared {
     pub(crate) dir: Option<PathBuf>,
     pub(crate) timers: IoTimers,
     pub(crate) state: StateLock,
-    /// Only ever locked for a moment, so that a call returns at once whatever the replica is doing.
+    /// The calls that are waiting. They are only ever locked for a moment, so that a call returns
+    /// at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls>,
     pub(crate) status: StatusWatch,
     pub(super) apply_mode: ApplyMode,
-    /// Set from loading a backup until the group's first snapshot reaches the store.
+    /// Whether the store holds a backup that we have loaded, and has yet to get the group's first
+    /// snapshot.
     pub(super) has_restored_backup: AtomicBool,
     pub(crate) notes: Mutex<Notes>,
-    /// These two are the program's, and are called on the replica's thread.
+    /// The program's callbacks. We call `stamp` and `write_observer` on the replica's thread.
     pub(crate) stamp: Mutex<Option<Stamp>>,
     pub(crate) write_observer: Mutex<Option<WriteObserver>>,
     pub(crate) health_hook: Mutex<Option<HealthHook>>,
@@ -62,14 +64,16 @@ pub(crate) struct Shared {
     pub(crate) log: Mutex<LogCache>,
     /// An error or a panic that the core knows nothing of.
     failure: Mutex<Option<io::Error>>,
-    /// Why the replica stopped. It is set once it has let go of its network and its storage.
-    /// It has an `Arc` of its own, so that the replica's thread can let go of `Shared` first.
+    /// Why the replica stopped. This is set once the replica has let go of its network and its
+    /// storage, and has an `Arc` of its own, so that the replica's thread can let go of `Shared`
+    /// first.
     pub(crate) exit: Arc<Latch<io::Result<()>>>,
     /// When the replica was first told to stop, or began to stop by itself.
     stopping_since: Mutex<Option<Instant>>,
     /// Whether a consistency check has found something against our data.
     pub(super) is_in_doubt: AtomicBool,
-    /// Whether it has saved its state at its stop, and whether we have stopped waiting for that.
+    /// Whether the replica has saved its state at its stop, and whether we have stopped waiting for
+    /// that.
     pub(super) has_saved: AtomicBool,
     has_given_up: AtomicBool,
     /// The two ends of the channel that the core calls `recv_transition`.
@@ -173,7 +177,7 @@ impl Shared {
         });
     }
 
-    /// It cannot change while you hold the lock of the calls.
+    /// A copy of the lifecycle, which cannot change while you hold the lock of the calls.
     pub(crate) fn lifecycle(&self) -> Lifecycle {
         self.status.read(|status| status.lifecycle.clone())
     }
@@ -207,8 +211,8 @@ impl Shared {
         *self.stopping_since.lock().get_or_insert_with(system::now)
     }
 
-    /// When a replica that is stopping gives up on its snapshots. That leaves it a tenth of its time
-    /// to close its files.
+    /// The time at which a replica that is stopping gives up on its snapshots. That leaves it a
+    /// tenth of `stop_timeout` to close its files.
     pub(super) fn saving_deadline(&self) -> Instant {
         self.stopping_since() + self.config.stop_timeout() / 10 * 9
     }

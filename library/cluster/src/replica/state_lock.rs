@@ -33,18 +33,19 @@ use std::time::{Duration, Instant};
 /// If no read ends for this long, the writer checks whether to give up, and lets the queue go first,
 /// because a reader's closure may be waiting for another read. The value is arbitrary.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the writer waits for a reader that it has woken. An idle executor needs far less than
-/// the first. Only a reader that has been late five times gets the second, which is arbitrary.
+/// The least and the most time that the writer waits for a reader that it has woken. An idle
+/// executor needs far less than `MIN_GRACE`. Only a reader that has been late five times gets
+/// `MAX_GRACE`, which is arbitrary.
 const MIN_GRACE: Duration = Duration::from_millis(1);
 const MAX_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) struct StateLock {
-    /// It is only `None` once the handle has been dropped.
+    /// The user's store, which is only `None` once the handle has been dropped.
     store: RwLock<Option<Box<dyn DynStore>>>,
-    /// Says whether users may read the store.
+    /// The replica's status, which says whether users may read the store.
     status: StatusWatch,
     /// The last entry of which the store has applied any command. A `State` can be read in the
-    /// middle of one.
+    /// middle of an entry.
     begun: AtomicUsize,
     queue: Mutex<Queue>,
     reader_left: Condvar,
@@ -55,7 +56,7 @@ pub(crate) struct StateLock {
 struct Queue {
     /// Whether the writer has the store, or is waiting for it.
     has_writer: bool,
-    /// The numbers of the turns of the readers that have the store.
+    /// The readers that have the store right now, by the numbers of their turns.
     reading: BTreeSet<u64>,
     /// The readers that go after the writer, and those that go before it, by their ticket's number.
     waiting: BTreeMap<u64, Waiter>,
@@ -80,7 +81,7 @@ pub(crate) struct ReadGuard<'a> {
     _turn: ReadTurn<'a>,
 }
 
-/// These end a turn when they are dropped, even if the user's code panics.
+/// A reader's turn. Like a `WriteTurn`, it ends when it is dropped, even if the user's code panics.
 struct ReadTurn<'a> {
     lock: &'a StateLock,
     number: u64,
@@ -204,10 +205,11 @@ impl StateLock {
         WriteTurn { lock: self }
     }
 
-    /// `None` if no read ends within `patience`.
+    /// Waits until the writer may have the store. Returns `None` if no read ends within `patience`.
     fn wait_for_readers(&self, patience: Duration) -> Option<WriteTurn<'_>> {
         let turn = self.queue_writer();
-        // Dropping a waker may run any code, so this has to outlive our lock on the queue.
+        // Dropping a waker may run any code, so these waiters have to outlive our lock on the
+        // queue.
         let mut passed_over = BTreeMap::new();
         let mut queue = self.queue.lock();
         let max_round = self.max_round.filter(|_| !queue.woken.is_empty());

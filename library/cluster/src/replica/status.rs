@@ -24,15 +24,16 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReplicaStatus {
     pub(crate) lifecycle: Lifecycle,
-    /// `None` until we are a member.
+    /// The ID of our group, or `None` until we are a member.
     pub(crate) group_id: Option<u64>,
     /// The addresses of the latest membership.
     pub(crate) members: Addresses,
     /// The last entry that the store has applied or skipped.
     pub(super) applied: Index,
-    /// The last one that it has not skipped.
+    /// The last entry that the store has applied rather than skipped.
     pub(super) survived: Index,
-    /// What it must have applied to be ready. `None` without recent news from a leader.
+    /// The index that the store must have applied to be ready, or `None` without recent news from a
+    /// leader.
     pub(super) required: Option<Index>,
     /// The latest report of the current leader.
     pub(super) group_health: Option<GroupHealth>,
@@ -53,7 +54,7 @@ pub(crate) struct ReplicaStatus {
     update: Update,
 }
 
-/// Clones refer to the same status.
+/// A replica's status, which other threads can read and wait for. Clones refer to the same status.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StatusWatch {
     watched: Arc<Mutex<Watched>>,
@@ -123,7 +124,8 @@ impl ReplicaStatus {
         self.core.is_none() && !self.lifecycle.is_stopped()
     }
 
-    /// Watchers are only woken if this changes, and not after every heartbeat.
+    /// The part of the status that watchers care about. They are only woken if it changes, and not
+    /// after every heartbeat.
     fn summary(&self) -> impl PartialEq + use<> {
         (self.is_loading(), self.update, self.lifecycle.check_running())
     }
@@ -142,7 +144,8 @@ impl StatusWatch {
         self.edit_and_wake_later(&mut Wakers::default(), edit);
     }
 
-    /// For a caller that holds a lock which the watchers may need.
+    /// Edits the status, and leaves waking the watchers to a caller that holds a lock which they
+    /// may need.
     pub(super) fn edit_and_wake_later(
         &self, wakers: &mut Wakers, edit: impl FnOnce(&mut ReplicaStatus),
     ) {
@@ -171,7 +174,7 @@ impl StatusWatch {
 }
 
 impl Watcher {
-    /// Is ready once `check` returns something.
+    /// Polls the status, and is ready once `check` returns something.
     pub(super) fn poll<R>(
         &self, context: &Context<'_>, check: impl FnOnce(&ReplicaStatus) -> Option<R>,
     ) -> Poll<R> {

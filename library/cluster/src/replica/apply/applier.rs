@@ -57,8 +57,9 @@ pub(crate) enum Event {
     SnapshotForFollower(Taken, Arc<Membership>),
     /// The result of [`Applier::compute_digest`], and how long it took.
     Digest { index: Index, outcome: DigestOutcome, cost: Duration },
-    /// The same, from a scan. It has no `outcome` if the stored digest was reported already. If the store
-    /// has both, we learn whether that `matches` its data.
+    /// The result of a scan, and how long it took. There is no `outcome` if the stored digest was
+    /// reported already. If the store has both a digest and a scan, we learn whether the digest
+    /// `matches` the data.
     Scanned { index: Index, outcome: Option<DigestOutcome>, cost: Duration, matches: Option<bool> },
     /// A scan has found that a snapshot of the state would have about this many bytes.
     Measured(usize),
@@ -94,7 +95,8 @@ pub(crate) struct Applier {
 #[derive(Clone, Copy, Default)]
 struct Scans {
     is_running: bool,
-    /// If so, the consistency check gets a scan's result in the place of the stored digest.
+    /// Whether the stored digest may be wrong. If so, the consistency check gets a scan's result in
+    /// its place.
     doubts_digest: bool,
     /// When we check the stored digest again without being asked.
     next_at: Option<Instant>,
@@ -176,8 +178,8 @@ impl Applier {
         }
     }
 
-    /// Applies a part of an entry. That will do for a `State`, which needs no term and no commit.
-    /// If that takes longer than `patience`, we stop, and return the commands that are left.
+    /// Applies a part of an entry to a `State`, which needs no term and no commit. If the commands
+    /// take longer than `patience`, we stop, and return those that are left.
     pub(super) fn apply_to_value(
         &mut self, stream: StreamID, mut commands: Commands, patience: Duration,
     ) -> Commands {
@@ -256,7 +258,8 @@ impl Applier {
         })
     }
 
-    /// The commands that a `State` has applied before the trouble still get their outcomes.
+    /// Enters a stage in which we skip the log. The commands that a `State` has applied before the
+    /// trouble still get their outcomes.
     fn stop_applying(&mut self, stage: ReplicaStage) {
         let outcomes = take(&mut self.outcomes);
         self.shared.update_calls(|calls, wakers| calls.writes.on_outcomes(outcomes, wakers));
@@ -323,8 +326,9 @@ impl Applier {
         outcome.lock().take().unwrap_or_else(|| Err(too_late()))
     }
 
-    /// Returns whether they have all ended in time. One that hangs in the user's code can do no harm
-    /// later, because its writer fails from now on.
+    /// Waits for the snapshot and digest threads, and returns whether they have all ended in time.
+    /// A thread that hangs in the user's code can do no harm later, because its writer fails from
+    /// now on.
     fn join_threads(&mut self, deadline: Instant) -> bool {
         let threads =
             [&mut self.snapshot_thread, &mut self.follower_thread, &mut self.digest_thread];
@@ -393,7 +397,8 @@ impl Applier {
         if matches!(stage, ReplicaStage::Broken | ReplicaStage::Fenced(_)) {
             return;
         }
-        // This may take minutes, and readers should hear why rather than run into their timeout.
+        // A restore may take minutes, and readers should hear why rather than run into their
+        // timeout.
         if self.shared.apply_mode == ApplyMode::Background && stage == ReplicaStage::Current {
             shared.enter(ReplicaStage::CatchingUp);
         }
@@ -419,7 +424,8 @@ impl Applier {
         }
     }
 
-    /// Whether this is the group's initial state, and the store has just that from a backup.
+    /// Whether this snapshot is the group's initial state, and the store already has that state
+    /// from a backup.
     fn has_restored(&self, snapshot: &Snapshot<SnapshotData>) -> bool {
         let Shared { has_restored_backup, apply_mode, state, mailbox, .. } = &*self.shared;
         if !has_restored_backup.swap(false, SeqCst)
@@ -587,7 +593,7 @@ impl Applier {
         );
     }
 
-    /// Returns whether the store keeps its position, or `None` if it has failed.
+    /// Makes the store durable. Returns whether it keeps its position, or `None` if it has failed.
     fn make_durable(&mut self) -> Option<bool> {
         let result = self.checkpoint(self.applied);
         self.check(result, "make its store durable")
@@ -642,7 +648,8 @@ impl Applier {
         take(&mut self.has_begun_snapshot)
     }
 
-    /// After an error, we no longer use the store. `action` is what we were trying to do.
+    /// Returns the value of a result. After an error, we no longer use the store. `action` is what
+    /// we were trying to do.
     fn check<R>(&mut self, result: io::Result<R>, action: &str) -> Option<R> {
         let error = match result {
             Ok(value) => return Some(value),
@@ -679,7 +686,8 @@ fn join(thread: Option<JoinHandle>) {
     }
 }
 
-/// A snapshot that was cancelled because we are stopping is not worth an error.
+/// Describes a snapshot's error. A snapshot that was cancelled because we are stopping only counts
+/// as skipped.
 fn failure(shared: &Shared, error: io::Error) -> Taken {
     if shared.mailbox.should_halt() { Taken::Skipped } else { Taken::Failed(error) }
 }

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 /// A batch takes no further entry once it has this many bytes. The value is arbitrary.
 const MAX_BYTES: Limit = Limit::new("bytes in a commit", 4 << 20, 512);
 
-/// Readers and the first callers wait for the whole batch. So it goes on for as long as the previous commit
-/// took, within these bounds.
+/// A batch goes on for as long as the previous commit took, within these bounds, because readers
+/// and the first callers wait for all of it.
 const MIN_TIME: Duration = Duration::from_millis(2);
 const MAX_TIME: Duration = Duration::from_millis(200);
 
@@ -51,12 +51,13 @@ pub(super) struct LogBatch<'a> {
     began_at: Option<Instant>,
     bytes: usize,
     crash_marker: Option<&'a mut CrashMarker>,
-    /// It counts the commands that have returned.
+    /// The store's position, which counts the commands that have returned.
     pub(super) position: Position,
     /// The entry after `position`, until we are through with it.
     pub(super) entry: Option<QueuedEntry>,
     pub(super) outcomes: Vec<(StreamID, AnyOutcome)>,
-    /// Set from the last command until the store has committed.
+    /// Since when the store has been committing. This is set from the last command until the commit
+    /// ends.
     committing_since: Option<Instant>,
 }
 

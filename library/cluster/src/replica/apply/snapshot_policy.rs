@@ -42,9 +42,11 @@ const RETAINED_FRACTION: usize = 32;
 const SMALL_STATE_BYTES: usize = 1 << 20;
 /// A log usually spans up to two intervals, and a little more. Beyond this many, it is oversized.
 const MAX_INTERVALS: usize = 3;
-/// After a failed snapshot, we try to shrink such a log again after this many election timeouts.
+/// After a failed snapshot, we try to shrink an oversized log again after this many election
+/// timeouts.
 const RETRY_IN_ELECTIONS: u32 = 30;
-/// Less than this is not worth an extra entry. It must be more than that entry takes itself.
+/// Freeing fewer bytes than this is not worth an extra entry. The value must exceed what that entry
+/// takes itself.
 const MIN_RECLAIMED_BYTES: Limit = Limit::new("bytes that are worth an entry", 1 << 20, 4096);
 /// A log that is shorter than this is not worth a warning.
 const LONG_LOG_BYTES: usize = 64 << 20;
@@ -61,11 +63,13 @@ pub(crate) struct SnapshotPolicy {
     state_size: usize,
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
-    /// The same since the last one that has succeeded.
+    /// How many bytes of the log we have applied since we began the latest snapshot that has
+    /// succeeded.
     uncompacted_bytes: usize,
-    /// How many bytes of the log the core keeps before that snapshot.
+    /// How many bytes of the log the core keeps before the latest snapshot.
     earlier_bytes: usize,
-    /// Until then, we do nothing about an oversized log, unless our latest attempt succeeds.
+    /// The end of a pause after a failed snapshot. Until then, we do nothing about an oversized
+    /// log.
     paused_until: Option<Instant>,
     /// When we next ask for the entry that another snapshot needs.
     ask_at: Option<Instant>,
@@ -82,9 +86,10 @@ pub(crate) struct SnapshotPolicy {
     is_durable: bool,
     /// The index of the last snapshot that we have begun, whatever has become of it.
     begun_at: Index,
-    /// The same for the last one that a caller has asked for.
+    /// The index of the last snapshot that a caller has asked for.
     requested_at: Index,
-    /// `Streaming`, until that turns out to be unable to write this state.
+    /// The encoder for the next snapshot. It is `Streaming`, until that turns out to be unable to
+    /// write this state.
     encoder: Encoder,
     is_taking: bool,
     for_follower: ForFollower,
@@ -112,9 +117,9 @@ impl ForFollower {
 /// The result of an attempt to take a snapshot.
 pub(crate) enum Taken {
     Done(Snapshot<SnapshotData>),
-    /// The store is of no use at the moment.
+    /// The replica is stopping, or no longer applies the log.
     Skipped,
-    /// The follower that it was for is better off with the log.
+    /// The follower that the snapshot was for is better off with the log.
     TooLarge,
     Failed(io::Error),
 }
@@ -190,7 +195,8 @@ impl SnapshotPolicy {
         self.state_size = self.latest_size;
     }
 
-    /// Without this, a large state that is emptied would keep its large snapshot and its long log.
+    /// Takes note of the state's present size. Otherwise, a large state that is emptied would keep
+    /// its large snapshot and its long log.
     pub(crate) fn on_measured(&mut self, state_bytes: usize) {
         self.state_size = self.latest_size.min(state_bytes);
     }
@@ -344,7 +350,8 @@ impl SnapshotPolicy {
                 self.set_latest(&snapshot);
                 return Some(snapshot);
             }
-            // The core has no use for a second one at the same entry, but a start would find it.
+            // The core has no use for a second snapshot at the same entry, but a start would find
+            // its file.
             Taken::Done(snapshot)
                 if snapshot.last() == self.latest && snapshot.data.has_bytes() =>
             {

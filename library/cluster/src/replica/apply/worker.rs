@@ -34,9 +34,9 @@ pub(crate) struct ApplyWorker {
     shared: Arc<Shared>,
     /// What we have of the entry that the core is in the middle of.
     entry: Vec<Transition>,
-    /// `None` while the applier runs on the replica's thread.
+    /// The applier's thread, or `None` while the applier runs on the replica's thread.
     background: Option<Background>,
-    /// The background thread keeps this locked for as long as it runs.
+    /// The applier, which the background thread keeps locked for as long as it runs.
     applier: Arc<Mutex<Applier>>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) enum Work {
     Restore(Snapshot<SnapshotData>),
     Digest(Purpose),
     Snapshot(Encoder),
-    /// It is given up beyond this many bytes.
+    /// A snapshot for a follower, with its membership, and the size beyond which we give it up.
     SnapshotForFollower(Arc<Membership>, u64),
 }
 
@@ -117,8 +117,8 @@ impl ApplyWorker {
         self.entry.clear();
     }
 
-    /// If the core is in the middle of an entry, `work` must be a restore, which supersedes that
-    /// entry.
+    /// Queues work between two entries. If the core is in the middle of an entry, `work` must be a
+    /// restore, which supersedes that entry.
     pub(crate) fn push(&mut self, work: Work) {
         self.entry.clear();
         match &mut self.background {
@@ -200,7 +200,8 @@ impl Work {
             | Work::Snapshot(_)
             | Work::SnapshotForFollower(..) => 0,
             Work::Entry(entry) => entry.size,
-            // Otherwise a slow store could pile up snapshots, each of which keeps its file.
+            // A restore counts as a full queue, or a slow store could pile up snapshots, each of
+            // which keeps its file.
             Work::Restore(_) => MAX_QUEUED_BYTES.get(),
         }
     }
