@@ -1,10 +1,10 @@
 //! Creates a cluster, either empty or from a backup.
 //!
 //! The library creates a group once all initial members agree. An empty node consents to whatever
-//! another one offers, so `kv bootstrap` is a call to just one of them.
+//! another one plans, so `kv bootstrap` is a call to just one of them.
 
 use crate::config::{Config, NodeConfig, new_token};
-use crate::database::replica::{Offer, Replica, Shared, open_host};
+use crate::database::replica::{Plan, Replica, Shared, open_host};
 use crate::database::{Database, Failure, TICK};
 use crate::directory::{Directory, write_durably};
 use crate::etcd::{EtcdData, check_data};
@@ -63,18 +63,18 @@ pub(super) fn start_replica(
         let token = bootstrap_token.insert(new_token());
         write_durably(&directory.bootstrap_token(), token.as_bytes())?;
     }
-    let offer = match &etcd_data {
+    let plan = match &etcd_data {
         EtcdData::None if config.bootstraps && !own.joining => {
             let initial_members = config.initial_members().map(|node| node.raft.clone());
-            Some(Offer { initial_members: initial_members.collect(), restored: None })
+            Some(Plan { initial_members: initial_members.collect(), restored: None })
         }
         EtcdData::Restored { db, initial_members } => {
             let restored = Some(restore::stage_etcd_db(db, config, &directory)?);
-            Some(Offer { initial_members: initial_members.clone(), restored })
+            Some(Plan { initial_members: initial_members.clone(), restored })
         }
         _ => None,
     };
-    let replica = Replica::start(config, host, directory, consent, offer, shared)?;
+    let replica = Replica::start(config, host, directory, consent, plan, shared)?;
     Ok(Started { replica, etcd_data, bootstrap_token, further_listeners })
 }
 

@@ -61,8 +61,8 @@ pub(super) struct Shared {
     pub(super) readers: watch::Sender<Option<Arc<Store>>>,
 }
 
-/// An offer to create the cluster that stands from the start, without `kv bootstrap`.
-pub(super) struct Offer {
+/// A plan to create the cluster that stands from the start, without `kv bootstrap`.
+pub(super) struct Plan {
     /// Their Raft addresses.
     pub(super) initial_members: Vec<String>,
     /// The directory of a store with a backup in it, or `None` for an empty cluster.
@@ -136,7 +136,7 @@ fn open_store(directory: &Directory, restored: Option<TempDir>) -> io::Result<Du
 impl Replica {
     /// Starts the replica. This blocks.
     pub(super) fn start(
-        config: &Config, host: Host, directory: Directory, consent: Consent, offer: Option<Offer>,
+        config: &Config, host: Host, directory: Directory, consent: Consent, plan: Option<Plan>,
         shared: Shared,
     ) -> io::Result<Replica> {
         let Shared { tls, metrics, readers } = shared;
@@ -150,10 +150,9 @@ impl Replica {
             settings.seeds = initial_members;
         }
         let mut restored = None;
-        if let Some(offer) = offer {
-            settings.seeds =
-                offer.initial_members.iter().map(|address| dialable(address)).collect();
-            restored = offer.restored;
+        if let Some(plan) = plan {
+            settings.seeds = plan.initial_members.iter().map(|address| dialable(address)).collect();
+            restored = plan.restored;
             settings.bootstrap =
                 if restored.is_some() { Bootstrap::Restore } else { Bootstrap::New };
         }

@@ -215,7 +215,7 @@ impl Database {
                  move that member here, run `{add}`. If a quorum has new addresses, stop all nodes, \
                  and restore what `kv recover --quorum` makes of their data directories"
             ),
-            NotMemberReason::NoOffer { .. } | NotMemberReason::OtherInitialMembers { .. } | NotMemberReason::OtherState { .. } => {
+            NotMemberReason::Unwilling { .. } | NotMemberReason::OtherInitialMembers { .. } | NotMemberReason::OtherState { .. } => {
                 format!("is empty, and cannot create the cluster: {}", self.explain_obstacle(reason))
             }
             _ => "is empty, and is waiting for a cluster; if this is a new one, start all nodes, and \
@@ -224,7 +224,7 @@ impl Database {
         }
     }
 
-    /// Explains why an offer to create the cluster has not been accepted.
+    /// Explains why a plan to create the cluster has not been accepted.
     pub(super) fn explain_obstacle(&self, reason: &NotMemberReason) -> String {
         // Under etcd's flags, an ID is a hash that the operator has never seen.
         let name = |address: &String| match self.config.replaces_etcd {
@@ -237,7 +237,7 @@ impl Database {
                 "{} cannot be reached; start all initial members, and check their Raft addresses",
                 names(addresses)
             ),
-            NotMemberReason::NoOffer { addresses } => format!(
+            NotMemberReason::Unwilling { addresses } => format!(
                 "{} does not agree, and its log says why. Beside etcd's data, a node only accepts \
                  `kv bootstrap --from FILE`, and with data of its own, nothing",
                 names(addresses)

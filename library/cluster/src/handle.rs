@@ -196,7 +196,7 @@ impl<S: Store> Handle<S> {
 
     /// Creates the group, with the [seeds](crate::Config::seeds) as its voters and this replica's
     /// initial state. Call this at one of the seeds. The other seeds must be running without data,
-    /// and either [consent](crate::Config::consent) or make the same offer.
+    /// and either [consent](crate::Config::consent) or have the same plan to bootstrap.
     ///
     /// This blocks until the group exists, which is just before its first election. We listen for
     /// an earlier group for an election timeout, and then wait for the other seeds for up to

@@ -210,7 +210,7 @@ pub(crate) struct Scenario {
     pub(crate) situation: Option<Situation>,
     /// Whether its messages are going to be checked against the specification.
     pub(crate) is_recorded: bool,
-    /// Its seeds are the initial members. Each machine decides by itself whether it offers to
+    /// Its seeds are the initial members. Each machine decides by itself whether it plans to
     /// bootstrap.
     pub(crate) config: Config,
     /// The machines from 1 up to this one bootstrap the groups.
@@ -223,10 +223,10 @@ pub(crate) struct Scenario {
     /// `mended_at`.
     pub(crate) odd_member: Option<MachineID>,
     pub(crate) mended_at: Duration,
-    /// Whether only machine 1 offers to bootstrap the groups, and the other initial members
+    /// Whether only machine 1 plans to bootstrap the groups, and the other initial members
     /// consent.
-    pub(crate) has_one_offer: bool,
-    /// Whether that offer comes from an operator's calls rather than from its `Config`.
+    pub(crate) has_one_plan: bool,
+    /// Whether that plan comes from an operator's calls rather than from its `Config`.
     pub(crate) bootstraps_by_call: bool,
     /// Bootstrapping needs all machines at once, so some runs only begin their faults after that.
     pub(crate) has_calm_start: bool,
@@ -388,7 +388,7 @@ impl Scenario {
             odd_member: (initial_members >= 2 && !has_calm_start && chance(0.5))
                 .then(|| within(1..=initial_members)),
             mended_at: up_to(faults_end / 2).max(bootstrap_time),
-            has_one_offer: has_calm_start && chance(0.3),
+            has_one_plan: has_calm_start && chance(0.3),
             has_calm_start,
             bootstraps_by_call: false,
             state_bytes: one_of([0, 0, 700, 5000, 20_000]),
@@ -407,7 +407,7 @@ impl Scenario {
             fault_interval: election * one_of([3, 8, 16]),
             faults_end,
         };
-        scenario.bootstraps_by_call = scenario.has_one_offer && chance(0.7);
+        scenario.bootstraps_by_call = scenario.has_one_plan && chance(0.7);
         scenario
     }
 
@@ -449,7 +449,7 @@ impl Scenario {
                 self.spares = usize::from(situation == Situation::RelayedSnapshot);
                 self.config.catch_up_bytes = one_of([0, 0, 64 << 10]);
                 // Few other runs begin with a backup.
-                self.has_one_offer = true;
+                self.has_one_plan = true;
                 self.bootstraps_by_call = true;
             }
             // The hardest copy to tell from its original is one that lacks no entry.

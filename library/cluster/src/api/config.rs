@@ -27,7 +27,7 @@ pub struct Config {
     /// other replica, one member is enough. A replica remembers the members, so the list may change
     /// or go out of date.
     pub seeds: Vec<String>,
-    /// Whether an empty replica offers to bootstrap the group. Default: never.
+    /// Whether an empty replica is willing to bootstrap the group. Default: never.
     pub bootstrap: Bootstrap,
     /// Whether an empty replica accepts a bootstrap that another initial member has started.
     /// Default: never.
@@ -75,7 +75,7 @@ pub struct Config {
     pub(crate) has_rare_heartbeats: bool,
 }
 
-/// Whether a replica offers to bootstrap its group. The replica only makes the offer if it is
+/// Whether a replica plans to bootstrap its group. The replica only has such a plan if it is
 /// empty, and its own address is among the [seeds](Config::seeds).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -97,11 +97,11 @@ pub enum Bootstrap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consent {
-    /// The replica only becomes an initial member by making the same offer as the others.
+    /// The replica only becomes an initial member by having the same plan to bootstrap as the others.
     Never,
     /// The replica agrees to a restore, unless it is restoring something itself.
     ToRestore,
-    /// If the replica makes no offer of its own, it also agrees to a new group.
+    /// If the replica has no plan of its own, it also agrees to a new group.
     ToAny,
 }
 
@@ -139,8 +139,8 @@ impl Config {
         }
     }
 
-    /// Offers to bootstrap the group, with the seeds as its voters. The group is created once
-    /// **all** of the seeds are running, have no data, and make this offer with the same list and
+    /// Plans to bootstrap the group, with the seeds as its voters. The group is created once
+    /// **all** of the seeds are running, have no data, and have this plan, with the same list and
     /// initial state.
     ///
     /// You can leave this on for good. This setting only creates a second group if every initial

@@ -126,8 +126,8 @@ pub enum NotMemberReason {
     Joining,
     /// The replica needs an answer from these addresses.
     NoAnswer { addresses: Vec<String> },
-    /// These initial members are running, but don't offer to bootstrap the group.
-    NoOffer { addresses: Vec<String> },
+    /// These initial members are running, but are not willing to bootstrap the group.
+    Unwilling { addresses: Vec<String> },
     /// None of the seeds has the group, and this replica is not bootstrapping it.
     NoGroup,
     /// The replica at `address` has a different list of initial members.
@@ -169,13 +169,13 @@ pub enum FenceReason {
 impl NotMemberReason {
     /// Whether only an operator can end this wait, so that there is no point in retrying a call.
     pub fn needs_operator(&self) -> bool {
-        use NotMemberReason::{Bootstrapping, EarlierGroup, Joining, NoAnswer, NoGroup, NoOffer};
+        use NotMemberReason::{Bootstrapping, EarlierGroup, Joining, NoAnswer, NoGroup, Unwilling};
         !matches!(
             self,
             Bootstrapping
                 | Joining
                 | NoAnswer { .. }
-                | NoOffer { .. }
+                | Unwilling { .. }
                 | NoGroup
                 | EarlierGroup { .. }
         )
@@ -312,9 +312,9 @@ impl fmt::Display for NotMemberReason {
                 "it needs an answer from {}: start the group there, or correct the addresses",
                 addresses.join(", ")
             ),
-            NotMemberReason::NoOffer { addresses } => write!(
+            NotMemberReason::Unwilling { addresses } => write!(
                 f,
-                "there is no offer to bootstrap the group from {}: see the log there, check that \
+                "there is no consent to bootstrap the group from {}: see the log there, check that \
                  each replica consents to a bootstrap, and erase any data that a restore is meant \
                  to replace",
                 addresses.join(", ")

@@ -23,7 +23,7 @@ pub(crate) struct BootstrapRequest {
 pub(crate) enum Effect {
     #[default]
     None,
-    /// An initial member with the same offer has seen ours, and may create the group at any time.
+    /// An initial member with the same plan has seen ours, and may create the group at any time.
     BackedAnother,
     /// We are storing the metadata of the new group.
     Created,
@@ -58,7 +58,7 @@ impl BootstrapCall {
     pub(crate) fn on_member(&mut self, wakers: &mut Wakers) {
         let result = match self.effect {
             Effect::None => Err(Error::CannotBootstrap(BootstrapRefusal::AlreadyMember)),
-            // The group may also stem from an offer to which we had consented before the call.
+            // The group may also stem from a plan to which we had consented before the call.
             Effect::BackedAnother if self.is_restore => Err(Error::OutcomeUnknown),
             Effect::BackedAnother | Effect::Created => Ok(()),
         };

@@ -139,7 +139,7 @@ impl Proposals {
     }
 
     fn remove_oldest(&mut self) -> Transition {
-        let transition = self.queue.pop_front().expect("the core only appends what we offer it");
+        let transition = self.queue.pop_front().expect("the core only appends what we propose");
         self.bytes -= transition.size();
         self.command_count -= transition.commands().len();
         transition

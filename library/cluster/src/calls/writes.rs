@@ -43,7 +43,7 @@ pub(crate) struct Writes {
     applied_term: Term,
     max_bytes: usize,
     /// How long a stream may make no progress before we check that the leader has all of it.
-    probe_interval: Duration,
+    retry_interval: Duration,
 }
 
 struct WriteStream {
@@ -78,7 +78,7 @@ impl Writes {
             stream: None,
             applied_term: 0,
             max_bytes: config.max_pending_bytes,
-            probe_interval: config.retry_interval(),
+            retry_interval: config.retry_interval(),
         }
     }
 
@@ -112,7 +112,7 @@ impl Writes {
             _ => self.stream.insert(WriteStream::new(leadership)),
         };
         stream.send_new(&mut self.waiting, now, output);
-        stream.probe_if_idle(now, self.probe_interval, output);
+        stream.remind_if_idle(now, self.retry_interval, output);
     }
 
     /// Sends a stream again from the gap on. One lost `Forward` makes the leader report a gap
@@ -234,7 +234,7 @@ impl WriteStream {
 
     /// The leader only notices a lost `Forward` when the next one arrives. So if nothing happens
     /// for a while, we send an empty one.
-    fn probe_if_idle(&mut self, now: Instant, interval: Duration, output: &mut Output) {
+    fn remind_if_idle(&mut self, now: Instant, interval: Duration, output: &mut Output) {
         let idle_since = *self.idle_since.get_or_insert(now);
         if !self.unsettled.writes.is_empty() && now - idle_since >= interval {
             self.send_from(self.unsettled.writes.len(), output);

@@ -3,22 +3,22 @@
 //!
 //! * **A response has a committed membership with our ID,** because we are an initial member or
 //!   were added. We join that group.
-//! * **All initial members are empty, and make the same offer to bootstrap,** or consent to it. Of
-//!   those that make it, the one with the lowest address then draws the group's ID, and stores its
+//! * **All initial members are empty, and have the same plan to bootstrap,** or consent to it. Of
+//!   those that have it, the one with the lowest address then draws the group's ID, and stores its
 //!   initial state. The others find their IDs in its responses, and get that state as followers.
 //!
 //! A bootstrap has to be unanimous. If a majority were enough, two wiped disks would start a second
-//! group while the third one has the data. An offer is never stored, so a replica with the wrong
+//! group while the third one has the data. A plan is never stored, so a replica with the wrong
 //! list or state only has to be restarted with the right one.
 //!
-//! A host may have hundreds of joiners, so they don't poll quickly. They send a round of requests
+//! A host may have hundreds of joiners, so they don't poll quickly. They ask all their seeds once
 //! each heartbeat interval, and in between only ask those who are likely to have news.
 
 use crate::api::address::Address;
 use crate::api::config::{Config, Consent, Joining};
 use crate::api::error::NotMemberReason;
 use crate::protocol::check::CheckMeta;
-use crate::protocol::discovery::{BootstrapOffer, DiscoveryRequest, DiscoveryResponse, Header};
+use crate::protocol::discovery::{BootstrapPlan, DiscoveryRequest, DiscoveryResponse, Header};
 use crate::protocol::discovery::{Newcomer, Presence};
 use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, MemberMeta};
@@ -34,16 +34,16 @@ pub(crate) struct Joiner {
     previous: Option<MemberMeta>,
     seeds: BTreeSet<Address>,
     /// Set if our configuration or a call asks us to bootstrap the group.
-    offer: Option<BootstrapOffer>,
+    plan: Option<BootstrapPlan>,
     is_restore: bool,
     consent: Consent,
     /// Whether our host remembers that we had data.
     is_lost: bool,
     wants_to_join: bool,
     nonce: u64,
-    round_interval: Duration,
-    next_round_at: Instant,
-    /// Whom we ask before the next round.
+    poll_interval: Duration,
+    next_poll_at: Instant,
+    /// Whom we ask before the next poll.
     to_ask: BTreeSet<Address>,
     /// We don't bootstrap before this time, so that an existing group, or a replica with another
     /// list of initial members, can reach us first.
@@ -58,15 +58,15 @@ pub(crate) struct Joiner {
     /// The exception: the groups that our host has left, and that have not shown us a leader. Each
     /// comes with the time at which we last heard from it.
     presumed_deleted: BTreeMap<GroupID, Instant>,
-    /// How the offer of a replica that lists us as an initial member differed from ours, and when.
+    /// How the plan of a replica that lists us as an initial member differed from ours, and when.
     dissent: Option<(NotMemberReason, Instant)>,
-    /// Whether another initial member may bootstrap the group on the strength of our offer.
+    /// Whether another initial member may bootstrap the group on the strength of our plan.
     has_backed_another: bool,
 }
 
 /// The latest that we know about an address.
 enum Heard {
-    Joiner { id: ReplicaID, offer: Option<BootstrapOffer>, at: Instant },
+    Joiner { id: ReplicaID, plan: Option<BootstrapPlan>, at: Instant },
     Consenting { id: ReplicaID, at: Instant },
     Member { group: GroupID, committed: CommittedMembership },
 }
@@ -79,17 +79,17 @@ pub(crate) enum Decision {
 }
 
 impl Joiner {
-    /// `offer` is set if we are empty, and `config` or a call asks us to bootstrap.
+    /// `plan` is set if we are empty, and `config` or a call asks us to bootstrap.
     pub(crate) fn new(
         id: ReplicaID, address: Address, previous: Option<MemberMeta>, config: &Config,
-        seeds: BTreeSet<Address>, offer: Option<BootstrapOffer>, is_lost: bool,
+        seeds: BTreeSet<Address>, plan: Option<BootstrapPlan>, is_lost: bool,
     ) -> Joiner {
         let mut former_ids = Vec::new();
         if let Some(previous) = &previous {
             former_ids.extend(previous.former_ids.iter().chain([&previous.id]));
         }
         let may_replace = config.joining == Joining::Replacing;
-        let is_restore = offer.as_ref().is_some_and(|offer| offer.is_restore);
+        let is_restore = plan.as_ref().is_some_and(|plan| plan.is_restore);
         let consent = if previous.is_none() { config.consent } else { Consent::Never };
         Joiner {
             own: Newcomer {
@@ -104,13 +104,13 @@ impl Joiner {
             seeds,
             is_restore,
             consent,
-            offer,
+            plan,
             is_lost,
             // Joining some group would silently drop the backup.
             wants_to_join: config.joining != Joining::Never && !is_restore,
             nonce: system::random(),
-            round_interval: config.heartbeat_interval,
-            next_round_at: system::now(),
+            poll_interval: config.heartbeat_interval,
+            next_poll_at: system::now(),
             to_ask: BTreeSet::new(),
             listens_until: system::now() + config.listening_time(),
             response_lifetime: config.longest_election_timeout(),
@@ -123,7 +123,7 @@ impl Joiner {
     }
 
     /// Takes over again from the joiner of a call that has failed. We have heard nothing meanwhile,
-    /// so we listen again before we act on an offer of our own.
+    /// so we listen again before we act on a plan of our own.
     pub(crate) fn resume_after(&mut self, mut other: Joiner, listens_until: Instant) {
         self.existing.extend(other.existing);
         other.presumed_deleted.retain(|group, _| self.presumed_deleted.contains_key(group));
@@ -148,18 +148,18 @@ impl Joiner {
 
     /// Returns the addresses that should get a discovery request now.
     pub(crate) fn take_due_targets(&mut self, now: Instant) -> BTreeSet<Address> {
-        if now >= self.next_round_at {
+        if now >= self.next_poll_at {
             self.to_ask = self.discovery_targets().into_iter().cloned().collect();
-            self.next_round_at = now + self.round_interval;
+            self.next_poll_at = now + self.poll_interval;
             if now < self.listens_until {
-                self.next_round_at = self.next_round_at.min(self.listens_until);
+                self.next_poll_at = self.next_poll_at.min(self.listens_until);
             }
         }
         take(&mut self.to_ask)
     }
 
-    pub(crate) fn next_round_at(&self) -> Instant {
-        self.next_round_at
+    pub(crate) fn next_poll_at(&self) -> Instant {
+        self.next_poll_at
     }
 
     /// The network may have dropped what we sent before it had this connection.
@@ -186,18 +186,16 @@ impl Joiner {
 
     pub(crate) fn request(&self) -> DiscoveryRequest {
         let join = self.wants_to_join.then(|| self.own.clone());
-        DiscoveryRequest { nonce: self.nonce, join, offer: self.offer.clone() }
+        DiscoveryRequest { nonce: self.nonce, join, plan: self.plan.clone() }
     }
 
     pub(crate) fn on_request(
         &mut self, from: &Address, request: &DiscoveryRequest, now: Instant,
     ) -> DiscoveryResponse {
-        let other = request
-            .offer
-            .as_ref()
-            .filter(|offer| offer.initial_members.contains(&self.own.address));
-        // For the initial members that we list ourselves, we compare the offers in their responses.
-        if let Some((own, other)) = self.offer.as_ref().zip(other)
+        let other =
+            request.plan.as_ref().filter(|plan| plan.initial_members.contains(&self.own.address));
+        // For the initial members that we list ourselves, we compare the plans in their responses.
+        if let Some((own, other)) = self.plan.as_ref().zip(other)
             && !own.initial_members.contains(from)
             && let Err(difference) = compare(own, other, from.to_string())
         {
@@ -206,8 +204,8 @@ impl Joiner {
         let presence = if other.is_some_and(|other| self.consents_to(other)) {
             Presence::Consenting
         } else {
-            let offer = if self.objection(now).is_none() { self.offer.clone() } else { None };
-            if let Some((own, other)) = offer.as_ref().zip(other) {
+            let plan = if self.objection(now).is_none() { self.plan.clone() } else { None };
+            if let Some((own, other)) = plan.as_ref().zip(other) {
                 let is_same = compare(own, other, from.to_string()).is_ok();
                 self.has_backed_another |= is_same && *from < self.own.address;
                 // The sender may have just finished listening. Only the lower address asks back, or
@@ -216,7 +214,7 @@ impl Joiner {
                     self.to_ask.insert(from.clone());
                 }
             }
-            Presence::Joiner { offer }
+            Presence::Joiner { plan }
         };
         DiscoveryResponse {
             nonce: request.nonce,
@@ -225,11 +223,11 @@ impl Joiner {
         }
     }
 
-    fn consents_to(&self, other: &BootstrapOffer) -> bool {
+    fn consents_to(&self, other: &BootstrapPlan) -> bool {
         if other.is_restore {
             return self.consent != Consent::Never && !self.is_restore;
         }
-        self.consent == Consent::ToAny && self.offer.is_none() && !self.is_lost
+        self.consent == Consent::ToAny && self.plan.is_none() && !self.is_lost
     }
 
     pub(crate) fn on_packet(
@@ -261,7 +259,7 @@ impl Joiner {
             return;
         }
         let heard = match response.presence {
-            Presence::Joiner { offer } => Heard::Joiner { id: header.from, offer, at: now },
+            Presence::Joiner { plan } => Heard::Joiner { id: header.from, plan, at: now },
             Presence::Consenting => Heard::Consenting { id: header.from, at: now },
             Presence::Member(committed) => {
                 let Some(group) = group_id else { return };
@@ -286,8 +284,8 @@ impl Joiner {
         if let Some(previous) = &self.previous {
             return Decision::Wait(NotMemberReason::Moved { from: previous.address.to_string() });
         }
-        let Some(offer) = &self.offer else { return Decision::Wait(self.reason_without_offer()) };
-        match self.collect_initial_members(offer, now) {
+        let Some(plan) = &self.plan else { return Decision::Wait(self.reason_without_plan()) };
+        match self.collect_initial_members(plan, now) {
             Ok(initial_members) => {
                 let bootstrapped_alone = initial_members.len() == 1 && !self.is_restore;
                 let member_meta = self.meta_for(
@@ -333,13 +331,13 @@ impl Joiner {
         } else if ids().any(|id| self.own.replaces(id, &committed.members)) {
             NotMemberReason::Wiped
         } else if self.is_restore {
-            NotMemberReason::NoOffer { addresses: vec![member.to_string()] }
+            NotMemberReason::Unwilling { addresses: vec![member.to_string()] }
         } else {
             NotMemberReason::NotAdded { member: member.to_string() }
         }
     }
 
-    fn reason_without_offer(&self) -> NotMemberReason {
+    fn reason_without_plan(&self) -> NotMemberReason {
         let silent = self
             .discovery_targets()
             .into_iter()
@@ -367,7 +365,7 @@ impl Joiner {
 
     /// Returns all initial members, if they agree and it is up to us to go ahead.
     fn collect_initial_members(
-        &self, own: &BootstrapOffer, now: Instant,
+        &self, own: &BootstrapPlan, now: Instant,
     ) -> Result<Addresses, NotMemberReason> {
         if let Some(objection) = self.objection(now) {
             return Err(objection);
@@ -384,12 +382,12 @@ impl Joiner {
         for address in own.initial_members.iter().filter(|address| **address != self.own.address) {
             let name = address.to_string();
             match self.heard.get(address) {
-                Some(Heard::Joiner { id, offer, at }) if now - *at < self.response_lifetime => {
-                    let Some(offer) = offer else {
+                Some(Heard::Joiner { id, plan, at }) if now - *at < self.response_lifetime => {
+                    let Some(plan) = plan else {
                         unwilling.push(name);
                         continue;
                     };
-                    compare(own, offer, name)?;
+                    compare(own, plan, name)?;
                     initial_members.insert(*id, address.clone());
                     is_first &= self.own.address < *address;
                 }
@@ -402,7 +400,7 @@ impl Joiner {
         if !silent.is_empty() {
             Err(NotMemberReason::NoAnswer { addresses: silent })
         } else if !unwilling.is_empty() {
-            Err(NotMemberReason::NoOffer { addresses: unwilling })
+            Err(NotMemberReason::Unwilling { addresses: unwilling })
         } else if !is_first {
             Err(NotMemberReason::Bootstrapping)
         } else {
@@ -411,9 +409,9 @@ impl Joiner {
     }
 }
 
-/// Names the difference between our offer and that of the replica at `address`.
+/// Names the difference between our plan and that of the replica at `address`.
 fn compare(
-    own: &BootstrapOffer, other: &BootstrapOffer, address: String,
+    own: &BootstrapPlan, other: &BootstrapPlan, address: String,
 ) -> Result<(), NotMemberReason> {
     if other.initial_members != own.initial_members {
         let initial_members = other.initial_members.iter().map(Address::to_string).collect();
@@ -432,8 +430,8 @@ mod tests {
     fn joiner(id: ReplicaID) -> Joiner {
         let config = Config::for_tests(2).for_many_groups();
         let seeds = config.check().expect("valid settings");
-        let offer = BootstrapOffer { initial_members: seeds.clone(), digest: 0, is_restore: false };
-        Joiner::new(id, Address::of(id), None, &config, seeds, Some(offer), false)
+        let plan = BootstrapPlan { initial_members: seeds.clone(), digest: 0, is_restore: false };
+        Joiner::new(id, Address::of(id), None, &config, seeds, Some(plan), false)
     }
 
     /// Delivers a request and its response, if one is due, and returns whether it was.
@@ -447,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bootstrap_waits_for_no_further_round_once_the_last_joiner_has_listened() {
+    fn a_bootstrap_waits_for_no_further_poll_once_the_last_joiner_has_listened() {
         let moment = Duration::from_millis(1);
         let mut first = joiner(1);
         let mut last = joiner(2);

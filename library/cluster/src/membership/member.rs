@@ -395,7 +395,7 @@ impl LocalMember {
 
     pub(crate) fn request(&self) -> DiscoveryRequest {
         let join = self.next_id.map(|id| self.claim_seat(id));
-        DiscoveryRequest { nonce: self.nonce, join, offer: None }
+        DiscoveryRequest { nonce: self.nonce, join, plan: None }
     }
 
     pub(crate) fn response(&self, request: &DiscoveryRequest) -> DiscoveryResponse {

@@ -35,7 +35,7 @@ pub(crate) struct DiscoveryRequest {
     /// The sender, if it wants to be added to the group.
     pub(crate) join: Option<Newcomer>,
     /// The sender's plan, if it wants to bootstrap the group.
-    pub(crate) offer: Option<BootstrapOffer>,
+    pub(crate) plan: Option<BootstrapPlan>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -49,17 +49,17 @@ pub(crate) struct DiscoveryResponse {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Presence {
     Joiner {
-        offer: Option<BootstrapOffer>,
+        plan: Option<BootstrapPlan>,
     },
     /// A member, with the latest committed membership that it knows.
     Member(CommittedMembership),
-    /// A joiner that accepts the offer in the request.
+    /// A joiner that accepts the plan in the request.
     Consenting,
 }
 
 /// The terms on which an empty replica is willing to bootstrap the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BootstrapOffer {
+pub(crate) struct BootstrapPlan {
     pub(crate) initial_members: BTreeSet<Address>,
     /// A hash of the initial state. The state's bytes would not do, because two equal `HashMap`s
     /// are encoded in different orders.

@@ -1,11 +1,11 @@
 //! The steps of a bootstrap that involve the caller or the store. `join` runs the protocol.
 //!
 //! ```text
-//!     verify the backup ──► offer ──► load the backup ──► begin the log ──► store the metadata
+//!     verify the backup ──► announce ──► load the backup ──► begin the log ──► store the metadata
 //! ```
 //!
 //! The group exists once its metadata is stored, and a call that fails earlier must leave no trace.
-//! An offer is only in memory, so we make it before we touch the store. If a later step fails, an
+//! A plan is only in memory, so we announce it before we touch the store. If a later step fails, an
 //! [`Undo`] gives the store its initial state back.
 
 use super::lifecycle::ReplicaStage;
@@ -19,7 +19,7 @@ use crate::api::store::Position;
 use crate::backup::file::{IF_CORRUPT, open};
 use crate::calls::Calls;
 use crate::calls::bootstrap::BootstrapRequest;
-use crate::protocol::discovery::BootstrapOffer;
+use crate::protocol::discovery::BootstrapPlan;
 use crate::protocol::meta::MemberMeta;
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::replica_storage::{ReplicaStorage, cannot_store};
@@ -77,8 +77,8 @@ pub(super) fn rules_out_bootstrap(reason: &NotMemberReason) -> bool {
     reason.needs_operator() || *reason == NotMemberReason::Joining
 }
 
-/// The offer to bootstrap with what the store has now.
-pub(super) fn offer_of_store(shared: &Shared, is_restore: bool) -> io::Result<BootstrapOffer> {
+/// The plan to bootstrap with what the store has now.
+pub(super) fn plan_of_store(shared: &Shared, is_restore: bool) -> io::Result<BootstrapPlan> {
     if is_restore {
         shared.state.inspect(|store| store.check_complete())?;
         shared.has_restored_backup.store(true, SeqCst);
@@ -95,14 +95,14 @@ pub(super) fn offer_of_store(shared: &Shared, is_restore: bool) -> io::Result<Bo
             }
         })
     })??;
-    Ok(BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore })
+    Ok(BootstrapPlan { initial_members: shared.seeds.clone(), digest, is_restore })
 }
 
 /// The plan to bootstrap from a backup. We have not loaded the backup yet, so its size and its
 /// checksum stand in for the state's digest.
-pub(super) fn offer_of_backup(shared: &Shared, backup: &SnapshotData) -> BootstrapOffer {
+pub(super) fn plan_of_backup(shared: &Shared, backup: &SnapshotData) -> BootstrapPlan {
     let digest = (backup.size << u32::BITS) | u64::from(backup.checksum);
-    BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore: true }
+    BootstrapPlan { initial_members: shared.seeds.clone(), digest, is_restore: true }
 }
 
 /// Loads a backup into the store, which keeps the position `RESTORING` until it gets the new

@@ -1,9 +1,9 @@
 //! What a replica's thread does until it is a member: it runs a [`Joiner`]. The core is not started
 //! yet, and the log is not even opened, so nothing that arrives can change our data.
 //!
-//! A call to bootstrap gets a joiner of its own, which makes the offer. To our peers that looks
+//! A call to bootstrap gets a joiner of its own, which announces the plan. To our peers that looks
 //! like a restart with another `Config`, so the protocol needs no rules for it. If the call fails,
-//! we withdraw the offer by going back to the previous joiner.
+//! we withdraw the plan by going back to the previous joiner.
 
 use super::apply::applier::write_snapshot;
 use super::bootstrap::{self, Undo};
@@ -16,7 +16,7 @@ use crate::api::snapshot_writer::Encoder;
 use crate::api::store::Position;
 use crate::calls::bootstrap::{BootstrapRequest, Effect};
 use crate::membership::joiner::{Decision, Joiner};
-use crate::protocol::discovery::BootstrapOffer;
+use crate::protocol::discovery::BootstrapPlan;
 use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::{GroupID, MemberMeta, ORIGIN, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
@@ -57,15 +57,15 @@ pub(super) fn join_group(
         let log = storage.open_log(&member_meta, snapshot_bytes)?;
         return Ok(Some(Joined { member_meta, log, has_bootstrapped: false }));
     }
-    let offer = standing_offer(shared, &meta)?;
-    let joiner = new_joiner(shared, storage, previous, offer)?;
+    let plan = standing_plan(shared, &meta)?;
+    let joiner = new_joiner(shared, storage, previous, plan)?;
     let group_id = previous.map(|member_meta| member_meta.group);
     Join { shared, sender, storage, previous, joiner, call: None, group_id }.run()
 }
 
 fn new_joiner(
     shared: &Shared, storage: &ReplicaStorage, previous: Option<&MemberMeta>,
-    offer: Option<BootstrapOffer>,
+    plan: Option<BootstrapPlan>,
 ) -> io::Result<Joiner> {
     let has_had_data =
         storage.has_had_data() || shared.state.inspect(|store| store.position())?.is_some();
@@ -75,7 +75,7 @@ fn new_joiner(
         previous.cloned(),
         &shared.config,
         shared.seeds.clone(),
-        offer,
+        plan,
         has_had_data,
     );
     joiner.presume_deleted(storage.left_groups(), system::now());
@@ -93,13 +93,13 @@ fn keep_instead_of_restoring(shared: &Shared, member_meta: &mut MemberMeta) {
     member_meta.fenced.take_if(|reason| *reason == FenceReason::Superseded);
 }
 
-/// The offer that our `Config` makes, if any.
-fn standing_offer(shared: &Shared, meta: &ReplicaMeta) -> io::Result<Option<BootstrapOffer>> {
+/// The plan that our `Config` gives us, if any.
+fn standing_plan(shared: &Shared, meta: &ReplicaMeta) -> io::Result<Option<BootstrapPlan>> {
     let is_listed = shared.seeds.contains(&shared.mailbox.address);
     if shared.config.bootstrap == Bootstrap::Never || !is_listed || meta.member_meta().is_some() {
         return Ok(None);
     }
-    bootstrap::offer_of_store(shared, shared.config.bootstrap == Bootstrap::Restore).map(Some)
+    bootstrap::plan_of_store(shared, shared.config.bootstrap == Bootstrap::Restore).map(Some)
 }
 
 struct Join<'a> {
@@ -113,7 +113,7 @@ struct Join<'a> {
     group_id: Option<GroupID>,
 }
 
-/// A call to bootstrap whose offer is open.
+/// A call to bootstrap whose plan is waiting for the other initial members.
 struct Call {
     backup: Option<SnapshotData>,
     deadline: Instant,
@@ -164,7 +164,7 @@ impl Join<'_> {
             }
             // The warning that we are waiting lapses unless we repeat it.
             let warn_at = now + LASTING / 2;
-            self.shared.mailbox.wait(self.joiner.next_round_at().min(warn_at));
+            self.shared.mailbox.wait(self.joiner.next_poll_at().min(warn_at));
         }
         Ok(None)
     }
@@ -172,7 +172,7 @@ impl Join<'_> {
     fn begin_call(&mut self, BootstrapRequest { backup }: BootstrapRequest) -> io::Result<()> {
         let shared = self.shared;
         let position = shared.state.inspect(|store| store.position())?;
-        let offer = match &backup {
+        let plan = match &backup {
             _ if self.previous.is_some() => {
                 Err(Error::CannotBootstrap(BootstrapRefusal::AlreadyMember))
             }
@@ -180,14 +180,14 @@ impl Join<'_> {
             _ if position.is_some_and(Position::is_in_group) => {
                 Err(Error::NotMember(NotMemberReason::Lost))
             }
-            Some(backup) => Ok(bootstrap::offer_of_backup(shared, backup)),
+            Some(backup) => Ok(bootstrap::plan_of_backup(shared, backup)),
             None if position.is_some() => Err(Error::NotMember(NotMemberReason::Lost)),
-            None => bootstrap::offer_of_store(shared, false)
+            None => bootstrap::plan_of_store(shared, false)
                 .map_err(|error| bootstrap::snapshot_failed(shared, &error)),
         };
-        match offer {
-            Ok(offer) => {
-                let joiner = new_joiner(shared, self.storage, None, Some(offer))?;
+        match plan {
+            Ok(plan) => {
+                let joiner = new_joiner(shared, self.storage, None, Some(plan))?;
                 let suspended = replace(&mut self.joiner, joiner);
                 let deadline = shared.config.deadline() + shared.config.listening_time();
                 self.call = Some(Call { backup, deadline, suspended });
@@ -208,7 +208,7 @@ impl Join<'_> {
         }
     }
 
-    /// Withdraws the call's offer, and only then tells the caller.
+    /// Withdraws the call's plan, and only then tells the caller.
     fn fail_call(&mut self, error: Error) {
         if let Some(call) = self.call.take() {
             let withdrawn = replace(&mut self.joiner, call.suspended);

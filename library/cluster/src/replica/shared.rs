@@ -89,7 +89,7 @@ impl Shared {
         let (notify_transition, recv_transition) = bounded(1);
         let status = StatusWatch::default();
         let apply_mode = ApplyMode::of(&*store);
-        let max_round = (apply_mode == ApplyMode::Inline).then(|| config.max_pause());
+        let max_reading_time = (apply_mode == ApplyMode::Inline).then(|| config.max_pause());
         Ok(Shared {
             apply_mode,
             has_restored_backup: AtomicBool::new(false),
@@ -99,7 +99,7 @@ impl Shared {
             host,
             dir,
             timers: IoTimers::default(),
-            state: StateLock::new(store, status.clone(), max_round),
+            state: StateLock::new(store, status.clone(), max_reading_time),
             calls: Mutex::new(Calls::new(&config)),
             status,
             stamp: Mutex::default(),

@@ -2,15 +2,15 @@
 //!
 //! The writer and the readers take turns. A reader that finds the writer there, or waiting, joins a
 //! queue. When the writer is done, it wakes the whole queue in order, and lets those readers finish
-//! before its next change. So a reader waits for one change, and a change for one round of readers.
+//! before its next change. So a reader waits for one change, and a change for one queue of readers.
 //! Threads and tasks share the queue, because a thread just blocks on the same future.
 //!
 //! We cannot simply hand the lock to a task, because nobody may ever poll that task again. So if no
 //! woken reader turns up for a moment, the writer goes ahead. A reader that was only late queues
 //! again, and the writer waits longer for it next time.
 //!
-//! The writer of a `State` is the replica's thread, which has heartbeats to send. So there, a round
-//! also has a time limit, after which the remaining readers queue again, in the same order.
+//! The writer of a `State` is the replica's thread, which has heartbeats to send. So there, the
+//! woken readers also have a time limit, after which the rest of them queue again, in the same order.
 
 use super::status::StatusWatch;
 use crate::api::dyn_store::DynStore;
@@ -49,7 +49,8 @@ pub(crate) struct StateLock {
     begun: AtomicUsize,
     queue: Mutex<Queue>,
     reader_left: Condvar,
-    max_round: Option<Duration>,
+    /// For how long the writer waits for all the readers that it has woken, if there is a limit.
+    max_reading_time: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -93,7 +94,7 @@ struct WriteTurn<'a> {
 
 impl StateLock {
     pub(super) fn new(
-        store: Box<dyn DynStore>, status: StatusWatch, max_round: Option<Duration>,
+        store: Box<dyn DynStore>, status: StatusWatch, max_reading_time: Option<Duration>,
     ) -> StateLock {
         StateLock {
             store: RwLock::new(Some(store)),
@@ -101,7 +102,7 @@ impl StateLock {
             begun: AtomicUsize::new(0),
             queue: Mutex::default(),
             reader_left: Condvar::default(),
-            max_round,
+            max_reading_time,
         }
     }
 
@@ -212,10 +213,10 @@ impl StateLock {
         // queue.
         let mut passed_over = BTreeMap::new();
         let mut queue = self.queue.lock();
-        let max_round = self.max_round.filter(|_| !queue.woken.is_empty());
-        let round_ends_at = max_round.map(|time| system::now() + time);
+        let max_reading_time = self.max_reading_time.filter(|_| !queue.woken.is_empty());
+        let reading_ends_at = max_reading_time.map(|time| system::now() + time);
         loop {
-            if round_ends_at.is_some_and(|end| system::now() > end) {
+            if reading_ends_at.is_some_and(|end| system::now() > end) {
                 passed_over.append(&mut queue.woken);
             }
             if !queue.reading.is_empty() {
@@ -227,7 +228,7 @@ impl StateLock {
             // The oldest reader has missed the most turns.
             let Some(oldest) = queue.woken.values().next() else { return Some(turn) };
             let deadline = system::now() + oldest.grace;
-            let deadline = round_ends_at.map_or(deadline, |end| end.min(deadline));
+            let deadline = reading_ends_at.map_or(deadline, |end| end.min(deadline));
             if !self.reader_left.wait(&mut queue, Some(deadline)) && queue.reading.is_empty() {
                 passed_over.append(&mut queue.woken);
             }

@@ -25,7 +25,7 @@ pub(crate) struct SnapshotReceiver {
     /// Without files, snapshots stay in memory.
     files: Option<SnapshotFiles>,
     meters: Meters,
-    probe_interval: Duration,
+    retry_interval: Duration,
     current: Option<Download>,
     /// As in the core's latest status.
     term: Term,
@@ -66,12 +66,12 @@ pub(crate) enum Arrival {
 
 impl SnapshotReceiver {
     pub(crate) fn new(
-        files: Option<SnapshotFiles>, meters: Meters, probe_interval: Duration,
+        files: Option<SnapshotFiles>, meters: Meters, retry_interval: Duration,
     ) -> SnapshotReceiver {
         SnapshotReceiver {
             files,
             meters,
-            probe_interval,
+            retry_interval,
             current: None,
             term: 0,
             known_up_to: 0,
@@ -168,7 +168,7 @@ impl SnapshotReceiver {
         // We keep its file, in case the next leader offers the same snapshot.
         self.current.take_if(|it| it.announcement.term < term || it.id.last.index <= known_up_to);
         if let Some(download) = &mut self.current
-            && now - download.active_at >= self.probe_interval
+            && now - download.active_at >= self.retry_interval
         {
             download.active_at = now;
             download.request(0, output);

@@ -92,7 +92,7 @@ fn once_a_straggler_is_gone_only_a_host_that_has_not_erased_its_group_needs_a_re
     let two = disks.boot_with(2, config.clone());
     wait_for_reason(&two, NotMemberReason::Wiped);
     drop(three);
-    wait_for_reason(&two, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[1]) });
+    wait_for_reason(&two, NotMemberReason::Unwilling { addresses: disks.addresses_of(&[1]) });
 
     drop(one);
     let one = disks.boot_with(1, config);

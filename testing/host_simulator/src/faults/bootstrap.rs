@@ -38,7 +38,7 @@ fn keep_calling(group: GroupID) {
             Some(Ok(())) => return count("bootstraps by a call"),
             Some(Err(error)) if error.is_definite() => {
                 count("failed bootstraps");
-                // An offer that still stands gets the time to be accepted.
+                // A plan that still stands gets the time to be accepted.
                 pause = 3 * scenario.election_timeout();
             }
             Some(Err(_)) => may_exist = true,

@@ -163,7 +163,7 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
         config = config.bootstrapping();
     }
     // Nothing keeps a replica from consenting, so an operator only allows that for the first time.
-    let only_consents = scenario.has_one_offer && id != 1 && !is_bootstrapped;
+    let only_consents = scenario.has_one_plan && id != 1 && !is_bootstrapped;
     if only_consents || (scenario.bootstraps_by_call && !is_bootstrapped) {
         config.bootstrap = Bootstrap::Never;
         config.consent = Consent::ToAny;

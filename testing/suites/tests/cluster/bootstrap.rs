@@ -30,7 +30,7 @@ fn nobody_bootstraps_a_group_without_being_told_to() {
     passive.bootstrap = Bootstrap::Never;
     let one = disks.boot(1);
     let two = disks.boot_with(2, passive);
-    wait_for_reason(&one, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[2]) });
+    wait_for_reason(&one, NotMemberReason::Unwilling { addresses: disks.addresses_of(&[2]) });
     wait_for_reason(&two, NotMemberReason::NoGroup);
 
     drop(two);
@@ -46,17 +46,17 @@ fn one_initial_member_brings_the_state_if_all_others_consent() {
         config.consent = consent;
         config
     };
-    let offer = |config| disks.host(3).start("main", config, numbers(0..5)).unwrap();
+    let start = |config| disks.host(3).start("main", config, numbers(0..5)).unwrap();
     let one = disks.boot_with(1, config(Bootstrap::Never, Consent::ToAny));
     let two = disks.boot_with(2, config(Bootstrap::Never, Consent::ToRestore));
-    let three = offer(config(Bootstrap::New, Consent::Never));
-    wait_for_reason(&three, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[2]) });
+    let three = start(config(Bootstrap::New, Consent::Never));
+    wait_for_reason(&three, NotMemberReason::Unwilling { addresses: disks.addresses_of(&[2]) });
 
-    // A restore also wins over an offer to bootstrap an empty group.
+    // A restore also wins over a plan to bootstrap an empty group.
     drop((two, three));
     let two = disks.boot_with(2, config(Bootstrap::New, Consent::ToRestore));
     assert_eq!(two.group_id(), None);
-    let three = offer(config(Bootstrap::Restore, Consent::Never));
+    let three = start(config(Bootstrap::Restore, Consent::Never));
     wait_for_voters(&[&one, &two, &three]);
     assert_has(&one, 0..5);
     assert_has(&two, 0..5);
@@ -187,7 +187,10 @@ fn a_rollout_that_gives_every_replica_an_empty_volume_bootstraps_no_second_group
             Err(Error::NotMember(NotMemberReason::EarlierGroup { .. }))
         )
     });
-    wait_for_reason(&pods[2], NotMemberReason::NoOffer { addresses: disks.addresses_of(&[1, 2]) });
+    wait_for_reason(
+        &pods[2],
+        NotMemberReason::Unwilling { addresses: disks.addresses_of(&[1, 2]) },
+    );
 }
 
 #[test]
@@ -411,7 +414,7 @@ fn an_initial_member_with_a_backup_does_not_join_a_group_that_lacks_it() {
     write(&one, 100..105);
     let config = disks.listing(&[1, 2]).restoring().joining();
     let two = disks.host(2).start("main", config, numbers(0..50)).unwrap();
-    wait_for_reason(&two, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[1]) });
+    wait_for_reason(&two, NotMemberReason::Unwilling { addresses: disks.addresses_of(&[1]) });
 }
 
 #[test]

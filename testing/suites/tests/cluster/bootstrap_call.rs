@@ -49,7 +49,7 @@ fn with_stores(initial_members: usize, keeps_position: bool) -> (Group, PathBuf)
 }
 
 #[test]
-fn a_failed_bootstrap_withdraws_its_offer() {
+fn a_failed_bootstrap_withdraws_its_plan() {
     let disks = waiting(Disks::new(2, 0).impatient());
     let file = backup_of(&disks, &numbers(0..5));
     let one = disks.boot(1);
@@ -66,7 +66,7 @@ fn a_failed_bootstrap_withdraws_its_offer() {
 }
 
 #[test]
-fn the_offer_of_the_configuration_comes_back_after_a_failed_call() {
+fn the_plan_of_the_configuration_comes_back_after_a_failed_call() {
     let disks = Disks::new(2, 0).impatient();
     let one = disks.boot(1);
     assert_eq!(one.bootstrap_from(backup_of(&disks, &numbers(0..5))), no_answer(&disks, 2));
@@ -205,7 +205,7 @@ fn a_stop_ends_the_call() {
     let [one, _two] = [1, 2].map(|id| disks.boot(id));
     thread::scope(|scope| {
         let call = scope.spawn(|| one.bootstrap());
-        wait_for_reason(&one, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[2]) });
+        wait_for_reason(&one, NotMemberReason::Unwilling { addresses: disks.addresses_of(&[2]) });
         one.stop().unwrap();
         assert_eq!(call.join().unwrap(), Err(Error::Stopped));
     });
@@ -213,7 +213,7 @@ fn a_stop_ends_the_call() {
 }
 
 #[test]
-fn the_outcome_is_unknown_once_another_replica_can_act_on_our_offer() {
+fn the_outcome_is_unknown_once_another_replica_can_act_on_our_plan() {
     let disks = waiting(Disks::new(3, 0));
     let mut unwilling = disks.config.clone();
     unwilling.consent = Consent::Never;
@@ -221,7 +221,7 @@ fn the_outcome_is_unknown_once_another_replica_can_act_on_our_offer() {
     let [two, _three] = [2, 3].map(|id| disks.boot_with(id, unwilling.clone()));
     thread::scope(|scope| {
         let call = scope.spawn(|| two.bootstrap());
-        wait_for_reason(&one, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[3]) });
+        wait_for_reason(&one, NotMemberReason::Unwilling { addresses: disks.addresses_of(&[3]) });
         two.stop().unwrap();
         assert_eq!(call.join().unwrap(), Err(Error::OutcomeUnknown));
     });
@@ -249,7 +249,7 @@ fn a_restore_fails_if_the_replica_ends_up_in_another_group() {
     let two = disks.boot(2);
     thread::scope(|scope| {
         let call = scope.spawn(|| two.bootstrap_from(file));
-        wait_for_reason(&two, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[1]) });
+        wait_for_reason(&two, NotMemberReason::Unwilling { addresses: disks.addresses_of(&[1]) });
         add(&one, &two);
         assert_eq!(call.join().unwrap(), refused(BootstrapRefusal::AlreadyMember));
     });

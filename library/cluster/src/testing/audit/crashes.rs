@@ -69,7 +69,7 @@ impl Audit<'_> {
         for command in commands.chunks(1) {
             let allowed = [(victim.position, self.comparer.expected(&mut self.live)?)];
             let mut batch =
-                Probe { commands: command.iter(), after_each: &mut || (), position: None };
+                ObservedBatch { commands: command.iter(), after_each: &mut || (), position: None };
             victim.call(|store| Ok(store.apply(&mut batch).is_err()))?;
             victim = self.stores.reopen(victim)?;
             self.expect_one_of(&allowed, &mut victim, Mistake::EarlyWrite)?;
@@ -77,7 +77,7 @@ impl Audit<'_> {
             victim.sync()?;
             self.live.apply(command)?;
 
-            // Otherwise, the next round would blame its failed batch for what this one has lost.
+            // Otherwise, the next pass would blame its failed batch for what this one has lost.
             let allowed = [(victim.position, self.comparer.expected(&mut self.live)?)];
             victim = self.stores.reopen(victim)?;
             self.expect_one_of(&allowed, &mut victim, Mistake::NotDurable)?;
@@ -105,12 +105,12 @@ impl Audit<'_> {
         commands: &[Recorded],
     ) -> Checked {
         let mut allowed = vec![start];
-        let rounds = commands.len().div_ceil(BATCHES.iter().map(|(length, _)| length).sum());
+        let repeats = commands.len().div_ceil(BATCHES.iter().map(|(length, _)| length).sum());
         let mut commands = commands.iter().cycle();
-        for (length, sync) in BATCHES.repeat(rounds) {
+        for (length, sync) in BATCHES.repeat(repeats) {
             let commands = Vec::from_iter(commands.by_ref().take(length).cloned());
             let mut images = Vec::new();
-            let mut batch = Probe {
+            let mut batch = ObservedBatch {
                 commands: commands.iter(),
                 after_each: &mut || images.push(Image::of(dir)),
                 position: Some(victim.next_position()),
@@ -161,14 +161,14 @@ impl Audit<'_> {
 }
 
 /// A batch that lets us act in the middle of a store's transaction.
-struct Probe<'a> {
+struct ObservedBatch<'a> {
     commands: slice::Iter<'a, Recorded>,
     after_each: &'a mut (dyn FnMut() + Send),
     /// `None` makes the batch fail after its last command.
     position: Option<Position>,
 }
 
-impl CommandSource for Probe<'_> {
+impl CommandSource for ObservedBatch<'_> {
     fn next(&mut self) -> Option<Recorded> {
         self.commands.next().cloned()
     }

@@ -50,7 +50,7 @@ pub(super) struct Link {
 
 #[derive(Default)]
 pub(super) struct LinkState {
-    /// The queues that have had packets since the last round, by the name of their group.
+    /// The queues that have had packets since the last pass, by the name of their group.
     queues: BTreeMap<Arc<str>, Queue>,
     /// The groups for which we owe the peer a `Streaming` frame.
     pub(super) streaming: BTreeSet<Arc<str>>,

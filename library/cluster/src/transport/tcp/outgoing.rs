@@ -207,7 +207,7 @@ struct Writer<'a> {
 impl Writer<'_> {
     /// Writes until the connection fails or stops delivering, or the link is closed.
     ///
-    /// Each round adds one piece per group to the buffer. We write the buffer when it is full or
+    /// Each pass adds one piece per group to the buffer. We write the buffer when it is full or
     /// there is nothing more to add, and only sleep once everything is written.
     fn run(&mut self, socket: &Arc<dyn Stream>, wire: &mut impl Wire) -> io::Result<()> {
         loop {
