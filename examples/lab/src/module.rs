@@ -4,7 +4,8 @@
 //! We keep `page/lab.wasm` in the repository, so that you can serve the page without installing the
 //! compiler's WebAssembly target. Different compiler versions produce different bytes, so we cannot
 //! check the module by rebuilding it. Instead, `page/lab.wasm.sources` lists the files that it was
-//! built from, with their checksums.
+//! built from, with their checksums. Those leave out the comments, so that editing one needs no new
+//! build. The price is that the line numbers in the module's panic messages may be a little off.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -41,14 +42,28 @@ pub fn sources() -> io::Result<String> {
     }
     let mut lines = String::new();
     for path in paths {
-        let mut content = fs::read(root.join(&path))?;
-        if path.extension() == Some(OsStr::new("rs")) {
-            // Git may check files out with different line endings on Windows.
-            content.retain(|byte| *byte != b'\r');
-        }
-        lines += &format!("{:08x} {}\n", crc32fast::hash(&content), path.display());
+        let checksum = if path.extension() == Some(OsStr::new("rs")) {
+            checksum_of_code(&fs::read_to_string(root.join(&path))?)
+        } else {
+            crc32fast::hash(&fs::read(root.join(&path))?)
+        };
+        lines += &format!("{checksum:08x} {}\n", path.display());
     }
     Ok(lines.replace('\\', "/"))
+}
+
+/// The CRC-32 of Rust source, without the lines that are blank or only hold a comment. It also
+/// ignores the kind of line ending, because Git may check files out differently on Windows.
+pub fn checksum_of_code(source: &str) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    for line in source.lines() {
+        let code = line.trim_start();
+        if !code.is_empty() && !code.starts_with("//") {
+            hasher.update(line.as_bytes());
+            hasher.update(b"\n");
+        }
+    }
+    hasher.finalize()
 }
 
 /// Whether the module in the repository was built from the current sources.
