@@ -5,7 +5,7 @@ use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::{Config, Error, Handle, State};
 use little_raft_simulator::linearizability::{Call, Linearizability, Model, check};
 use serde::{Deserialize, Serialize};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Waker};
@@ -66,7 +66,10 @@ fn a_partitioned_replica_answers_no_read_until_it_is_back() {
     let old = cluster.at_leader().unwrap();
     cluster.partition([old.id()]);
     assert_eq!(cluster.submit(5), Ok(5));
-    let read = old.read(|sum| sum.value);
+    let mut read = old.read(|sum| sum.value);
+    // By the time that it steps down, the old leader has had every chance to answer by itself.
+    wait_until("the end of the old leadership", || old.health().leader.is_none());
+    assert_eq!(Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())), Poll::Pending);
     cluster.heal();
     assert_eq!(read.wait(), Ok(5));
 }

@@ -5,11 +5,12 @@ use little_raft_cluster::backup;
 use little_raft_methods::{CallError, Consistency, Error, Host, OrStop, Replicated, ServiceStore};
 use little_raft_methods::{replicated, should_yield, term, yield_to_writes};
 use serde::{Deserialize, Serialize};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::task::{Context, Poll, Waker};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 static SLOW_STARTS: AtomicU32 = AtomicU32::new(0);
 static IS_HELD: AtomicBool = AtomicBool::new(true);
@@ -297,11 +298,23 @@ fn dropping_the_last_client_frees_the_directory_and_the_port() {
 
 #[test]
 fn a_burst_that_comes_before_the_cluster_serves_does_not_wait_once_for_each_call() {
-    let cluster = Cluster::new(1);
-    let log = cluster.start::<Log>(0).client();
-    for call in Vec::from_iter((0..1500).map(|_| log.add("line"))) {
-        call.wait().unwrap();
+    const CALLS: usize = 100;
+    /// Twice the pause between two attempts of a call that has come too early.
+    const PAUSE: Duration = Duration::from_millis(100);
+    let cluster = Cluster::new(2);
+    let node = cluster.start::<Log>(0);
+    let log = node.client();
+    let mut calls = Vec::from_iter((0..CALLS).map(|_| log.add("line")));
+    let submitted_at = Instant::now();
+    let _other = cluster.start::<Log>(1);
+    log.add("line").wait().unwrap();
+    wait_for("the end of the pause", || (submitted_at.elapsed() > PAUSE).then_some(()));
+
+    // A call that only began its pause now would need a second poll to be submitted again.
+    for call in &mut calls {
+        let _ = Pin::new(call).poll(&mut Context::from_waker(Waker::noop()));
     }
+    wait_for("all lines", || (log.count().wait().unwrap() == CALLS + 1).then_some(()));
 }
 
 /// Whether the next write of a [`Fillable`] fails.
