@@ -18,7 +18,10 @@ fn the_module_is_current() {
 #[test]
 fn only_a_change_of_the_code_calls_for_a_new_module() {
     let checksum = module::checksum_of_code("/// Old.\nconst A: u8 = 1;\n");
-    assert_eq!(module::checksum_of_code("//! New.\n\n    // Too.\r\nconst A: u8 = 1;\r\n"), checksum);
+    assert_eq!(
+        module::checksum_of_code("//! New.\n\n    // Too.\r\nconst A: u8 = 1;\r\n"),
+        checksum
+    );
     assert_ne!(module::checksum_of_code("/// Old.\nconst A: u8 = 2;\n"), checksum);
 }
 

@@ -9,6 +9,7 @@
 pub mod endpoint;
 mod handle;
 mod host;
+#[cfg(feature = "testing")]
 pub mod testing;
 
 // The threads that connect it all.

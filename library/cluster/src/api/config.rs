@@ -201,7 +201,7 @@ impl Config {
         }
     }
 
-    /// Settings for a [`TestCluster`](crate::testing::TestCluster) with the replicas 1 to `voters`,
+    /// Settings for a `TestCluster` with the replicas 1 to `voters`,
     /// whose addresses are "1", "2" and so on. Elections are quick, and a snapshot is taken every
     /// few commands, so that even a short test exercises snapshots. Calls get 30 s, in case the
     /// machine is busy.

@@ -5,7 +5,7 @@ use super::state::State;
 use super::view_thread::{Freeze, ViewThread};
 use little_raft_codec::encode_and_drop;
 use little_raft_codec::structure::hash_in_any_order;
-use little_raft_codec::{decode_exactly, digest_exactly, digest_in_any_order, encode};
+use little_raft_codec::{decode_exactly, digest_in_any_order, encode};
 use std::fmt;
 use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 
@@ -142,6 +142,7 @@ impl SnapshotWriter {
     }
 
     /// For a [`State`], a hash that depends on the order of its lists, and so of its `HashSet`s.
+    #[cfg(feature = "testing")]
     pub(crate) fn ordered_digest_of_value(&self) -> Option<u64> {
         let Data::Value(value) = &self.data else { return None };
         value.ordered_digest()
@@ -160,6 +161,7 @@ trait Value: Send {
 
     fn fingerprint(&self) -> io::Result<u64>;
 
+    #[cfg(feature = "testing")]
     fn ordered_digest(&self) -> Option<u64>;
 }
 
@@ -181,8 +183,9 @@ impl<S: State> Value for S {
         digest_in_any_order(self).map_err(io::Error::other)
     }
 
+    #[cfg(feature = "testing")]
     fn ordered_digest(&self) -> Option<u64> {
-        digest_exactly(self).ok()
+        little_raft_codec::digest_exactly(self).ok()
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A [`TestCluster`] needs no ports or directories. It lets you crash and partition its replicas,
 //! and it checks that your commands are deterministic and your snapshots complete.
+//!
+//! This module needs the feature `testing`, which `little_raft_testkit` switches on for you.
 
 // This file has the typed API. `harness` runs the replicas, and `audit` looks for mistakes in the
 // user's store.
