@@ -34,6 +34,10 @@ use std::time::{Duration, Instant};
 /// while others are not, so that a checkpoint or a slow restore causes no handover.
 const COOL_DOWN_IN_ELECTIONS: u32 = 10;
 const MAX_DOUBLINGS: u32 = 6;
+/// A handover counts as failed from this many election timeouts after it began, until a cool-down has
+/// passed. The core abandons it after one. We wait two more, because a successor that has died takes
+/// that long to count as unreachable, and then we must not leave the group without a quorum.
+const FAILED_IN_ELECTIONS: u32 = 3;
 /// A disk or a link is slower than another if it takes this many times as long, and more than this
 /// fraction of the shortest election timeout. By default, that is 50 ms.
 const SLOWER_BY: u32 = 4;
@@ -75,8 +79,8 @@ pub(crate) struct Placement {
     move_interval: Duration,
     attempts: u32,
     quiet_until: Instant,
-    /// Whether our latest attempt to hand over was for a slow link.
-    is_handing_back: bool,
+    /// When we last tried to hand over, if that was for a slow link.
+    handed_back_at: Option<Instant>,
     slow_writes: u32,
     /// The shortest round trip to each voter in this term. Longer ones only show that it was busy.
     round_trips: BTreeMap<ReplicaID, Duration>,
@@ -96,8 +100,8 @@ pub(crate) struct Situation {
     /// Whether only our health may move us, because the operator has chosen us, or because a move
     /// would disturb a change of members or a follower that is catching up.
     pub(crate) should_stay: bool,
-    /// Whether a transfer of the leadership has been requested, and has not been abandoned yet.
-    pub(crate) is_transferring: bool,
+    /// The longest election timeout, as stretched for slow disks.
+    pub(crate) election_timeout: Duration,
     /// Whether the other voters make a quorum that is ready, or would be without our slow link.
     pub(crate) can_be_spared: bool,
 }
@@ -167,7 +171,7 @@ impl Placement {
             move_interval: config.heartbeat_interval * HEARTBEATS_PER_MOVE,
             attempts: 0,
             quiet_until: now + cool_down,
-            is_handing_back: false,
+            handed_back_at: None,
             slow_writes: 0,
             round_trips: BTreeMap::new(),
             unhealthy_since: None,
@@ -204,9 +208,12 @@ impl Placement {
         let is_worse = situation.is_unhealthy && best.is_some();
         self.unhealthy_since = is_worse.then(|| self.unhealthy_since.unwrap_or(now));
         let nearer = situation.candidates.iter().find(|it| self.is_nearer(it, own));
-        let has_failed_to_hand_back = self.is_handing_back && !situation.is_transferring;
+        let has_failed_to_hand_back = self.handed_back_at.is_some_and(|at| {
+            let timeout = situation.election_timeout;
+            (timeout * FAILED_IN_ELECTIONS..timeout * COOL_DOWN_IN_ELECTIONS).contains(&(now - at))
+        });
         if has_failed_to_hand_back && nearer.is_some() && situation.can_be_spared {
-            self.is_handing_back = false;
+            self.handed_back_at = None;
             return Some(Move::FallSilent);
         }
         // A divergence does not pass by itself, and only the leader gives snapshots to others.
@@ -227,7 +234,7 @@ impl Placement {
         };
         self.attempts = MAX_DOUBLINGS.min(self.attempts + 1);
         self.quiet_until = now + self.cool_down * (1 << self.attempts);
-        self.is_handing_back = reason == Reason::SlowLink;
+        self.handed_back_at = (reason == Reason::SlowLink).then_some(now);
         Some(Move::HandOver { successor, reason })
     }
 
@@ -311,7 +318,7 @@ mod tests {
             has_written: false,
             is_unhealthy: true,
             should_stay: true,
-            is_transferring: false,
+            election_timeout: Duration::from_secs(1),
             can_be_spared: true,
         };
         let handover = Move::HandOver { successor: 2, reason: Reason::Unhealthy };

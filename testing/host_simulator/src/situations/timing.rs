@@ -20,6 +20,7 @@ use crate::workload::ledger::{FATAL_FROM, HANGS_ON};
 use crate::workload::program::{self, group_dir};
 use little_raft::Term;
 use little_raft_cluster::health::Phase;
+use little_raft_testkit::engine::faults::cut_links;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -167,10 +168,10 @@ pub(crate) fn slow_leader_link() {
 }
 
 /// The same, but each attempt to hand back is abandoned. So the leader falls silent, unless the
-/// store of the third voter hangs, and the other two would be no working quorum.
+/// other two voters would be no working quorum.
 pub(crate) fn congested_handover() {
     make_leader_of_all(1);
-    let has_hung_store = scenario().kind != Kind::State && dice::chance(0.5);
+    let has_hung_store = scenario().kind != Kind::State && dice::chance(0.3);
     if has_hung_store {
         HANGS_ON.set(Some(2));
         keep_writing(1, seconds(10));
@@ -178,18 +179,41 @@ pub(crate) fn congested_handover() {
     let lag = elect_behind_slow_link();
     CONGESTED_IN_HANDOVERS.set(Some(3));
     if has_hung_store {
-        count("congested leaders that cannot be spared");
-        let term = term_of(0);
-        let handovers = scheduler::counted(COMPLETED_HANDOVERS);
-        keep_writing(3, seconds(25));
-        // An answer that was already on its way can let a handover through.
-        let has_handed_over = scheduler::counted(COMPLETED_HANDOVERS) > handovers;
-        let is_right = term_of(0) == term || has_handed_over;
-        check!(is_right, IN_TIME, "m3 has left, although the store of m2 hangs");
-        HANGS_ON.set(None);
+        count("congested leaders beside a hung store");
+        expect_elections(0, seconds(25));
+        return HANGS_ON.set(None);
     }
-    scheduler::sleep(seconds(20));
-    expect_no_write_to_cross(lag);
+    match dice::within(0..3) {
+        0 => {
+            count("congested leaders whose successor dies");
+            // Machine 1 dies just before the first handover, while it still counts as ready.
+            scheduler::sleep(millis(dice::within(8000..9000)));
+            inject(Fault::PowerCut, 1, NEVER);
+            expect_elections(0, seconds(15));
+        }
+        1 => {
+            // The leader cannot see this, so it tries once.
+            count("congested leaders between two voters that cannot reach each other");
+            cut_links(|from, to| from != 3 && to != 3, NEVER);
+            expect_elections(1, seconds(55));
+        }
+        _ => {
+            count("congested leaders that can be spared");
+            scheduler::sleep(seconds(20));
+            expect_no_write_to_cross(lag);
+        }
+    }
+}
+
+/// Keeps writing at machine 3, which leads, and allows for this many elections.
+fn expect_elections(allowed: Term, time: Duration) {
+    let term = term_of(0);
+    let handovers = scheduler::counted(COMPLETED_HANDOVERS);
+    keep_writing(3, time);
+    // An answer that was already on its way can let a handover through.
+    let has_handed_over = scheduler::counted(COMPLETED_HANDOVERS) > handovers;
+    let elections = term_of(0) - term;
+    check!(elections <= allowed || has_handed_over, IN_TIME, "m3 has caused {elections} elections");
 }
 
 /// Machine 3 takes over from machine 1. Returns the lag between machines 2 and 3.

@@ -303,9 +303,16 @@ fn a_successor_with_a_slow_link_to_a_voter_hands_back() {
 
 #[test]
 fn a_leader_that_cannot_hand_back_falls_silent_if_the_others_can_do_without_it() {
-    let events = survive(Situation::CongestedHandover, 4);
-    assert!(events.contains("congested handovers"));
-    assert!(events.contains("congested leaders that cannot be spared"));
+    let events = survive(Situation::CongestedHandover, 14);
+    for event in [
+        "congested handovers",
+        "congested leaders that can be spared",
+        "congested leaders beside a hung store",
+        "congested leaders whose successor dies",
+        "congested leaders between two voters that cannot reach each other",
+    ] {
+        assert!(events.contains(event), "there were no {event}");
+    }
 }
 
 #[test]

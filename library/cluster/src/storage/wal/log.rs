@@ -213,8 +213,8 @@ impl<T, D> Wal<T, D> {
             if self.segments.front().is_some_and(|oldest| number < oldest.first_record) {
                 let path = Segment::path(&self.dir, number);
                 log::warn!(
-                    "{} is damaged, or comes before a gap. This log segment is no longer needed, \
-                     and is being deleted",
+                    "{} is damaged, or was left over by a stop or a crash. This log segment is no \
+                     longer needed, and is being deleted",
                     path.display()
                 );
                 remove(&path)?;
