@@ -83,7 +83,7 @@ pub(crate) struct Applier {
     crash_marker: Option<CrashMarker>,
     /// How long the store took to commit the latest batch.
     commit_time: Duration,
-    /// The outcomes of the commands that we have applied since we last settled our calls.
+    /// The outcomes of the commands that we have applied since we last answered our calls.
     outcomes: Vec<(StreamID, AnyOutcome)>,
     snapshot_thread: Option<JoinHandle>,
     follower_thread: Option<JoinHandle>,
@@ -371,11 +371,11 @@ impl Applier {
         if stage == ReplicaStage::CatchingUp && id >= self.last_at_start {
             self.shared.enter(ReplicaStage::Current);
         }
-        self.settle_calls();
+        self.answer_calls();
     }
 
     /// Gives our callers the results that the store allows by now.
-    pub(crate) fn settle_calls(&mut self) {
+    pub(crate) fn answer_calls(&mut self) {
         let Applier { shared, applied, outcomes, .. } = self;
         shared.update_calls(|calls, wakers| {
             let stage = shared.status.stage();
@@ -668,7 +668,7 @@ impl Applier {
                 self.shared.fail(io::Error::new(error.kind(), text));
             }
         }
-        self.settle_calls();
+        self.answer_calls();
         None
     }
 }

@@ -102,7 +102,7 @@ impl ApplyWorker {
                 return;
             }
             // The thread gets the whole entry, and knows how much of it is done.
-            self.settle_calls();
+            self.answer_calls();
             let _ = self.move_to_background();
         }
     }
@@ -140,9 +140,9 @@ impl ApplyWorker {
     }
 
     /// Answers the callers in the part of an entry that has been applied, if that can happen.
-    pub(crate) fn settle_calls(&mut self) {
+    pub(crate) fn answer_calls(&mut self) {
         if self.background.is_none() {
-            self.applier.lock().settle_calls();
+            self.applier.lock().answer_calls();
         }
     }
 
