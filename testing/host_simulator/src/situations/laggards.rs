@@ -233,8 +233,20 @@ pub(crate) fn torn_writes() {
             trap(machine, Some(Call::Sync), 0, move || audit::begin(machine));
             compact(&others);
         }
+        // A replica frees segments after its start even if it hears from nobody.
+        deafen(laggard, now() + seconds(2));
         switch_on(laggard);
+        scheduler::sleep(seconds(2));
+        audit::begin(laggard);
         wait_until_caught_up(laggard);
+        // A follower that is slower than its leader gets several entries into one record.
+        disk::with(laggard, |disk| disk.fsync = millis(20));
+        (0..20).for_each(|_| begin_write(others[0]));
+        for _ in 0..4 {
+            scheduler::sleep(millis(dice::within(50..250)));
+            audit::begin(laggard);
+        }
+        set_fsyncs(millis(1));
         for _ in 0..3 {
             trap(laggard, Some(Call::Write), 0, move || audit::begin(laggard));
             time_of_write(laggard);

@@ -103,6 +103,15 @@ pub(crate) fn bad_release() {
     for machines in [vec![1, 3], vec![3, 2, 1]] {
         audit::begin_recovery_from(machines, 0);
     }
+    if chance(0.5) {
+        switch_off(1);
+        switch_on(1);
+        for _ in 0..40 {
+            scheduler::sleep(millis(50));
+            let is_shown = program::ask(1, 0, |client| client.is_rotten()) == Some(true);
+            check!(!is_shown, MISTAKES, "a restart has made m1 show a state that has diverged");
+        }
+    }
     for &victim in &victims {
         change_release(victim);
         crash_now_and_then(victim);

@@ -330,6 +330,15 @@ pub(crate) fn late_requests() {
         scheduler::sleep_until(end + seconds(1));
         check!(leader_of(0) == 1, IN_TIME, "a transfer was made twice");
     }
+    // With the same leader, a command that was sent again is followed by its original.
+    for _ in 0..4 {
+        let end = now() + seconds(8);
+        network::with(|wires| wires.link(2, 1).stalls_until = end);
+        while now() < end + seconds(1) {
+            program::call(2, 0, "client", |client| _ = client.write_one());
+            scheduler::sleep(millis(300));
+        }
+    }
 }
 
 /// Each fsync takes longer than the timer of an early election, and yet most take only one term.
