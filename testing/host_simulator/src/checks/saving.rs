@@ -11,6 +11,7 @@ use crate::checks::replicas;
 use crate::checks::rules::{
     AFTER_START, FINISHED, LOG_COST, SAVED, SNAPSHOT_COST, TRUSTED, demand,
 };
+use crate::faults::moments::{self, Moment};
 use crate::os::disk;
 use crate::os::scheduler::{MachineID, Time, check, count, machine, now};
 use crate::scenario::{GroupID, Kind, scenario};
@@ -158,7 +159,12 @@ impl Saving {
 
     fn on_action(&mut self, group: GroupID, action: Action<'_>) {
         match action {
-            Action::Shows { is_trusted } => self.hides_state = !is_trusted,
+            Action::Shows { is_trusted } => {
+                self.hides_state = !is_trusted;
+                if self.hides_state {
+                    moments::report(Moment::StateIsHidden, group);
+                }
+            }
             Action::Digests { round, state } if round > self.received => {
                 self.digests.insert(round, state);
             }

@@ -14,6 +14,8 @@ pub(crate) enum Moment {
     StoreSplitsEntry,
     /// With its next write, a replica puts the leader's snapshot in the place of its log.
     SnapshotReplacesLog,
+    /// A replica has begun to hide its state, usually because it has a digest to compare.
+    StateIsHidden,
     /// A leader is waiting for its successor to show that it has all entries.
     HandoverRuns,
 }

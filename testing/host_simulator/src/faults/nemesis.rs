@@ -320,6 +320,7 @@ pub(crate) fn on_moment(moment: Moment, group: GroupID) {
                 },
             );
         }
-        Moment::HandoverRuns => {}
+        Moment::StateIsHidden if is_stormy() && chance(0.3) => program::shut_down(machine),
+        Moment::HandoverRuns | Moment::StateIsHidden => {}
     }
 }

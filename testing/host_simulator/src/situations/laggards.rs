@@ -20,7 +20,7 @@ use crate::situations::stories::{
     expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on,
 };
 use crate::workload::database::store_dir;
-use crate::workload::ledger::SLOW_ON;
+use crate::workload::ledger::{PREEMPTED_IN_RESTORES, SLOW_ON};
 use crate::workload::program;
 use little_raft_testkit::engine::faults::{trap, trap_anywhere};
 use std::collections::BTreeSet;
@@ -338,14 +338,20 @@ pub(crate) fn diverged_follower() {
         make_leader_of_all(dice::any((1..=3).filter(|it| *it != victim)).expect("two are left"));
     }
     expect_diverged(victim);
-    // With writes going on, the snapshot is older than the data that it replaces.
-    let writer = dice::any((1..=3).filter(|it| *it != victim)).expect("two are left");
-    let end = now() + seconds(dice::one_of([0, 2]));
-    program::call(writer, 0, "client", move |client| {
-        while now() < end && client.write_one() {
-            scheduler::sleep(millis(100));
-        }
-    });
+    if chance(0.5) {
+        // With writes going on, the snapshot is older than the data that it replaces. A `State` that
+        // has been slow stays on a thread of its own, so the replica's thread can get in between.
+        SLOW_ON.set(None);
+        PREEMPTED_IN_RESTORES.set(Some(victim));
+        let writer = dice::any((1..=3).filter(|it| *it != victim)).expect("two are left");
+        let end = now() + millis(500);
+        program::call(
+            writer,
+            0,
+            "client",
+            move |client| while now() < end && client.write_one() {},
+        );
+    }
     replace_data(victim);
 }
 

@@ -28,6 +28,8 @@ thread_local! {
     pub(crate) static HANGS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which every command, clone and digest takes a while.
     pub(crate) static SLOW_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// The machine on which a thread that has just decoded a state is held up soon afterwards.
+    pub(crate) static PREEMPTED_IN_RESTORES: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// This command and all later ones kill the process that applies them.
     pub(crate) static FATAL_FROM: Cell<Option<CommandID>> = const { Cell::new(None) };
 }
@@ -215,9 +217,8 @@ impl Serialize for Ledger {
 
 impl<'de> Deserialize<'de> for Ledger {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Ledger, D::Error> {
-        // What follows a restore has to be right even if the replica's thread gets in between.
-        if SLOW_ON.get() == Some(machine()) {
-            preempt_within(8, scenario().config.heartbeat_interval);
+        if PREEMPTED_IN_RESTORES.get() == Some(machine()) {
+            preempt_within(12, scenario().config.heartbeat_interval);
         }
         Ledger::deserialize(deserializer)
     }
@@ -226,6 +227,10 @@ impl<'de> Deserialize<'de> for Ledger {
 impl Clone for Ledger {
     fn clone(&self) -> Ledger {
         dawdle();
+        // After a clone this slow, the library applies a `State` on a thread of its own.
+        if SLOW_ON.get() == Some(machine()) {
+            scheduler::sleep(scenario().election_timeout() / 4);
+        }
         Ledger { padding: self.padding.clone(), ..*self }
     }
 }

@@ -272,6 +272,8 @@ impl Applier {
     /// # Errors
     /// Why the state could not be saved.
     pub(crate) fn save(&mut self, has_snapshot: bool) -> io::Result<()> {
+        let purpose = SnapshotPurpose::Stop;
+        Action::BeginsSnapshot { index: self.applied.index, purpose }.observe();
         // The core may have paused within an entry, and a snapshot cannot.
         if self.commands_begun > 0 {
             let next = self.applied.index + 1;
@@ -284,8 +286,6 @@ impl Applier {
         if self.shared.status.stage() != ReplicaStage::Current {
             return Err(io::Error::other("it has not applied all of its log"));
         }
-        let purpose = SnapshotPurpose::Stop;
-        Action::BeginsSnapshot { index: self.applied.index, purpose }.observe();
         let is_durable =
             self.make_durable().ok_or_else(|| io::Error::other("its store has failed"))?;
         if is_durable || (has_snapshot && self.shared.state.inspect(|it| it.files()).is_empty()) {
