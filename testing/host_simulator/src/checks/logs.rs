@@ -38,6 +38,8 @@ pub(crate) struct Logs {
     pub(crate) persisted: BTreeMap<MachineID, Persisted>,
     /// How many commands each machine's store had when it was opened, if it keeps its position.
     pub(crate) in_store: BTreeMap<MachineID, usize>,
+    /// Whether each such store was in the middle of an entry then.
+    pub(crate) begins_within_entry: BTreeMap<MachineID, bool>,
     /// Whether a store was deleted, spoilt by a trial, or left behind by its log.
     pub(crate) has_lost_a_store: bool,
     /// How many snapshots each machine has got from a leader.

@@ -6,9 +6,9 @@ use crate::checks::{replicas, rules, saving};
 use crate::faults::moments::{self, Moment};
 use crate::os::scheduler::{self, Time, count, is_alive, machine, now, trace};
 use crate::scenario::{GroupID, STRANGER, is_stormy, scenario};
-use crate::workload::ledger::{APPLY_PANICS_ON, DOOMED, PlannedPanic};
+use crate::workload::ledger::{self, APPLY_PANICS_ON, DOOMED, PlannedPanic};
 use little_raft::Role;
-use little_raft_system::simulator::{LoadedReplica, Observation};
+use little_raft_system::simulator::{Action, LoadedReplica, Observation};
 use little_raft_testkit::engine::replica_loop::raft_of;
 use little_raft_testkit::engine::settings::Observer;
 use std::io;
@@ -30,7 +30,24 @@ impl Observer for Checks {
 
     fn observe(&self, observation: Observation<'_>) {
         rules::observe(observation);
+        if rules::is_part_of_history() {
+            observe_saving(observation);
+        }
         traffic::on_traffic(observation);
+    }
+}
+
+/// Passes an observation on to the run of the replica that it is about.
+fn observe_saving(observation: Observation<'_>) {
+    let group = match observation {
+        Observation::Acting(Action::StoresSnapshot { .. }) => {
+            ledger::last_serialized().map(|content| content.group)
+        }
+        Observation::Applied { store, .. } => rules::group_of_store(store),
+        _ => rules::group_of_thread(),
+    };
+    if let Some(group) = group {
+        saving::observe(group, observation);
     }
 }
 

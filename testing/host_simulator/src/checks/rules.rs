@@ -9,7 +9,6 @@
 
 use crate::checks::logs::{self, Logs, Persisted, Raft};
 use crate::checks::replicas::{self, machine_of};
-use crate::checks::saving;
 use crate::faults::moments::{self, Moment};
 use crate::os::scheduler;
 use crate::os::scheduler::{MachineID, ProcessID, Time, check, count, is_alive, machine, now};
@@ -21,6 +20,7 @@ use little_raft_cluster::check::{CheckResult, Finding};
 use little_raft_cluster::{SnapshotData, Transition};
 use little_raft_codec::structure::mix_bytes;
 use little_raft_system::simulator::{Action, Observation, RequestID};
+use std::any::Any;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -161,34 +161,19 @@ pub(crate) fn observe(observation: Observation<'_>) {
     {
         with(group, |evidence| evidence.snapshots.insert((checksum, hash), is_rotten));
     }
-    let is_ours = || is_alive() && scenario().machines().contains(&machine());
-    if let Observation::Acting(Action::StoresSnapshot { term, index }) = observation
-        && let Some(ledger::Content { group, hash, .. }) = ledger::last_serialized()
-        && is_ours()
-    {
-        saving::with(group, machine(), |saving| saving.on_file(LogId { term, index }, hash));
-    }
     if let Observation::Applied { index, store } = observation
-        && let Some(group) =
-            store.downcast_ref().map(|it: &Database| it.group).or(ledger::group_of(store))
+        && let Some(group) = group_of_store(store)
     {
         with(group, |evidence| {
             let highest = evidence.applied.entry(machine()).or_default();
             *highest = index.max(*highest);
         });
-        if is_ours() {
-            saving::with(group, machine(), |saving| saving.on_applied(index));
-        }
     }
-    // All else happens on a replica's own thread, whose name ends with that of its group.
-    let name = scheduler::thread_name();
-    let Some(group) = name.rsplit_once('g').and_then(|(_, it)| it.parse().ok()) else { return };
-    if is_ours() {
-        saving::observe(group, observation);
-    }
+    // All else happens on a replica's own thread.
+    let Some(group) = group_of_thread() else { return };
     with(group, |evidence| match observation {
         Observation::Acting(Action::Packs(bytes)) => _ = evidence.packets.insert(mix_bytes(bytes)),
-        _ if !is_ours() => {}
+        _ if !is_part_of_history() => {}
         Observation::Acting(action) => evidence.on_action(action),
         Observation::Delivering(it) => evidence.own().on_delivery(it.downcast_ref().expect(TYPES)),
         Observation::Sending(it) => evidence.own().on_sending(it.downcast_ref().expect(TYPES)),
@@ -197,6 +182,22 @@ pub(crate) fn observe(observation: Observation<'_>) {
         Observation::Written => evidence.own().written = evidence.own().writing,
         _ => {}
     });
+}
+
+/// Whether the calling thread belongs to a live process on one of the run's own machines.
+pub(crate) fn is_part_of_history() -> bool {
+    is_alive() && scenario().machines().contains(&machine())
+}
+
+pub(crate) fn group_of_store(store: &dyn Any) -> Option<GroupID> {
+    store.downcast_ref().map(|it: &Database| it.group).or(ledger::group_of(store))
+}
+
+/// The group of the replica whose own thread is calling. That thread's name ends with the group's.
+pub(crate) fn group_of_thread() -> Option<GroupID> {
+    let name = scheduler::thread_name();
+    let (_, number) = name.rsplit_once('g')?;
+    number.parse().ok()
 }
 
 fn ids_in(update: &Update) -> impl Iterator<Item = LogId> {

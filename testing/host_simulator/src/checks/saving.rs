@@ -15,6 +15,7 @@ use crate::faults::moments::{self, Moment};
 use crate::os::disk;
 use crate::os::scheduler::{MachineID, Time, check, count, machine, now};
 use crate::scenario::{GroupID, Kind, scenario};
+use crate::workload::ledger;
 use little_raft::{Body, Index, LogId};
 use little_raft_cluster::{SnapshotData, Transition};
 use little_raft_system::simulator::{Action, Observation, SnapshotPurpose};
@@ -44,8 +45,6 @@ pub(crate) struct Saving {
     has_old_release: bool,
     /// The entry after which its store began this run, or the operator has kept its state.
     started_at: Option<Index>,
-    /// If its store began in the middle of an entry, the first that it applies counts as new.
-    pub(crate) began_within_entry: bool,
     applied: Index,
     /// Where its log began at the start.
     base: Option<Index>,
@@ -114,11 +113,12 @@ fn allow_log_bytes(machine: MachineID, bytes: usize) -> usize {
     })
 }
 
-/// Takes note of something that has happened on a replica's own thread.
+/// Takes note of something that this group's replica on the caller's machine has done.
 pub(crate) fn observe(group: GroupID, observation: Observation<'_>) {
     const TYPES: &str = "only a Handle starts replicas here";
     with(group, machine(), |saving| match observation {
         Observation::Acting(action) => saving.on_action(group, action),
+        Observation::Applied { index, .. } => saving.on_applied(group, index),
         Observation::Delivering(it) => saving.on_delivery(it.downcast_ref().expect(TYPES)),
         Observation::Sending(it) => saving.on_sending(it.downcast_ref().expect(TYPES)),
         Observation::Persisting(it) => saving.on_persisting(it.downcast_ref().expect(TYPES)),
@@ -137,16 +137,23 @@ impl Saving {
         self.base.get_or_insert(raft.log.base.index);
     }
 
-    pub(crate) fn on_applied(&mut self, index: Index) {
-        self.started_at.get_or_insert(index - usize::from(self.began_within_entry));
+    fn on_applied(&mut self, group: GroupID, index: Index) {
+        if self.started_at.is_none() {
+            // A store that begins in the middle of an entry only shows up once it has finished that.
+            let is_within =
+                |logs: &mut Logs| logs.begins_within_entry.get(&machine()) == Some(&true);
+            self.started_at = Some(index - usize::from(logs::with(group, is_within)));
+        }
         self.applied = index;
     }
 
-    /// A snapshot file that ends at `last` has become durable.
-    pub(crate) fn on_file(&mut self, last: LogId, hash: u64) {
+    /// The calling thread has made a snapshot file durable, which ends at `last`.
+    fn on_file(&mut self, last: LogId) {
         // An initial member may have any state, and the bootstrap compares those.
-        if last != logs::ORIGIN {
-            self.files.push((last, hash));
+        if last != logs::ORIGIN
+            && let Some(content) = ledger::last_serialized()
+        {
+            self.files.push((last, content.hash));
         }
     }
 
@@ -175,6 +182,7 @@ impl Saving {
                     self.unfinished.push((index, now()));
                 }
             }
+            Action::StoresSnapshot { term, index } => self.on_file(LogId { term, index }),
             Action::ReportsFailedSnapshot => {
                 self.unfinished.pop();
                 self.excuse_snapshot();

@@ -2,7 +2,7 @@
 //! becomes durable when it likes, and leaves nonsense on its disk while it loads a snapshot.
 
 use crate::checks::history::{self, CommandID, FOLLOWS_LOG, Summary};
-use crate::checks::{logs, saving};
+use crate::checks::logs;
 use crate::faults::moments::{self, Moment};
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, check, count, is_alive, machine};
@@ -236,7 +236,9 @@ impl Release for Database {
             let count = database.summary().count;
             logs::with(database.group, |logs| logs.in_store.insert(machine(), count));
             let is_within_entry = database.position.is_some_and(is_within_entry);
-            saving::with(database.group, machine(), |it| it.began_within_entry = is_within_entry);
+            logs::with(database.group, |logs| {
+                logs.begins_within_entry.insert(machine(), is_within_entry)
+            });
         }
         Ok(database)
     }
