@@ -51,6 +51,10 @@ pub(crate) struct Joiner {
     /// How long we rely on the response of another joiner.
     response_lifetime: Duration,
     heard: BTreeMap<Address, Heard>,
+    /// The members that have asked for another replica at our address, and when they last did. A
+    /// member without a leader keeps asking all those in its log. Its response may not list them,
+    /// because after a restart it does not know which membership is committed.
+    asked_for_another: BTreeMap<Address, Instant>,
     /// The groups of our name that we have heard of, each with the address of a member. We keep one
     /// even if all its members come back empty, because that is just what a rollout looks like that
     /// mounts the wrong volumes.
@@ -115,6 +119,7 @@ impl Joiner {
             listens_until: system::now() + config.listening_time(),
             response_lifetime: config.longest_election_timeout(),
             heard: BTreeMap::new(),
+            asked_for_another: BTreeMap::new(),
             existing: BTreeMap::new(),
             presumed_deleted: BTreeMap::new(),
             dissent: None,
@@ -248,6 +253,8 @@ impl Joiner {
         // The group has just been bootstrapped with us, or is adding us.
         if expected == self.own.id {
             self.to_ask.insert(from.clone());
+        } else if matches!(message, PeerMessage::DiscoveryRequest(_)) {
+            self.asked_for_another.insert(from.clone(), now);
         }
     }
 
@@ -279,7 +286,7 @@ impl Joiner {
         }
         let newest = self.memberships().max_by_key(|(_, _, committed)| committed.index);
         if let Some((address, _, committed)) = newest {
-            return Decision::Wait(self.reason_outside(address, committed));
+            return Decision::Wait(self.reason_outside(address, committed, now));
         }
         if let Some(previous) = &self.previous {
             return Decision::Wait(NotMemberReason::Moved { from: previous.address.to_string() });
@@ -322,13 +329,17 @@ impl Joiner {
     }
 
     /// Why we wait, if the group exists and has not added us.
-    fn reason_outside(&self, member: &Address, committed: &CommittedMembership) -> NotMemberReason {
+    fn reason_outside(
+        &self, member: &Address, committed: &CommittedMembership, now: Instant,
+    ) -> NotMemberReason {
         let ids = || committed.members.keys().copied();
+        let asked_at = self.asked_for_another.get(member);
+        let expects_another = asked_at.is_some_and(|at| now - *at < self.response_lifetime);
         if self.wants_to_join && !self.own.is_blocked_by(ids(), &committed.members) {
             NotMemberReason::Joining
         } else if let Some(previous) = &self.previous {
             NotMemberReason::Moved { from: previous.address.to_string() }
-        } else if ids().any(|id| self.own.replaces(id, &committed.members)) {
+        } else if expects_another || ids().any(|id| self.own.replaces(id, &committed.members)) {
             NotMemberReason::Wiped
         } else if self.is_restore {
             NotMemberReason::Unwilling { addresses: vec![member.to_string()] }
@@ -463,5 +474,26 @@ mod tests {
         let message = PeerMessage::DiscoveryRequest(first.request());
         last.on_packet(&first.own.address, Some(GroupID(1)), &header, &message, now);
         assert!(ask(&mut last, &mut first, now));
+    }
+
+    #[test]
+    fn a_joiner_reports_missing_data_while_a_member_asks_for_another_replica_at_its_address() {
+        let mut empty = joiner(2);
+        empty.wants_to_join = false;
+        let now = empty.listens_until;
+        let (member, group) = (Address::of(1), Some(GroupID(1)));
+        // The member has restarted, and only knows the membership in which it was alone.
+        let committed = CommittedMembership::initial([(1, member.clone())].into());
+        let presence = Presence::Member(committed);
+        let response = DiscoveryResponse { nonce: empty.nonce, former_ids: Vec::new(), presence };
+        empty.on_response(member.clone(), group, &Header::default(), response, now);
+
+        let header = Header { from: 1, to: Some(7), ..Header::default() };
+        let request = PeerMessage::DiscoveryRequest(DiscoveryRequest::default());
+        empty.on_packet(&member, group, &header, &request, now);
+        assert!(matches!(empty.decide(now), Decision::Wait(NotMemberReason::Wiped)));
+
+        let later = empty.decide(now + empty.response_lifetime);
+        assert!(matches!(later, Decision::Wait(NotMemberReason::NotAdded { .. })));
     }
 }
