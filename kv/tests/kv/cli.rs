@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use test_support::free_address;
+use test_support::{free_address, wait_until};
 use tokio::net::TcpStream;
 
 /// The result of a run.
@@ -304,6 +304,9 @@ async fn the_configuration_from_init_works_unchanged() {
         let serve = ["serve", "--bootstrap", "--config", &file, "--name", &name];
         cluster.children[index] =
             Some(test_support::Process::spawn(program("").args(serve).stdout(Stdio::null())));
+    }
+    for address in &cluster.http {
+        wait_until("the node listens", || std::net::TcpStream::connect(address).is_ok());
     }
 
     let token = std::fs::read_to_string(format!("{dir}/root.token")).unwrap();
