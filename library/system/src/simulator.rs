@@ -48,6 +48,10 @@ pub enum Observation<'a> {
     /// The store has just applied the log up to this index, or has restored a snapshot up to there.
     #[allow(missing_docs)]
     Applied { index: usize, store: &'a dyn Any },
+    /// A batch has ended in the middle of an entry. The store has applied the log up to this index,
+    /// and some commands of the next entry.
+    #[allow(missing_docs)]
+    AppliedPartly { index: usize, store: &'a dyn Any },
     /// The store has applied the command with this number in the entry at `index`.
     #[allow(missing_docs)]
     Outcome { index: usize, number: usize, command: &'a [u8], outcome: &'a dyn Any },

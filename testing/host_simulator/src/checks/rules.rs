@@ -161,7 +161,8 @@ pub(crate) fn observe(observation: Observation<'_>) {
     {
         with(group, |evidence| evidence.snapshots.insert((checksum, hash), is_rotten));
     }
-    if let Observation::Applied { index, store } = observation
+    if let Observation::Applied { index, store } | Observation::AppliedPartly { index, store } =
+        observation
         && let Some(group) = group_of_store(store)
     {
         with(group, |evidence| {

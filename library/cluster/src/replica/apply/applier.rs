@@ -157,7 +157,13 @@ impl Applier {
             Position { owner: self.owner, last: self.applied, commands: self.commands_begun };
         let mut batch =
             LogBatch::new(&shared, start, first, next_entry, self.commit_time, marker.as_mut());
-        let result = self.modify(|_, store| store.apply(&mut batch));
+        let result = self.modify(|_, store| {
+            store.apply(&mut batch)?;
+            if batch.position.commands > 0 {
+                observe(Observation::AppliedPartly { index: batch.position.last.index, store });
+            }
+            Ok(())
+        });
         if result.is_ok() {
             self.commit_time = batch.on_committed();
             self.outcomes.append(&mut batch.outcomes);
