@@ -40,8 +40,8 @@ pub(crate) struct ConsistencyCheck {
     was_due_at: Option<Instant>,
     ended_at: Option<Instant>,
     cost: Duration,
-    /// The latest round of ours that has ended, and so has had the chance to outvote us. We may
-    /// send snapshots up to there.
+    /// The index of the latest round that we have completed as the leader. The others could have
+    /// outvoted us in that round, so we may send snapshots up to there.
     survived: Index,
 }
 

@@ -481,7 +481,8 @@ mod tests {
         let mut empty = joiner(2);
         empty.wants_to_join = false;
         let now = empty.listens_until;
-        let (member, group) = (Address::of(1), Some(GroupID(1)));
+        let member = Address::of(1);
+        let group = Some(GroupID(1));
         // The member has restarted, and only knows the membership in which it was alone.
         let committed = CommittedMembership::initial([(1, member.clone())].into());
         let presence = Presence::Member(committed);
