@@ -78,8 +78,9 @@ pub struct Database {
     has_stalled: watch::Sender<bool>,
     has_stopped: watch::Sender<bool>,
     writes: mpsc::UnboundedSender<Write>,
-    /// Lease renewals have their own queue, so that they do not wait behind other writes.
-    renewals: mpsc::UnboundedSender<Write>,
+    /// Lease renewals and an operator's commands have their own queue, so that they do not wait
+    /// behind other writes, and get through under overload.
+    essential_writes: mpsc::UnboundedSender<Write>,
     reads: mpsc::UnboundedSender<Reply<Arc<Store>>>,
 }
 
@@ -199,8 +200,8 @@ impl Database {
         });
         let (reads, new_reads) = mpsc::unbounded_channel();
         let database = Arc::new(Database {
-            writes: start_writer(&replica, &config, &metrics),
-            renewals: start_writer(&replica, &config, &metrics),
+            writes: start_writer(&replica, Handle::submit, &config, &metrics),
+            essential_writes: start_writer(&replica, Handle::submit_essential, &config, &metrics),
             config,
             own,
             replica,
@@ -371,8 +372,14 @@ impl Database {
         self.wait_for_leader().await?;
         let (reply, outcome) = oneshot::channel();
         let queue = match command.action {
-            Some(Action::KeepAlive(_)) => &self.renewals,
-            _ => &self.writes,
+            Some(
+                Action::Txn(_)
+                | Action::Grant(_)
+                | Action::Revoke(_)
+                | Action::LogIn(_)
+                | Action::Import(_),
+            ) => &self.writes,
+            _ => &self.essential_writes,
         };
         let _ = queue.send(Write::new(command, charge, reply));
         outcome.await.unwrap_or(Err(Failure::Stopped)).map_err(|failure| self.explain(failure))
@@ -392,7 +399,8 @@ impl Database {
     /// See [`Failure`].
     pub async fn submit(&self, command: &Command) -> Result<CommandResult, Failure> {
         let call = Call::batch(vec![command.encode_to_vec().into()], retention(&self.config));
-        self.replica.call(|handle| handle.submit(call)).await?.pop().ok_or(Failure::OutcomeUnknown)
+        let mut results = self.replica.call(|handle| handle.submit_essential(call)).await?;
+        results.pop().ok_or(Failure::OutcomeUnknown)
     }
 
     /// Proposes a command on the node's own behalf. Our tasks look at the store to see whether they

@@ -88,7 +88,7 @@ pub(super) async fn maintain_store(database: Arc<Database>) {
         drop(store);
         if needs_stamp {
             let call = Call::batch(Vec::new(), retention(&database.config));
-            let _ = database.replica.call(|handle| handle.submit(call)).await;
+            let _ = database.replica.call(|handle| handle.submit_essential(call)).await;
         } else if version < database.config.release
             && let Some(common) = common_release(&database)
             && version < common

@@ -8,8 +8,9 @@ use crate::database::{BEHIND, Failure, Reply, retention};
 use crate::metrics::Metrics;
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Call, Command};
-use crate::store::Retention;
+use crate::store::{DurableStore, Retention};
 use bytes::Bytes;
+use little_raft_cluster::{Handle, Pending};
 use metrics::{Counter, Histogram, counter, histogram};
 use prost::Message;
 use std::mem::take;
@@ -50,8 +51,12 @@ impl Write {
     }
 }
 
+/// `Handle::submit` or `Handle::submit_essential`.
+type Submit = fn(&Handle<DurableStore>, Call) -> Pending<Vec<CommandResult>>;
+
 struct Writer {
     replica: Arc<Replica>,
+    submit: Submit,
     retention: Retention,
     request_timeout: Duration,
     durations: Histogram,
@@ -60,10 +65,11 @@ struct Writer {
 
 /// Starts a task that proposes writes, and returns the queue that feeds it.
 pub(super) fn start_writer(
-    replica: &Arc<Replica>, config: &Config, metrics: &Metrics,
+    replica: &Arc<Replica>, submit: Submit, config: &Config, metrics: &Metrics,
 ) -> mpsc::UnboundedSender<Write> {
     let writer = metrics.scope(|| Writer {
         replica: replica.clone(),
+        submit,
         retention: retention(config),
         request_timeout: config.request_timeout,
         durations: histogram!("etcd_disk_backend_commit_duration_seconds"),
@@ -118,7 +124,8 @@ impl Writer {
         let began = Instant::now();
         let commands = batch.iter_mut().map(|write| take(&mut write.command)).collect();
         let call = Call::batch(commands, self.retention);
-        let pending = self.replica.call(|handle| handle.submit(call));
+        let submit = self.submit;
+        let pending = self.replica.call(move |handle| submit(handle, call));
         async move {
             let outcomes = match pending.await {
                 Ok(outcomes) => outcomes,

@@ -10,6 +10,7 @@ use crate::api::store::Store;
 use crate::backup::file::write_from;
 use crate::calls::Calls;
 use crate::calls::decisions::Decision;
+use crate::calls::writes::Priority;
 use crate::monitor::notes::MAX_NOTE_BYTES;
 use crate::protocol::message::Change;
 use crate::replica::bootstrap;
@@ -18,6 +19,7 @@ use crate::replica::state_lock::Ticket;
 use crate::replica::subscription::Subscription;
 use bytes::Bytes;
 use little_raft::{Index, ReplicaID, Status};
+use little_raft_codec::CodecError;
 use little_raft_system as system;
 use little_raft_system::simulator::simulator;
 use little_raft_system::thread::block_on;
@@ -104,7 +106,17 @@ impl<S: Store> Handle<S> {
     /// After [`Error::OutcomeUnknown`], submitting the command again may apply it twice. All other
     /// errors are safe to retry.
     pub fn submit(&self, command: S::Command) -> Pending<S::Outcome> {
-        self.shared.submit(command.encode()).with_outcome()
+        self.shared.submit(command.encode(), Priority::Normal).with_outcome()
+    }
+
+    /// Like [`submit`](Self::submit), for the few commands that have to get through while the group
+    /// is overloaded, such as an operator's. The command still waits its turn, but only fails with
+    /// [`Error::Busy`] beyond [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
+    ///
+    /// # Errors
+    /// As for `submit`.
+    pub fn submit_essential(&self, command: S::Command) -> Pending<S::Outcome> {
+        self.shared.submit(command.encode(), Priority::Essential).with_outcome()
     }
 
     /// Performs a linearizable read (thesis §6.4): `read` sees every command that was applied
@@ -495,7 +507,7 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 /// The parts of a handle's methods that don't depend on the type of its store. Here, they are
 /// compiled only once.
 impl Shared {
-    fn submit(&self, encoded: Result<Bytes, little_raft_codec::CodecError>) -> Pending<()> {
+    fn submit(&self, encoded: Result<Bytes, CodecError>, priority: Priority) -> Pending<()> {
         let command = match encoded {
             Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
                 let text = "a command must be smaller than 1 GiB: split it";
@@ -512,7 +524,8 @@ impl Shared {
         // If other commands are waiting, the replica knows, and will send this one with them.
         let is_first = !calls.writes.has_waiting();
         let admitted = self.lifecycle().admit_store_call();
-        let pending = admitted.and_then(|()| calls.writes.begin(command, self.config.deadline()));
+        let deadline = self.config.deadline();
+        let pending = admitted.and_then(|()| calls.writes.begin(command, deadline, priority));
         drop(calls);
         let pending = pending.unwrap_or_else(Pending::failed);
         if let Some(command) = for_simulator {

@@ -74,6 +74,9 @@ pub(crate) enum Source {
 
 type QueryFn<S, R> = dyn Fn(&S) -> Poll<Result<R, CallError>> + Send + Sync;
 
+/// `Handle::submit` or `Handle::submit_essential`.
+type Submit<S> = fn(&Handle<ServiceStore<S>>, Command) -> Pending<Outcome>;
+
 /// The outcome of one run of a query.
 enum Run<R> {
     Over(Result<R, CallError>),
@@ -116,11 +119,11 @@ impl<S: Service> Node<S> {
     /// Submits a command at once, and again for as long as it comes too early. Each attempt but the
     /// last has been applied without any effect, so the command still takes effect at most once.
     pub(crate) fn write<F: Fn() -> Command + Send + 'static>(
-        self: &Arc<Self>, command: F,
+        self: &Arc<Self>, submit: Submit<S>, command: F,
     ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
         let node = self.clone();
         let began = system::now();
-        let first = node.handle.submit(command());
+        let first = submit(&node.handle, command());
         async move {
             let mut outcome = first.await?;
             let mut tried_at = began;
@@ -133,20 +136,22 @@ impl<S: Service> Node<S> {
                 }
                 node.wait_until_running(began, tried_at).await?;
                 tried_at = system::now();
-                let attempt = node.in_time(began, node.handle.submit(command()));
+                let attempt = node.in_time(began, submit(&node.handle, command()));
                 outcome = attempt.await.unwrap_or(Err(Error::OutcomeUnknown))?;
             }
         }
     }
 
-    /// Like [`write`](Self::write), as the last step of a call that has used some of its time.
+    /// Like [`write`](Self::write), as the last step of an operator's call, which has used some of its
+    /// time.
     pub(crate) async fn write_in_time(
         self: &Arc<Self>, began: Instant, command: impl Fn() -> Command + Send + 'static,
     ) -> Result<Outcome, CallError> {
         if system::now() - began >= self.call_timeout {
             return Err(Error::Timeout.into());
         }
-        self.in_time(began, self.write(command)).await.map_err(|_| Error::OutcomeUnknown)?
+        let write = self.write(Handle::submit_essential, command);
+        self.in_time(began, write).await.map_err(|_| Error::OutcomeUnknown)?
     }
 
     /// Waits for a step of a call, unless the call's time is up first, or the replica stops.
@@ -242,7 +247,8 @@ impl<S: Service> Node<S> {
     /// Brings the cluster time up to date. A tick that is applied late does no harm, so all errors
     /// are definite.
     pub(crate) async fn tick(self: &Arc<Self>, began: Instant) -> Result<(), CallError> {
-        match self.in_time(began, self.write(|| Command::new(&Action::Tick))).await? {
+        let write = self.write(Handle::submit_essential, || Command::new(&Action::Tick));
+        match self.in_time(began, write).await? {
             Ok(_) => Ok(()),
             Err(error) if error.is_definite() => Err(error),
             Err(_) => Err(Error::Timeout.into()),

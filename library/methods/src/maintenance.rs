@@ -287,7 +287,7 @@ fn submit_unless_pending<S: Service>(
     handle: &Handle<ServiceStore<S>>, latest: &mut Option<Pending<Outcome>>, action: &Action<'_>,
 ) {
     if latest.as_mut().is_none_or(|latest| poll_once(latest).is_ready()) {
-        *latest = Some(handle.submit(Command::new(action)));
+        *latest = Some(handle.submit_essential(Command::new(action)));
     }
 }
 

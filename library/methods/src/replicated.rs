@@ -197,7 +197,7 @@ impl<S: Service> Replicated<S> {
             let before = node.shared.header();
             if before.migration_error.is_some() {
                 let reset = Action::Upgrade { after: before.steps, step: Step::Reset };
-                node.handle.submit(Command::new(&reset)).await?;
+                node.handle.submit_essential(Command::new(&reset)).await?;
             }
             let look = || {
                 let header = node.shared.header();
@@ -334,7 +334,7 @@ impl<S: Service> Caller<S> {
         }
         let node = self.replica.node();
         let shared = node.shared.clone();
-        Ok(node.write(move || {
+        Ok(node.write(Handle::submit, move || {
             let key = key.as_ref().map(|(text, lifetime)| Key {
                 text,
                 lifetime: lifetime.as_micros().try_into().unwrap_or(u64::MAX),

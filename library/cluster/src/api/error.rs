@@ -27,8 +27,9 @@ pub enum Error {
     OutcomeUnknown,
     /// The call timed out without any effect, usually because there is no leader.
     Timeout,
-    /// Too many calls are waiting already; see
-    /// [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
+    /// Too many calls are waiting already, so this one has had no effect. Either they take more than
+    /// [`Config::max_pending_bytes`](crate::Config::max_pending_bytes), or the group is overloaded:
+    /// it is working, but writes have been queueing here for a third of the call timeout.
     Busy,
     /// This replica is not a member of the group yet, for this reason.
     NotMember(NotMemberReason),

@@ -16,9 +16,9 @@
 //! | a snapshot                       | `snapshots`       | none              |
 //! | a decision about diverged data   | `decisions`       | none              |
 //!
-//! Two more files make writes fast at the leader. `batcher` decides when to propose the next entry,
-//! and `commit_notifier` tells a follower at once that its commands are committed. `tests` runs the
-//! two sides against each other.
+//! `window` decides how many writes a caller's side sends at once. Two more files make writes fast
+//! at the leader. `batcher` decides when to propose the next entry, and `commit_notifier` tells a
+//! follower at once that its commands are committed. `tests` runs the two sides against each other.
 
 pub(crate) mod batcher;
 pub(crate) mod bootstrap;
@@ -31,6 +31,7 @@ pub(crate) mod reconfigure;
 pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
+mod window;
 pub(crate) mod writes;
 
 use crate::api::config::Config;

@@ -5,7 +5,7 @@ use super::changes::Changes;
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::reconfigure::{ChangeRequest, Reconfigurer};
-use super::writes::Writes;
+use super::writes::{Priority, Writes};
 use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::api::error::{AddressError, Error};
@@ -29,7 +29,9 @@ const LEADER: usize = 2;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 fn config() -> Config {
-    Config::new([LEADER.to_string()])
+    let mut config = Config::new([LEADER.to_string()]);
+    config.call_timeout = TIMEOUT;
+    config
 }
 
 fn newcomer(id: ReplicaID) -> Newcomer {
@@ -85,8 +87,8 @@ impl World {
 
     fn submit(&mut self) {
         let command = (self.calls.len() as u32).to_le_bytes().to_vec();
-        self.calls
-            .push(self.writes.begin(command.into(), self.now + TIMEOUT).unwrap().with_outcome());
+        let pending = self.writes.begin(command.into(), self.now + TIMEOUT, Priority::Normal);
+        self.calls.push(pending.unwrap().with_outcome());
     }
 
     /// Does one of the things that a healthy cluster does.

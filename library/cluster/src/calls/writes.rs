@@ -14,7 +14,20 @@
 //!   them.
 //!
 //! A new stream only begins once the previous one is settled, which keeps the commands in order.
+//!
+//! # Overload
+//!
+//! A command that times out after it was sent is the worst case: the group does all the work, and
+//! the caller learns nothing. If a queue only grows, that becomes the fate of every command. So we
+//! keep the queue on our side, where a command can still fail for certain:
+//!
+//! * The [`Window`] only lets as much out as the group has lately settled in a third of the timeout.
+//! * While the oldest command has waited for room in the window for another third, we refuse new
+//!   ones with `Busy`. A command that has waited for half of the timeout fails in the same way.
+//!
+//! That waiting only counts while the stream makes progress, so an election causes no `Busy`.
 
+use super::window::{MAX_BYTES, Window};
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
@@ -26,14 +39,17 @@ use crate::protocol::packet::BATCH_BYTES;
 use bytes::Bytes;
 use little_raft::Term;
 use little_raft_system as system;
-use little_raft_system::Limit;
 use std::collections::VecDeque;
 use std::mem::{replace, take};
 use std::time::{Duration, Instant};
 
-/// A stream gets no more commands while this many bytes of it are unsettled. It is half of what a
-/// network queues, and about as much as TCP has in flight at most.
-const WINDOW_BYTES: Limit = Limit::new("unsettled bytes", 4 << 20, 128);
+/// Whether a command is refused under overload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    Normal,
+    /// It waits its turn like any other, but does not fail just because the queue is old.
+    Essential,
+}
 
 pub(crate) struct Writes {
     /// The commands that are in no stream, and so cannot be applied. Oldest first.
@@ -42,6 +58,7 @@ pub(crate) struct Writes {
     /// The term of the last entry that we have applied. No earlier leader can commit anything more.
     applied_term: Term,
     max_bytes: usize,
+    call_timeout: Duration,
     /// How long a stream may make no progress before we check that the leader has all of it.
     retry_interval: Duration,
 }
@@ -51,6 +68,10 @@ struct WriteStream {
     leadership: Leadership,
     /// The commands that we have sent but not applied yet. Oldest first.
     unsettled: Queue,
+    window: Window,
+    /// When the stream began, and when we last saw that it had settled a command.
+    began_at: Instant,
+    progressed_at: Instant,
     /// The position of the oldest unsettled command.
     position: u64,
     /// How many times we have gone back to fill a gap.
@@ -69,6 +90,7 @@ struct Write {
     /// `None` if the caller has timed out. The command keeps its place in the stream all the same.
     promise: Option<Promise>,
     deadline: Instant,
+    priority: Priority,
 }
 
 impl Writes {
@@ -78,20 +100,30 @@ impl Writes {
             stream: None,
             applied_term: 0,
             max_bytes: config.max_pending_bytes,
+            call_timeout: config.call_timeout(),
             retry_interval: config.retry_interval(),
         }
     }
 
     pub(crate) fn begin(
-        &mut self, command: Bytes, deadline: Instant,
+        &mut self, command: Bytes, deadline: Instant, priority: Priority,
     ) -> Result<Pending<()>, Error> {
         let unsettled = self.stream.as_ref().map_or(0, |stream| stream.unsettled.bytes);
-        if self.waiting.bytes + unsettled >= self.max_bytes {
+        let is_full = self.waiting.bytes + unsettled >= self.max_bytes;
+        if is_full || (priority == Priority::Normal && self.is_overloaded()) {
             return Err(Error::Busy);
         }
         let (promise, pending) = promise();
-        self.waiting.push(Write { command, promise: Some(promise), deadline });
+        self.waiting.push(Write { command, promise: Some(promise), deadline, priority });
         Ok(pending)
+    }
+
+    /// Whether the queue is so old that a new command would hardly be written in time.
+    fn is_overloaded(&self) -> bool {
+        let Some((stream, oldest)) = self.stream.as_ref().zip(self.waiting.writes.front()) else {
+            return false;
+        };
+        stream.time_in_queue(oldest, self.call_timeout) > self.call_timeout / 3
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
@@ -109,9 +141,10 @@ impl Writes {
             Some(current) if current.leadership == leadership => current,
             // The stream to an earlier leader has to be settled first.
             Some(earlier) if !earlier.unsettled.writes.is_empty() => return,
-            _ => self.stream.insert(WriteStream::new(leadership)),
+            _ => self.stream.insert(WriteStream::new(leadership, now)),
         };
-        stream.send_new(&mut self.waiting, now, output);
+        stream.measure(self.call_timeout, now);
+        stream.send_new(&mut self.waiting, self.call_timeout, now, output);
         stream.remind_if_idle(now, self.retry_interval, output);
     }
 
@@ -199,36 +232,62 @@ impl Writes {
 }
 
 impl WriteStream {
-    fn new(leadership: Leadership) -> WriteStream {
+    fn new(leadership: Leadership, now: Instant) -> WriteStream {
         let id = StreamID(system::random().max(1));
         WriteStream {
             id,
             leadership,
             unsettled: Queue::new(),
+            window: Window::new(),
+            began_at: now,
+            progressed_at: now,
             position: 0,
             attempt: 0,
             idle_since: None,
         }
     }
 
+    /// Takes note of the commands that were settled since the previous call.
+    fn measure(&mut self, call_timeout: Duration, now: Instant) {
+        if self.idle_since.is_none() {
+            self.progressed_at = now;
+            self.window.on_settled(self.position, call_timeout / 3, now);
+        }
+    }
+
+    /// For how long a command has waited behind others while this stream was making progress.
+    fn time_in_queue(&self, write: &Write, call_timeout: Duration) -> Duration {
+        let submitted_at = write.deadline - call_timeout;
+        self.progressed_at.saturating_duration_since(submitted_at.max(self.began_at))
+    }
+
     /// Takes as many commands from `waiting` as there is room for, and sends them.
-    fn send_new(&mut self, waiting: &mut Queue, now: Instant, output: &mut Output) {
+    fn send_new(
+        &mut self, waiting: &mut Queue, call_timeout: Duration, now: Instant, output: &mut Output,
+    ) {
         // If the group cannot even settle a command before it times out, more would only add to the
         // backlog, and all later ones would time out too.
         if self.unsettled.writes.front().is_some_and(Write::has_timed_out) {
             return;
         }
         let already_sent = self.unsettled.writes.len();
-        while self.unsettled.bytes < WINDOW_BYTES.get()
-            && let Some(write) = waiting.pop()
+        while self.window.has_room(self.unsettled.bytes)
+            && let Some(mut write) = waiting.pop()
         {
+            let is_late = self.time_in_queue(&write, call_timeout) > call_timeout / 2;
+            if is_late && write.priority == Priority::Normal {
+                write.resolve(Err(Error::Busy), &mut output.wakers);
+                continue;
+            }
             let sizes = self.unsettled.writes.iter().map(|write| write.command.len());
-            WINDOW_BYTES.assert_room(|| sizes.sum());
+            MAX_BYTES.assert_room(|| sizes.sum());
             self.unsettled.push(write);
         }
         if self.unsettled.writes.len() > already_sent {
             self.send_from(already_sent, output);
             self.idle_since = Some(now);
+            let end = self.position + self.unsettled.writes.len() as u64;
+            self.window.on_sent(end, self.unsettled.bytes, now);
         }
     }
 
