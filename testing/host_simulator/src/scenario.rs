@@ -39,6 +39,15 @@ pub enum Situation {
     SlowDisks,
     /// Every fsync takes about 30 ms. Beside a stream of writes, reads wait for none of them.
     CloudDisks,
+    /// A follower's fsyncs take up to 300 ms. Under a steady load, it gets within 5 s of the leader.
+    SlowFollower,
+    /// All machines crash with more uncommitted entries than may wait to be applied, and recover.
+    LongUncommittedLog,
+    /// Three times as many writes arrive as the group can take. Few have an unknown outcome, and it
+    /// stays more than half as fast.
+    Overload,
+    /// The leader fails under load, and no write is refused as `Busy`.
+    ElectionUnderLoad,
     /// A member that was off is removed, and deleting its segments takes seconds. Neither a write
     /// nor a stop waits.
     SlowDeletions,
@@ -297,6 +306,8 @@ fn draw_situation(is_recorded: bool) -> Option<Situation> {
         SlowCommits,
         FreedSnapshots,
         ManyReaders,
+        SlowFollower,
+        Overload,
     ];
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
@@ -549,6 +560,17 @@ impl Scenario {
                 self.slow_code = 0.0;
                 self.locks_per_preemption = 1_000_000;
             }
+            Situation::SlowFollower | Situation::Overload | Situation::ElectionUnderLoad => {
+                self.spares = usize::from(situation == Situation::Overload);
+                self.scale_down_limits();
+                // A snapshot would be smaller than the log, and so spare a follower the work.
+                self.state_bytes =
+                    if situation == Situation::SlowFollower { 1_500_000 } else { 700 };
+            }
+            Situation::LongUncommittedLog => {
+                self.scale_down_limits();
+                set_limit("bytes to apply", 16 << 10);
+            }
             Situation::QuietSurvivor => {
                 self.initial_members = 2;
                 self.config = Config::new([1, 2].map(name_of)).for_many_groups();
@@ -558,6 +580,27 @@ impl Scenario {
             Situation::LargeRollingRestart => self.groups = 100,
             _ => {}
         }
+    }
+
+    /// Divides the limits on the way of a write by 16. A command then stands for one of 48 kB.
+    fn scale_down_limits(&mut self) {
+        for (name, mebibytes) in [
+            ("unsettled bytes", 4),
+            ("bytes in a batch", 1),
+            ("bytes that wait for the log", 4),
+            ("queued bytes", 8),
+            ("unread bytes", 16),
+            ("bytes to apply", 16),
+            ("bytes in a commit", 4),
+            ("bytes of a short log", 4),
+            ("bytes of log before a snapshot", 8),
+        ] {
+            set_limit(name, (mebibytes << 20) / 16);
+        }
+        self.command_bytes = 12_000;
+        self.config.snapshot_bytes = 1 << 20;
+        self.slow_code = 0.0;
+        self.locks_per_preemption = 1_000_000;
     }
 
     pub(crate) fn machines(&self) -> RangeInclusive<MachineID> {

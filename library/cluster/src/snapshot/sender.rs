@@ -16,7 +16,7 @@ use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use crate::storage::log::WalHandle;
 use little_raft::{Body, Index, Membership, Progress, ReplicaID, Snapshot};
 use little_raft_system::Limit;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read};
 use std::mem::take;
 use std::sync::Arc;
@@ -31,6 +31,11 @@ const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 /// An offer takes up disk space. This is long enough for a follower to restart in mid-transfer.
 const OFFER_LIFETIME: Duration = Duration::from_secs(60);
+
+/// How many batches of old entries may be on their way to a follower. One write to its disk stores
+/// all that have arrived, so with a single batch, a slow disk might never catch up under load. This
+/// is more than a replica's callers can have in flight, and less than a link queues.
+const MAX_BATCHES: usize = 6;
 
 /// Up to this size, we send the log even if a snapshot is smaller, because a snapshot leaves the
 /// outcomes of the follower's calls unknown.
@@ -80,8 +85,8 @@ struct Follower {
     /// Whether it has asked for a snapshot, however far its log goes.
     needs_repair: bool,
     route: Route,
-    /// The old entries that are on their way to it.
-    batch: Option<Batch>,
+    /// The batches of old entries that are on their way to it, oldest first.
+    batches: VecDeque<Batch>,
     /// When we repeat the announcement of our snapshot.
     announce_at: Instant,
     meter: Option<Meter>,
@@ -178,12 +183,13 @@ impl SnapshotSender {
         {
             follower.route = Route::Snapshot { until: now + MAX_OPTIONAL_WAIT };
         }
-        // Messages arrive in order, so the rejection of a later one shows that the batch was lost.
-        // A follower whose store is behind neither takes it nor rejects anything, and gets no more.
-        let is_over = |batch: &mut Batch| {
-            if success { last.index == batch.last } else { sent_at > batch.sent_at }
-        };
-        follower.batch.take_if(is_over);
+        // Messages arrive in order, so the rejection of a later one shows that a batch was lost.
+        // A follower whose store is behind neither takes one nor rejects anything, and gets no more.
+        if success {
+            follower.batches.retain(|batch| batch.last > last.index);
+        } else if follower.batches.back().is_some_and(|batch| sent_at > batch.sent_at) {
+            follower.batches.clear();
+        }
     }
 
     /// A follower may have more than it knows to be committed, and we only keep what it lacks.
@@ -267,7 +273,7 @@ impl SnapshotSender {
             follower.matched = follower.matched.max(peers[id].matched);
             if !follower.is_ours {
                 follower.meter = None;
-                follower.batch = None;
+                follower.batches.clear();
             }
         }
         self.followers.retain(|_, it| it.is_ours || is_far_behind(&self.wal, it.matched));
@@ -350,20 +356,20 @@ impl SnapshotSender {
         messages
     }
 
-    /// Returns the next batch of old entries for each follower that is ready for one.
+    /// Returns the next batches of old entries for each follower that has room for them.
     pub(crate) fn old_entries(&mut self, commit: Index) -> io::Result<Vec<(ReplicaID, RaftBody)>> {
         let compacted = self.start..self.base;
         let sent_at = self.sent_at;
         let mut messages = Vec::new();
         for (id, follower) in &mut self.followers {
-            if follower.is_ours
-                && follower.batch.is_none()
-                && !follower.prefers_snapshot()
-                && compacted.contains(&follower.matched)
-                && let Some(read) = self.wal.with(|wal| wal.read_after(follower.matched)).flatten()
+            if !follower.is_ours || follower.prefers_snapshot() {
+                continue;
+            }
+            while let Some(after) = follower.next_batch_after().filter(|it| compacted.contains(it))
+                && let Some(read) = self.wal.with(|wal| wal.read_after(after)).flatten()
             {
                 let (prev, entries) = read.inspect_err(|_| self.has_found_damage = true)?;
-                follower.batch = Some(Batch { last: prev.index + entries.len(), sent_at });
+                follower.batches.push_back(Batch { last: prev.index + entries.len(), sent_at });
                 follower.meter = None;
                 messages.push((*id, Body::Append { prev, entries, commit, sent_at }));
             }
@@ -422,6 +428,12 @@ impl Follower {
         matches!(self.route, Route::Snapshot { .. })
     }
 
+    /// The entry after which its next batch of old entries begins, unless that has to wait.
+    fn next_batch_after(&self) -> Option<Index> {
+        let sent = self.batches.back().map_or(0, |batch| batch.last);
+        (self.batches.len() < MAX_BATCHES).then_some(sent.max(self.matched))
+    }
+
     fn new(now: Instant) -> Follower {
         Follower {
             is_ours: false,
@@ -429,7 +441,7 @@ impl Follower {
             route: Route::Undecided,
             matched: 0,
             heard_at: now,
-            batch: None,
+            batches: VecDeque::new(),
             announce_at: now,
             meter: None,
         }

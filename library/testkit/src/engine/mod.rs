@@ -12,7 +12,7 @@ pub mod replica_loop;
 pub mod settings;
 mod system;
 
-pub use system::{preempt_within, set_limit};
+pub use system::{limit, preempt_within, set_limit};
 
 /// Runs `main` as the first simulated thread. Each run needs a new real thread, on which you first
 /// seed the [`dice`](os::dice).

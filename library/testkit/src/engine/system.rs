@@ -48,6 +48,11 @@ pub fn set_limit(name: &'static str, value: usize) {
     LIMITS.with_borrow_mut(|limits| limits.insert(name, value));
 }
 
+/// The value of the library's limit of this name, or `None` if nobody has needed it yet.
+pub fn limit(name: &'static str) -> Option<usize> {
+    LIMITS.with_borrow(|limits| limits.get(name).copied())
+}
+
 impl Simulator for System {
     fn now(&self) -> Instant {
         EPOCH.with(|epoch| *epoch + now())

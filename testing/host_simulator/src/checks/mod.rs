@@ -4,7 +4,7 @@
 //! * `logs`: the replicas' logs, and Raft's own invariants.
 //! * `replicas`: which replica is on which machine.
 //! * `rules`: what a replica may send, store and decide.
-//! * `saving`: when a replica may save its state, and what snapshots and the log may cost.
+//! * `saving`: when a replica may save its state, and what its snapshots, log and backlog may cost.
 //! * `members`: whether the changes of members are those that were asked for.
 //! * `audit`: what a power cut would leave of a disk at this moment.
 //! * `liveness`: what a cluster has to do once its faults are over.

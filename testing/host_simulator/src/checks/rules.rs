@@ -53,6 +53,7 @@ rules! {
     FINISHED: "a snapshot that was begun is stored or reported as failed",
     SNAPSHOT_COST: "a replica takes no more snapshots than its load calls for",
     LOG_COST: "a replica writes no more bytes than its log calls for",
+    BACKLOG: "a replica takes no commands while too many wait to be applied",
     SNAPSHOT_CALL: "a snapshot call waits for a snapshot of all that was shown",
     READ_REQUEST: "a read has a new request",
     READ_INDEX: "a read index covers all that was committed",

@@ -1,4 +1,4 @@
-//! Checks when a replica saves its state, and what its snapshots and its log cost.
+//! Checks when a replica saves its state, and what its snapshots, its log and its backlog cost.
 //!
 //! `rules` only sees the snapshots that reach a core. We see each one from the moment at which it
 //! is begun, including that of a stop. A snapshot too many or a snapshot that gets lost harms no
@@ -9,7 +9,7 @@
 use crate::checks::logs::{self, Logs, Raft};
 use crate::checks::replicas;
 use crate::checks::rules::{
-    AFTER_START, FINISHED, LOG_COST, SAVED, SNAPSHOT_COST, TRUSTED, demand,
+    AFTER_START, BACKLOG, FINISHED, LOG_COST, SAVED, SNAPSHOT_COST, TRUSTED, demand,
 };
 use crate::faults::moments::{self, Moment};
 use crate::os::disk;
@@ -19,6 +19,7 @@ use crate::workload::ledger;
 use little_raft::{Body, Index, LogId};
 use little_raft_cluster::{SnapshotData, Transition};
 use little_raft_system::simulator::{Action, Observation, SnapshotPurpose};
+use little_raft_testkit::engine::limit;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -46,6 +47,8 @@ pub(crate) struct Saving {
     /// The entry after which its store began this run, or the operator has kept its state.
     started_at: Option<Index>,
     applied: Index,
+    /// What its core knew to be committed at the end of the previous iteration.
+    commit: Index,
     /// Where its log began at the start.
     base: Option<Index>,
     /// The digests that it has computed of its present data, by round.
@@ -121,7 +124,11 @@ pub(crate) fn observe(group: GroupID, observation: Observation<'_>) {
         Observation::Applied { index, .. } => saving.on_applied(group, index),
         Observation::Delivering(it) => saving.on_delivery(it.downcast_ref().expect(TYPES)),
         Observation::Sending(it) => saving.on_sending(it.downcast_ref().expect(TYPES)),
-        Observation::Persisting(it) => saving.on_persisting(it.downcast_ref().expect(TYPES)),
+        Observation::Persisting(it) => {
+            let update = it.downcast_ref().expect(TYPES);
+            saving.on_persisting(update);
+            saving.check_backlog(group, update);
+        }
         Observation::Writing(it) => saving.on_writing(it.downcast_ref().expect(TYPES)),
         _ => {}
     });
@@ -228,6 +235,30 @@ impl Saving {
         demand!(written <= budget, LOG_COST, "it has written {written} bytes, where {budget} do");
     }
 
+    /// A replica may only add commands to its log while few committed ones wait for its store.
+    fn check_backlog(&self, group: GroupID, update: &Update) {
+        let mut transitions = update.entries.iter().flat_map(|entry| entry.transitions.iter());
+        let has_commands = transitions.any(|it| matches!(it, Transition::Commands { .. }));
+        // We don't see how far a store has got that skips the log.
+        let may_skip = self.has_old_release
+            || replicas::dir(group, machine()).is_rotten
+            || logs::with(group, |logs| logs.has_lost_a_store);
+        let Some(max_bytes) = limit("bytes to apply") else { return };
+        if !has_commands || may_skip || self.started_at.is_none() {
+            return;
+        }
+        let applied = self.applied.max(self.received);
+        let size_at =
+            |index| logs::with(group, |it| it.bytes_up_to(index) - it.bytes_up_to(index - 1));
+        let sizes = Vec::from_iter((applied + 1..=self.commit).map(size_at));
+        // The store may be in the middle of a batch, whose last entry can have any size.
+        let batch_bytes = limit("bytes in a commit").unwrap_or(0);
+        let waiting = sizes.iter().sum::<usize>() - sizes.iter().max().unwrap_or(&0);
+        // We count a little more for each command than the library does.
+        let allowed = (max_bytes + batch_bytes) * 9 / 8;
+        demand!(waiting <= allowed, BACKLOG, "{waiting} bytes are waiting, and {allowed} may");
+    }
+
     fn on_writing(&mut self, update: &Update) {
         let Some(unwritten) = self.unwritten.take() else { return };
         let has_it = update.snapshot.as_ref().is_some_and(|it| it.last() == unwritten);
@@ -247,6 +278,7 @@ impl Saving {
                 demand!(is_right, SAVED, "the file for {last:?} does not hold {state:?}");
             }
         });
+        self.commit = raft.commit;
         self.unfinished.retain(|(index, _)| *index > raft.log.snapshot_last().index);
         // A stop cancels a snapshot, and a replica that no longer applies the log skips it. That
         // may happen to an old release, and to a state that has diverged.

@@ -2,6 +2,7 @@
 //! a promised figure.
 //!
 //! * `timing`: slow or hung disks, links and stores, and what they may cost.
+//! * `load`: more writes than a disk or a store can keep up with.
 //! * `laggards`: a replica returns after the others have compacted their logs, or diverges.
 //! * `readiness`: a member has the log, but is not ready.
 //! * `rollouts`: some machines get another release.
@@ -11,6 +12,7 @@
 
 mod comebacks;
 mod laggards;
+mod load;
 mod readiness;
 mod rollouts;
 mod steps;
@@ -28,6 +30,10 @@ pub(crate) fn play(situation: Situation) {
     match situation {
         Situation::SlowDisks => timing::slow_disks(),
         Situation::CloudDisks => timing::cloud_disks(),
+        Situation::SlowFollower => load::slow_follower(),
+        Situation::LongUncommittedLog => load::long_uncommitted_log(),
+        Situation::Overload => load::overload(),
+        Situation::ElectionUnderLoad => load::election_under_load(),
         Situation::SlowDeletions => timing::slow_deletions(),
         Situation::FreedSnapshots => timing::freed_snapshots(),
         Situation::PausedDisks => timing::paused_disks(),

@@ -57,6 +57,9 @@ pub(crate) trait AnyClient {
     /// Whether a write succeeds.
     fn write_one(&self) -> bool;
 
+    /// Whether a write succeeds that is exempt from the refusals under overload.
+    fn write_as_operator(&self) -> bool;
+
     /// Whether a read succeeds.
     fn read_one(&self) -> bool;
 
@@ -448,6 +451,12 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn write_one(&self) -> bool {
         self.write(1)
+    }
+
+    fn write_as_operator(&self) -> bool {
+        let id = history::with(self.group, |history| history.submit(0));
+        let pending = self.handle.submit_essential(S::command(Item::new(self.group, id), 0));
+        self.settle(id, pending.wait()).is_some()
     }
 
     fn read_one(&self) -> bool {

@@ -6,7 +6,7 @@ use crate::checks::logs;
 use crate::faults::moments::{self, Moment};
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, check, count, is_alive, machine};
-use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
+use crate::scenario::{DATA, GroupID, Kind, Situation, group_name, is_stormy, scenario};
 use crate::workload::ledger::hang_if_chosen;
 use crate::workload::ledger::{APPLY_PANICS_ON, Item, Ledger, New, NewCommand, Release, dawdle};
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
@@ -155,7 +155,9 @@ impl Database {
             self.save()?;
             moments::report(Moment::StoreSplitsEntry, self.group);
         }
-        if chance(0.1) { Ok(self.save()?) } else { Ok(()) }
+        // A store that keeps waiting for such a slow disk cannot keep up, whatever the library does.
+        let may_save = scenario().situation != Some(Situation::SlowFollower);
+        if may_save && chance(0.1) { Ok(self.save()?) } else { Ok(()) }
     }
 }
 

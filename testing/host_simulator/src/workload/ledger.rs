@@ -13,6 +13,7 @@ use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
 thread_local! {
     static SERIALIZED: RefCell<BTreeMap<ThreadID, Content>> = RefCell::default();
@@ -28,6 +29,8 @@ thread_local! {
     pub(crate) static HANGS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which every command, clone and digest takes a while.
     pub(crate) static SLOW_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// How long each command takes, on all machines.
+    pub(crate) static APPLY_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// The machine on which a thread that has just decoded a state is held up soon afterwards.
     pub(crate) static PREEMPTED_IN_RESTORES: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// This command and all later ones kill the process that applies them.
@@ -172,6 +175,9 @@ impl Ledger {
         // Whoever looks at the state between these two assignments sees one that no log gives.
         self.count = after.count;
         dawdle();
+        if !APPLY_TIME.get().is_zero() {
+            scheduler::sleep(APPLY_TIME.get());
+        }
         if DOOMED.get() == Some(scheduler::thread()) || ALWAYS_PANICS_ON.get() == Some(machine()) {
             count(PLANNED_PANICS);
             std::panic::resume_unwind(Box::new(PlannedPanic));

@@ -196,6 +196,29 @@ fn reads_do_not_wait_for_slow_fsyncs_and_a_hung_leader_still_gives_way() {
 }
 
 #[test]
+fn a_follower_on_a_slow_disk_catches_up_under_load_with_a_bounded_backlog() {
+    assert!(survive(Situation::SlowFollower, 5).contains("slow followers that were off"));
+}
+
+#[test]
+fn replicas_that_all_crash_with_a_long_uncommitted_log_recover() {
+    survive(Situation::LongUncommittedLog, 5);
+}
+
+#[test]
+fn overload_gives_definite_answers_and_lets_an_operator_through() {
+    let events = survive(Situation::Overload, 2);
+    for event in ["overloaded disks", "overloaded stores", "errors: busy"] {
+        assert!(events.contains(event), "there were no {event}");
+    }
+}
+
+#[test]
+fn an_election_under_load_causes_no_busy() {
+    survive(Situation::ElectionUnderLoad, 3);
+}
+
+#[test]
 fn freeing_the_log_of_a_removed_member_holds_up_no_write_and_no_stop() {
     assert!(survive(Situation::SlowDeletions, 5).contains("stops during deletions"));
 }

@@ -7,6 +7,10 @@
 //! A large state is not quick, because nothing can be applied while it is being cloned. So if it is
 //! still locked a while after a clone has begun, its applier moves to a thread too, for good. The
 //! same goes for a state with slow commands, because the core cannot pause between packed ones.
+//! And it goes for a replica that stays behind its commit index. The core only applies for one time
+//! slice between two writes to the log, which on a slow disk is a small part of the time.
+//!
+//! Committed entries may thus wait in our queue or in the core. [`MAX_QUEUED_BYTES`] limits both.
 
 use super::applier::Applier;
 use super::batch::QueuedEntry;
@@ -18,16 +22,17 @@ use crate::protocol::entry::Transition;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::util::stack::STACK_BYTES;
-use little_raft::{LogId, Membership, Snapshot};
+use little_raft::{Index, LogId, Membership, Snapshot};
 use little_raft_system::Limit;
 use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use little_raft_system::thread::{self, JoinHandle};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
-/// While this many bytes are queued, a leader proposes nothing, and a follower accepts no entries.
-/// It is four times what the callers of one replica can have in flight.
+/// While this many bytes of committed entries wait to be applied, a leader proposes nothing, and a
+/// follower accepts no entries. It is four times what the callers of one replica can have in flight.
 const MAX_QUEUED_BYTES: Limit = Limit::new("bytes to apply", 16 << 20, 1024);
 
 pub(crate) struct ApplyWorker {
@@ -38,6 +43,15 @@ pub(crate) struct ApplyWorker {
     background: Option<Background>,
     /// The applier, which the background thread keeps locked for as long as it runs.
     applier: Arc<Mutex<Applier>>,
+    /// The size of the committed entries that the core had yet to give us after its latest iteration.
+    bytes_in_core: usize,
+    /// One of those entries, and since when we have been waiting for it.
+    awaited: Option<AwaitedEntry>,
+}
+
+struct AwaitedEntry {
+    index: Index,
+    since: Instant,
 }
 
 struct Background {
@@ -71,8 +85,14 @@ pub(crate) enum Work {
 impl ApplyWorker {
     pub(crate) fn start(shared: &Arc<Shared>, applier: Applier) -> io::Result<ApplyWorker> {
         let applier = Arc::new(Mutex::new(applier));
-        let mut worker =
-            ApplyWorker { shared: shared.clone(), entry: Vec::new(), background: None, applier };
+        let mut worker = ApplyWorker {
+            shared: shared.clone(),
+            entry: Vec::new(),
+            background: None,
+            applier,
+            bytes_in_core: 0,
+            awaited: None,
+        };
         if shared.apply_mode == ApplyMode::Background {
             worker.move_to_background()?;
         }
@@ -152,9 +172,31 @@ impl ApplyWorker {
         self.applier.lock()
     }
 
+    /// Takes note of the entries after `queued` that the core knows to be committed, but has left for
+    /// a later iteration. They don't count if we only skip them.
+    pub(crate) fn on_commit_index(&mut self, queued: Index, commit: Index, now: Instant) {
+        if queued >= commit || !self.shared.status.stage().is_applying() {
+            self.bytes_in_core = 0;
+            self.awaited = None;
+            return;
+        }
+        let log = self.shared.log.lock();
+        self.bytes_in_core = log.bytes_in(queued + 1..=commit, MAX_QUEUED_BYTES.get());
+        drop(log);
+
+        self.awaited.take_if(|awaited| awaited.index <= queued);
+        let awaited = self.awaited.get_or_insert(AwaitedEntry { index: commit, since: now });
+        let stays_behind = now - awaited.since > self.shared.config.shortest_election_timeout();
+        if stays_behind && self.background.is_none() {
+            self.answer_calls();
+            // Without a thread, we try again after the next iteration.
+            let _ = self.move_to_background();
+        }
+    }
+
     pub(crate) fn is_full(&self) -> bool {
-        let Some(background) = &self.background else { return false };
-        background.queue.backlog.lock().bytes >= MAX_QUEUED_BYTES.get()
+        let in_queue = self.background.as_ref().map_or(0, |it| it.queue.backlog.lock().bytes);
+        in_queue + self.bytes_in_core >= MAX_QUEUED_BYTES.get()
     }
 }
 

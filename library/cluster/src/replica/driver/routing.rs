@@ -86,8 +86,8 @@ impl Driver {
 
 /// Receiving.
 impl Driver {
-    /// Handles all messages that have arrived, and returns those for the core. If the apply queue
-    /// is full, `full_at` is the last entry in it.
+    /// Handles all messages that have arrived, and returns those for the core. If too much
+    /// waits to be applied, `full_at` is the last entry that the core has given us.
     pub(super) fn receive(&mut self, full_at: Option<LogId>) -> Vec<RaftMessage> {
         let mut for_core = Vec::new();
         let mut output = Output::default();

@@ -1,0 +1,135 @@
+//! More load than a disk or a store can keep up with, or nearly so.
+//!
+//! It takes megabytes a second to reach the library's limits, which would be slow to simulate. So
+//! these situations divide the limits and the load by the same factor.
+
+use crate::checks::liveness::expect_service;
+use crate::checks::members::Change;
+use crate::checks::{history, logs};
+use crate::faults::nemesis::inject;
+use crate::os::dice::{self, chance};
+use crate::os::scheduler::{self, MachineID, check, count, counted, now, trace};
+use crate::os::{self, disk};
+use crate::scenario::{Fault, scenario};
+use crate::situations::steps::{IN_TIME, any_follower, leader_of, make_leader_of_all};
+use crate::situations::steps::{millis, seconds, set_fsyncs};
+use crate::situations::stories::{switch_off, switch_on};
+use crate::workload::ledger::APPLY_TIME;
+use crate::workload::program;
+use little_raft_testkit::engine::faults::cut_links;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Begins this many writes a second, whether or not the earlier ones have ended.
+fn write_at_rate(machines: &[MachineID], per_second: u32, time: Duration) {
+    let end = now() + time;
+    while now() < end {
+        let machine = dice::any(machines.iter().copied()).expect("there is a machine");
+        program::call(machine, 0, "client", |client| _ = client.write_one());
+        scheduler::sleep(seconds(1) / per_second);
+    }
+}
+
+fn applied_by(machine: MachineID) -> usize {
+    program::ask(machine, 0, |client| client.health().applied).unwrap_or(0)
+}
+
+/// A follower's fsyncs are slow, but it could store all entries if it wrote many at once. In some
+/// runs, it begins so far behind that the leader has to read the entries from its disk.
+pub(crate) fn slow_follower() {
+    const RATE: u32 = 100;
+    make_leader_of_all(1);
+    APPLY_TIME.set(millis(2));
+    if chance(0.6) {
+        count("slow followers that were off");
+        switch_off(3);
+        write_at_rate(&[1], RATE, seconds(8));
+        switch_on(3);
+    }
+    disk::with(3, |disk| disk.fsync = millis(dice::one_of([150, 300])));
+    write_at_rate(&[1], RATE, seconds(30));
+    let committed = logs::with(0, |logs| logs.last_committed().index);
+    write_at_rate(&[1], RATE, seconds(5));
+    let applied = applied_by(3);
+    check!(applied >= committed, IN_TIME, "m3 has applied {applied}, but 5 s ago had {committed}");
+    APPLY_TIME.take();
+    set_fsyncs(millis(1));
+}
+
+/// The followers store far more than the limit for entries that wait to be applied, but the leader
+/// does not hear of that. Then all machines crash.
+pub(crate) fn long_uncommitted_log() {
+    make_leader_of_all(1);
+    cut_links(|_, to| to == 1, now() + seconds(2));
+    write_at_rate(&[1], 200, seconds(1));
+    scenario().machines().for_each(os::cut_power);
+    expect_service(&BTreeSet::new());
+}
+
+/// The group gets three times as many writes as its disks or its store can take.
+pub(crate) fn overload() {
+    const TIME: Duration = seconds(30);
+    if chance(0.5) {
+        count("overloaded disks");
+        set_fsyncs(millis(300));
+    } else {
+        count("overloaded stores");
+        APPLY_TIME.set(millis(20));
+    }
+    let writers = if chance(0.5) { vec![1, 2, 3] } else { vec![dice::within(1..=3)] };
+    let best_rate = best_rate_at(&writers);
+
+    let applied_before = history::with(0, |history| history.applied);
+    let successes_before = counted("writes");
+    scheduler::spawn("operator", || {
+        scheduler::sleep(TIME / 2);
+        let changes_before = counted("changes");
+        program::ask(1, 0, |client| client.change(&Change::AddLearner(4)));
+        let has_written = program::ask(1, 0, |client| client.write_as_operator());
+        check!(has_written == Some(true), IN_TIME, "an operator's write has failed");
+        check!(counted("changes") > changes_before, IN_TIME, "an operator's change has failed");
+    });
+    write_at_rate(&writers, 3 * best_rate, TIME);
+    let rate = (counted("writes") - successes_before) / TIME.as_secs();
+    scheduler::sleep(2 * scenario().config.call_timeout);
+    let applied = (history::with(0, |history| history.applied) - applied_before) as u64;
+    let unknown = applied - (counted("writes") - successes_before);
+    trace!("{rate} writes a second, of at best {best_rate}. {unknown} of {applied} are unknown");
+    check!(10 * unknown <= applied, IN_TIME, "{unknown} of {applied} applied writes are unknown");
+    check!(2 * rate > best_rate.into(), IN_TIME, "{rate} of {best_rate} writes a second succeed");
+    APPLY_TIME.take();
+    set_fsyncs(millis(1));
+}
+
+/// How many writes succeed in a second if there are always enough of them waiting.
+fn best_rate_at(writers: &[MachineID]) -> u32 {
+    const CALLERS: usize = 90;
+    const TIME: Duration = seconds(10);
+    let before = counted("writes");
+    let end = now() + TIME;
+    for &machine in writers.iter().cycle().take(CALLERS) {
+        program::call(
+            machine,
+            0,
+            "client",
+            move |client| {
+                while now() < end && client.write_one() {}
+            },
+        );
+    }
+    scheduler::sleep_until(end);
+    let successes = counted("writes") - before;
+    scheduler::sleep(scenario().config.call_timeout);
+    (successes / TIME.as_secs()) as u32
+}
+
+/// Far more writes arrive during an election than the new leader can be sent at once.
+pub(crate) fn election_under_load() {
+    let leader = leader_of(0);
+    let follower = any_follower();
+    write_at_rate(&[follower], 200, seconds(1));
+    inject(dice::one_of([Fault::Kill, Fault::Pause]), leader, now() + seconds(10));
+    write_at_rate(&[follower], 200, seconds(8));
+    let refused = counted("errors: busy");
+    check!(refused == 0, IN_TIME, "an election has made {refused} writes fail with `Busy`");
+}
