@@ -231,11 +231,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Stores a snapshot of our own state machine, and compacts the log.
+    /// Stores a snapshot of our own state machine, and compacts the log up to the previous one. So
+    /// the same snapshot a second time compacts the log right up to it.
     pub fn compact(&mut self, snapshot: Snapshot<D>) {
         let last = snapshot.last();
         let is_applied = last.index <= self.applied && self.log.contains(last);
-        if !is_applied || last <= self.log.snapshot_last() {
+        if !is_applied || last < self.log.snapshot_last() {
             return log::warn!("{} ignored an outdated or foreign snapshot at {last:?}", self.name);
         }
         self.has_new_snapshot = true;

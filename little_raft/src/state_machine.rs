@@ -172,6 +172,9 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// that is done, return the snapshot from here once, labelled with the index and term of the
     /// copy. Called in each iteration of the replica's loop, and the next iteration persists the
     /// snapshot at the latest. Even an idle replica runs one every two heartbeat timeouts.
+    ///
+    /// The replica keeps the entries since the previous snapshot, for followers that are a little
+    /// behind. To drop those too, return the same snapshot again.
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }

@@ -6,6 +6,7 @@ use crate::api::command::Encode;
 use crate::api::error::{AddressError, Error, to_io};
 use crate::api::health::{Health, Note};
 use crate::api::pending::Pending;
+use crate::api::snapshot_writer::Encoder;
 use crate::api::store::Store;
 use crate::backup::file::write_from;
 use crate::calls::Calls;
@@ -385,8 +386,15 @@ impl<S: Store> Handle<S> {
     /// As for [`backup::write`](crate::backup::write). If the replica cannot be [read](Self::read),
     /// the error [contains](io::Error::downcast) that [`Error`].
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
-        let writer = self.read(S::snapshot).wait().map_err(io::Error::other)?.map_err(to_io)?;
-        write_from(file.as_ref(), writer, &self.shared.mailbox.meters)
+        Encoder::try_both(|encoder| {
+            let view = self.read(S::snapshot);
+            let path = file.as_ref().to_path_buf();
+            let meters = self.shared.mailbox.meters.clone();
+            self.shared.copiers.run_and_wait(move || {
+                let writer = view.wait().map_err(io::Error::other)?.map_err(to_io)?;
+                write_from(&path, writer, encoder, &meters)
+            })?
+        })
     }
 
     /// Tells an operator how this replica and its group are doing. This method only uses local

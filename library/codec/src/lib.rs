@@ -16,5 +16,6 @@ pub mod structure;
 mod values;
 
 pub use named::{CodecError, decode, decode_exactly, encode, encode_and_drop, encode_command};
+pub use named::{Encoded, digest_of_state, encode_state};
 pub use named::{StateDigest, digest, digest_exactly, digest_in_any_order, digest_of_loaded_copy};
 pub use outline::Outline;

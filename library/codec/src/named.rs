@@ -15,7 +15,7 @@
 
 use crate::inventory::{Count, Inventory, Kind, PlaceID, ROOT, inventory_of};
 use crate::lenient::Lenient;
-use crate::structure::{Between, structure_of};
+use crate::structure::{Between, Structure, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
 use crate::values::{check_depth, read_ron, write_message_pack, write_value};
 use rmp_serde::config::BytesMode;
@@ -82,6 +82,23 @@ enum Fidelity {
 /// struct, tuple, enum, collection and `Some` counts as a level. Also if it has a `Some(None)`,
 /// which needs RON, along with something that RON cannot hold.
 pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
+    Ok(encode_state(value)?.bytes)
+}
+
+/// What [`encode_state`] returns.
+#[derive(Debug)]
+pub struct Encoded {
+    /// The bytes that [`decode`] reads.
+    pub bytes: Vec<u8>,
+    /// Whether the value comes back changed when it is decoded.
+    pub is_lossy: bool,
+}
+
+/// Like [`encode`], but also says whether the value comes back changed.
+///
+/// # Errors
+/// As for [`encode`].
+pub fn encode_state<V: Serialize + DeserializeOwned>(value: &V) -> Result<Encoded, CodecError> {
     encode_with(value, Fidelity::Readable)
 }
 
@@ -92,12 +109,12 @@ pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Cod
 /// As for [`encode`], or if the value comes back as another variant of an `untagged` enum, for
 /// example.
 pub fn encode_command<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
-    encode_with(value, Fidelity::SameShape)
+    Ok(encode_with(value, Fidelity::SameShape)?.bytes)
 }
 
 fn encode_with<V: Serialize + DeserializeOwned>(
     value: &V, required: Fidelity,
-) -> Result<Vec<u8>, CodecError> {
+) -> Result<Encoded, CodecError> {
     let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
     let inventory = inventory_of(value)?;
     let mut best: Option<(Fidelity, Vec<u8>, Inventory)> = None;
@@ -112,7 +129,8 @@ fn encode_with<V: Serialize + DeserializeOwned>(
             }
         };
         if digest_of(&copy)? == original.digest {
-            return Ok(Footer::new(original.digest, &inventory, &inventory).append_to(bytes));
+            let bytes = Footer::new(original.digest, &inventory, &inventory).append_to(bytes);
+            return Ok(Encoded { bytes, is_lossy: false });
         }
         let fidelity = match mode {
             _ if shape_of(&copy)? == shape_of(value)? => Fidelity::SameShape,
@@ -134,7 +152,8 @@ fn encode_with<V: Serialize + DeserializeOwned>(
             "it would come back as another variant, or with other fields".into(),
         ));
     }
-    Ok(Footer::new(original.digest, &inventory, &read_back).append_to(bytes))
+    let bytes = Footer::new(original.digest, &inventory, &read_back).append_to(bytes);
+    Ok(Encoded { bytes, is_lossy: true })
 }
 
 /// Like [`encode`], but for a large value. It goes straight into `file`, from the current position
@@ -203,7 +222,7 @@ pub struct StateDigest {
     /// A digest in which order counts. It is `None` if nobody has asked for it, or if we have seen
     /// that the order is arbitrary, which we cannot always see.
     pub in_order: Option<u64>,
-    /// The size of the encoded state, if we had to encode it. Equal states may differ in this.
+    /// About how many bytes the encoded state has, if we know that. Equal states may differ in this.
     pub encoded_bytes: Option<usize>,
 }
 
@@ -221,9 +240,18 @@ impl From<u64> for StateDigest {
     }
 }
 
-/// Hashes a value so that replicas can compare theirs. It ignores whatever a value loses when it is
-/// stored, because only some of the replicas may have loaded it. Only tests compare the order
-/// of lists, which takes another pass.
+/// Hashes a value in one pass, so that replicas can compare theirs.
+///
+/// # Errors
+/// As for [`digest`].
+pub fn digest_of_state(value: &impl Serialize) -> Result<StateDigest, CodecError> {
+    let Structure { digest, size, .. } = structure_of(value, Between::Replicas, MAX_DEPTH)?;
+    Ok(StateDigest { in_any_order: digest, in_order: None, encoded_bytes: Some(size as usize) })
+}
+
+/// Like [`digest_of_state`], but ignores whatever the value loses when it is stored, because only
+/// some of the replicas may have loaded it. That costs several times as much, and makes no
+/// difference for most values. Only tests compare the order of lists, which takes another pass.
 ///
 /// # Errors
 /// If the value cannot be written to MessagePack and read back.

@@ -24,6 +24,9 @@ use std::sync::LazyLock;
 /// compared across releases, so no seed may ever change.
 const MAP: u64 = 12;
 
+/// The most that MessagePack puts before a text or a collection.
+const HEADER_BYTES: usize = 5;
+
 /// What each byte adds to the digest of a list, for [`Between::RoundTrip`].
 static BYTE_HASHES: LazyLock<[u64; 256]> = LazyLock::new(|| {
     let digest_of = |byte: u8| structure_of(&byte, Between::RoundTrip, 0).map(|it| it.digest);
@@ -35,6 +38,8 @@ static BYTE_HASHES: LazyLock<[u64; 256]> = LazyLock::new(|| {
 pub struct Structure {
     /// A hash that is the same for equal values, and almost always differs otherwise.
     pub digest: u64,
+    /// About how many bytes the value takes in MessagePack, and rather more than fewer.
+    pub size: u32,
     /// The value is empty: 0, an empty list, `None` or the like.
     is_empty: bool,
     /// The value contains a `Some(None)` or a `Some(())`, which MessagePack writes as `None`.
@@ -141,7 +146,16 @@ pub fn hash_in_any_order(bytes: &[u8]) -> u64 {
 
 impl Structure {
     fn new(digest: u64) -> Structure {
-        Structure { digest, is_empty: false, has_nested_none: false, is_none: false }
+        let size = HEADER_BYTES as u32;
+        Structure { digest, size, is_empty: false, has_nested_none: false, is_none: false }
+    }
+
+    fn with_size(self, bytes: usize) -> Structure {
+        Structure { size: bytes.try_into().unwrap_or(u32::MAX), ..self }
+    }
+
+    fn grown_by(self, bytes: usize) -> Structure {
+        self.with_size((self.size as usize).saturating_add(bytes))
     }
 
     fn empty_if(self, is_empty: bool) -> Structure {
@@ -192,6 +206,7 @@ impl Parts {
     fn hash<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<Structure, Error> {
         let structure = value.serialize(self.hasher)?;
         self.structure.has_nested_none |= structure.has_nested_none;
+        self.structure.size = self.structure.size.saturating_add(structure.size);
         Ok(structure)
     }
 
@@ -204,6 +219,7 @@ impl Parts {
 
     #[inline(always)]
     fn field<V: Serialize + ?Sized>(&mut self, name: &'static str, value: &V) -> Result<(), Error> {
+        self.structure = self.structure.grown_by(1 + name.len());
         let name = mix_bytes(name.as_bytes());
         if self.hasher.between.may_types_differ() {
             let part = self.hash(value)?;
@@ -230,7 +246,7 @@ macro_rules! numbers {
         #[inline]
         fn $name(self, value: $type) -> Result<Structure, Error> {
             let structure = self.scalar(mix(value as u64, 3)).empty_if(value as u64 == 0);
-            Ok(self.of_type(stringify!($type), structure))
+            Ok(self.of_type(stringify!($type), structure).with_size(1 + size_of::<$type>()))
         }
     )*};
 }
@@ -264,7 +280,10 @@ impl ser::Serializer for Hasher {
     }
 
     fn serialize_u128(self, value: u128) -> Result<Structure, Error> {
-        Ok(self.scalar(mix(value as u64, (value >> 64) as u64)).empty_if(value == 0))
+        Ok(self
+            .scalar(mix(value as u64, (value >> 64) as u64))
+            .empty_if(value == 0)
+            .grown_by(size_of::<u128>()))
     }
 
     // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself.
@@ -286,7 +305,7 @@ impl ser::Serializer for Hasher {
     fn serialize_bytes(self, value: &[u8]) -> Result<Structure, Error> {
         let is_ordered = self.between != Between::Replicas;
         let digest = if is_ordered { mix_bytes(value) } else { hash_in_any_order(value) };
-        Ok(self.scalar(digest).empty_if(value.is_empty()))
+        Ok(self.scalar(digest).empty_if(value.is_empty()).grown_by(value.len()))
     }
 
     fn serialize_none(self) -> Result<Structure, Error> {
@@ -316,7 +335,7 @@ impl ser::Serializer for Hasher {
     fn serialize_unit_variant(
         self, _: &'static str, _: u32, variant: &'static str,
     ) -> Result<Structure, Error> {
-        Ok(Structure::new(mix(mix_bytes(variant.as_bytes()), 8)))
+        Ok(Structure::new(mix(mix_bytes(variant.as_bytes()), 8)).grown_by(variant.len()))
     }
 
     fn serialize_newtype_struct<V: Serialize + ?Sized>(
@@ -330,7 +349,8 @@ impl ser::Serializer for Hasher {
     ) -> Result<Structure, Error> {
         let inner = value.serialize(self.inside()?)?;
         let digest = mix(inner.digest, mix_bytes(variant.as_bytes()));
-        Ok(Structure { digest, is_empty: false, is_none: false, ..inner })
+        Ok(Structure { digest, is_empty: false, is_none: false, ..inner }
+            .grown_by(HEADER_BYTES + variant.len()))
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts, Error> {
@@ -363,7 +383,7 @@ impl ser::Serializer for Hasher {
         let mut parts = self.serialize_seq(None)?;
         if is_byte::<I::Item>() && self.between == Between::RoundTrip {
             let sum = sum_of_bytes(list.into_iter(), &BYTE_HASHES);
-            // `Between::RoundTrip` does not care whether the list is empty.
+            // `Between::RoundTrip` cares neither whether the list is empty, nor about its size.
             return Ok(Structure::new(parts.structure.digest.wrapping_add(sum)));
         }
         parts.is_ordered |=
@@ -511,6 +531,14 @@ mod tests {
             BTreeMap::from([("a", 2), ("b", 1)]),
         );
         assert_different(BTreeMap::from([("a", 0)]), BTreeMap::from([("b", 0)]));
+    }
+
+    #[test]
+    fn the_size_is_a_little_more_than_the_encoding_takes() {
+        let orders = Vec::from_iter((0..100).map(|number| Order { number, name: "a long name" }));
+        let size = structure_of(&orders, Between::Replicas, 9).unwrap().size as usize;
+        let encoded = rmp_serde::to_vec_named(&orders).unwrap().len();
+        assert!((encoded..2 * encoded).contains(&size), "{size} for {encoded}");
     }
 
     #[test]

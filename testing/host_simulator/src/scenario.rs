@@ -43,6 +43,8 @@ pub enum Situation {
     SlowFollower,
     /// All machines crash with more uncommitted entries than may wait to be applied, and recover.
     LongUncommittedLog,
+    /// A long log before the latest snapshot does not stay in memory.
+    DroppedLog,
     /// Three times as many writes arrive as the group can take. Few have an unknown outcome, and it
     /// stays more than half as fast.
     Overload,
@@ -566,6 +568,11 @@ impl Scenario {
                 // A snapshot would be smaller than the log, and so spare a follower the work.
                 self.state_bytes =
                     if situation == Situation::SlowFollower { 1_500_000 } else { 700 };
+            }
+            Situation::DroppedLog => {
+                self.scale_down_limits();
+                self.config.snapshot_bytes = 16 << 20;
+                self.state_bytes = 1_100_000;
             }
             Situation::LongUncommittedLog => {
                 self.scale_down_limits();

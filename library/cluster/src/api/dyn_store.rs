@@ -25,6 +25,7 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn files(&self) -> Vec<PathBuf>;
     fn digest(&self) -> io::Result<Option<u64>>;
     fn scan(&self) -> io::Result<Option<Scan>>;
+    fn scan_directly(&self, in_place: bool) -> io::Result<Option<Scan>>;
     /// Whether it is a [`State`](crate::State).
     fn is_value(&self) -> bool;
 }
@@ -60,6 +61,10 @@ impl<S: Store> DynStore for S {
 
     fn scan(&self) -> io::Result<Option<Scan>> {
         Store::scan(self).map_err(to_io)
+    }
+
+    fn scan_directly(&self, in_place: bool) -> io::Result<Option<Scan>> {
+        Store::scan_directly(self, in_place).map_err(to_io)
     }
 
     fn files(&self) -> Vec<PathBuf> {

@@ -2,8 +2,9 @@
 
 use super::error::{StoreResult, to_io};
 use super::snapshot_writer::SnapshotWriter;
+use super::state::State;
 use super::view_thread::{Freeze, ViewThread};
-use little_raft_codec::{StateDigest, digest_of_loaded_copy};
+use little_raft_codec::{StateDigest, digest_of_loaded_copy, digest_of_state};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt;
 use std::io::{self, Write};
@@ -59,9 +60,22 @@ impl Scan {
         })
     }
 
-    /// Hashes a copy of your data in the way that we hash a [`State`](crate::State).
+    /// Hashes a copy of your data, whatever the order of its maps and sets. The copy is encoded and
+    /// decoded first, so what it loses in a snapshot makes no difference.
     pub fn of_value<V: Serialize + DeserializeOwned + Send + 'static>(copy: V) -> Scan {
         Scan { run: Box::new(|_, with_order| Ok(digest_of_loaded_copy(copy, with_order)?)) }
+    }
+
+    /// Hashes a `State` in one pass, from a clone.
+    pub(crate) fn of_clone(state: &impl State) -> Scan {
+        let copy = state.clone();
+        Scan { run: Box::new(move |_, _| Ok(digest_of_state(&copy)?)) }
+    }
+
+    /// Hashes a `State` in one pass right now, and so needs no clone.
+    pub(crate) fn in_place(state: &impl State) -> Scan {
+        let result = digest_of_state(state);
+        Scan { run: Box::new(move |_, _| Ok(result?)) }
     }
 
     /// Not part of the public API.

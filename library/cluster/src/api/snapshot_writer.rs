@@ -3,14 +3,23 @@
 use super::error::{StoreResult, to_io};
 use super::state::State;
 use super::view_thread::{Freeze, ViewThread};
-use little_raft_codec::encode_and_drop;
 use little_raft_codec::structure::hash_in_any_order;
+use little_raft_codec::{Encoded, encode_and_drop, encode_state};
 use little_raft_codec::{decode_exactly, digest_in_any_order, encode};
 use std::fmt;
 use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 
 /// Stores read and write a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
+
+/// The first byte of a `State`'s snapshot if the state comes back changed, or descends from one that
+/// did. The module `consistency` explains why that matters. No encoded value begins like this.
+pub(crate) const LOSSY_MARK: u8 = 0;
+
+/// Returns the encoded value in a `State`'s snapshot.
+pub(crate) fn strip_lossy_mark(snapshot: &[u8]) -> &[u8] {
+    snapshot.strip_prefix(&[LOSSY_MARK]).unwrap_or(snapshot)
+}
 
 /// What [`Store::snapshot`](crate::Store::snapshot) returns: a view of the data that no longer
 /// changes, and the code that writes it.
@@ -26,6 +35,8 @@ pub struct SnapshotWriter {
     data: Data,
     pub(crate) size_hint: u64,
     pub(crate) version: Option<u32>,
+    /// Whether a `State` descends from a snapshot with the [`LOSSY_MARK`].
+    pub(crate) inherits_loss: bool,
 }
 
 type WriteView = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
@@ -45,6 +56,16 @@ pub(crate) enum Encoder {
     Buffered,
 }
 
+impl Encoder {
+    /// Calls `write` with the streaming encoder, and again with the other if that is needed.
+    pub(crate) fn try_both<R>(mut write: impl FnMut(Encoder) -> io::Result<R>) -> io::Result<R> {
+        match write(Encoder::Streaming) {
+            Err(error) if error.kind() == ErrorKind::Unsupported => write(Encoder::Buffered),
+            result => result,
+        }
+    }
+}
+
 /// Where a snapshot is written.
 pub(crate) trait Medium: Read + Write + Seek {}
 
@@ -59,7 +80,11 @@ impl SnapshotWriter {
     pub fn new(
         write: impl FnOnce(&mut dyn Write) -> StoreResult<()> + Send + 'static,
     ) -> SnapshotWriter {
-        SnapshotWriter { data: Data::Stream(Box::new(write)), size_hint: 0, version: None }
+        SnapshotWriter::of(Data::Stream(Box::new(write)))
+    }
+
+    fn of(data: Data) -> SnapshotWriter {
+        SnapshotWriter { data, size_hint: 0, version: None, inherits_loss: false }
     }
 
     /// Says about how many bytes will be written. Without a hint, we find out whether a follower is
@@ -116,14 +141,14 @@ impl SnapshotWriter {
     }
 
     pub(crate) fn of_value(state: impl State) -> SnapshotWriter {
-        SnapshotWriter { data: Data::Value(Box::new(state)), size_hint: 0, version: None }
+        SnapshotWriter::of(Data::Value(Box::new(state)))
     }
 
     /// Writes the data from the current position on.
     pub(crate) fn write(self, to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>> {
         match self.data {
             Data::Stream(write) => write_buffered(write, to).map(|()| None),
-            Data::Value(value) => value.write(to, encoder),
+            Data::Value(value) => value.write(to, encoder, self.inherits_loss),
         }
     }
 
@@ -157,7 +182,9 @@ fn write_buffered(write: WriteView, to: &mut dyn Write) -> io::Result<()> {
 
 /// A [`State`] whose type we no longer know.
 trait Value: Send {
-    fn write(self: Box<Self>, to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>>;
+    fn write(
+        self: Box<Self>, to: &mut dyn Medium, encoder: Encoder, inherits_loss: bool,
+    ) -> io::Result<Option<Loss>>;
 
     fn fingerprint(&self) -> io::Result<u64>;
 
@@ -166,16 +193,24 @@ trait Value: Send {
 }
 
 impl<S: State> Value for S {
-    fn write(self: Box<S>, mut to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>> {
+    fn write(
+        self: Box<S>, mut to: &mut dyn Medium, encoder: Encoder, inherits_loss: bool,
+    ) -> io::Result<Option<Loss>> {
+        if inherits_loss {
+            to.write_all(&[LOSSY_MARK])?;
+        }
         if encoder == Encoder::Streaming {
             // If it is the medium that has failed, `Metered` reports that error instead of ours.
             let unsupported = |error| io::Error::new(ErrorKind::Unsupported, error);
             return encode_and_drop(*self, &mut to).map(|()| None).map_err(unsupported);
         }
-        let encoded = encode(&*self).map_err(io::Error::other)?;
+        let Encoded { bytes, is_lossy } = encode_state(&*self).map_err(io::Error::other)?;
         drop(self);
-        to.write_all(&encoded)?;
-        Ok(decode_exactly::<S>(&encoded, S::UNCHECKED_FIELDS).err())
+        if is_lossy && !inherits_loss {
+            to.write_all(&[LOSSY_MARK])?;
+        }
+        to.write_all(&bytes)?;
+        Ok(decode_exactly::<S>(&bytes, S::UNCHECKED_FIELDS).err())
     }
 
     fn fingerprint(&self) -> io::Result<u64> {

@@ -3,7 +3,7 @@
 use super::command::Encode;
 use super::error::{Error, StoreError, StoreResult};
 use super::scan::Scan;
-use super::snapshot_writer::SnapshotWriter;
+use super::snapshot_writer::{SnapshotWriter, strip_lossy_mark};
 use super::state::State;
 use bytes::Bytes;
 use little_raft::{LogId, ReplicaID, Term};
@@ -188,6 +188,12 @@ pub trait Store: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Not part of the public API. Unlike `scan`, this hashes a [`State`] as it is, in one pass.
+    #[doc(hidden)]
+    fn scan_directly(&self, _in_place: bool) -> StoreResult<Option<Scan>> {
+        self.scan()
+    }
+
     /// What to call a command when we tell the operator that it is stuck, or kills its replica.
     fn name_of(_command: &Self::Command) -> Option<&'static str> {
         None
@@ -277,12 +283,17 @@ impl<S: State> Store for S {
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
-        *self = decode(&bytes, <S as State>::UNCHECKED_FIELDS).map_err(outdated)?;
+        *self =
+            decode(strip_lossy_mark(&bytes), <S as State>::UNCHECKED_FIELDS).map_err(outdated)?;
         Ok(())
     }
 
     fn scan(&self) -> StoreResult<Option<Scan>> {
         Ok(Some(Scan::of_value(self.clone())))
+    }
+
+    fn scan_directly(&self, in_place: bool) -> StoreResult<Option<Scan>> {
+        Ok(Some(if in_place { Scan::in_place(self) } else { Scan::of_clone(self) }))
     }
 }
 

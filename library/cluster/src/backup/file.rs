@@ -3,7 +3,7 @@
 use crate::api::dyn_store::DynStore;
 use crate::api::health::SnapshotTask;
 use crate::api::progress::Meters;
-use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
+use crate::api::snapshot_writer::{Encoder, SnapshotWriter, strip_lossy_mark};
 use crate::api::state::State;
 use crate::api::store::{Position, Store};
 use crate::protocol::packet::encode_sized;
@@ -67,10 +67,17 @@ pub struct BackupInfo {
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     let store: &dyn DynStore = store;
     store.check_complete()?;
-    write_from(file.as_ref(), store.snapshot()?, &Meters::default())
+    let path = file.as_ref();
+    Encoder::try_both(|encoder| {
+        let writer = store.snapshot()?;
+        with_large_stack(|| write_from(path, writer, encoder, &Meters::default()))?
+    })
 }
 
-pub(crate) fn write_from(path: &Path, writer: SnapshotWriter, meters: &Meters) -> io::Result<()> {
+/// The calling thread needs a large stack.
+pub(crate) fn write_from(
+    path: &Path, writer: SnapshotWriter, encoder: Encoder, meters: &Meters,
+) -> io::Result<()> {
     let path = absolute(path)?;
     check_replaceable(&path).map_err(|error| explain(error, "write", &path))?;
     let meter = meters.start(SnapshotTask::BackingUp, None);
@@ -79,10 +86,8 @@ pub(crate) fn write_from(path: &Path, writer: SnapshotWriter, meters: &Meters) -
     let written = write_atomically(&path, |file, _| {
         let checksum = crc32fast::hash(&info).to_le_bytes();
         file.write_all(&[format!("{MAGIC} 1\n").as_bytes(), &info, &checksum].concat())?;
-        with_large_stack(|| {
-            let check = || path.parent().map_or(Ok(()), check_room);
-            write_to_file(writer, Encoder::Buffered, meter, &mut Paced::new(file, &check))
-        })?
+        let check = || path.parent().map_or(Ok(()), check_room);
+        write_to_file(writer, encoder, meter, &mut Paced::new(file, &check))
     });
     written.map(drop).map_err(|error| explain(error, "write", &path))
 }
@@ -198,7 +203,7 @@ type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::CodecError>;
 
 fn read_state<S: State>(path: &Path, decode: Decode<S>) -> io::Result<S> {
     let bytes = read_bytes(path)?;
-    let decoded = with_large_stack(|| decode(&bytes, S::UNCHECKED_FIELDS))?;
+    let decoded = with_large_stack(|| decode(strip_lossy_mark(&bytes), S::UNCHECKED_FIELDS))?;
     decoded.map_err(|reason| unreadable(&reason, path))
 }
 

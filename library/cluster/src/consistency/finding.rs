@@ -37,7 +37,12 @@ mod tests {
     use super::*;
 
     fn original(digest: u64) -> DigestReport {
-        DigestReport { round: 9, outcome: DigestOutcome::Computed(digest), is_copy: false }
+        DigestReport {
+            round: 9,
+            outcome: DigestOutcome::Computed(digest),
+            is_copy: false,
+            is_lossy: false,
+        }
     }
 
     fn copy(digest: u64) -> DigestReport {

@@ -15,7 +15,7 @@ use super::finding::finding_of;
 use crate::api::config::Config;
 use crate::api::health::{MemberHealth, SnapshotTask};
 use crate::api::phase::Phase;
-use crate::protocol::check::{CheckResult, DigestReport, Finding, Urgency};
+use crate::protocol::check::{CheckResult, DigestReport, Finding, Hashing, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
 use crate::protocol::meta::ORIGIN;
@@ -34,6 +34,9 @@ pub(crate) struct ConsistencyCheck {
     knows_members_at: Instant,
     stage: RoundStage,
     request: Option<Urgency>,
+    /// The hashing that some member has asked for in this term, and that of the latest round.
+    needed_hashing: Hashing,
+    hashing: Hashing,
     /// Since when the next routine round has been due.
     due_since: Option<Instant>,
     /// When the latest round became due, when it ended, and how long our own digest took.
@@ -79,6 +82,8 @@ impl ConsistencyCheck {
             knows_members_at: now + config.shortest_election_timeout(),
             stage: RoundStage::Idle,
             request: None,
+            needed_hashing: Hashing::Direct,
+            hashing: Hashing::Direct,
             due_since: None,
             was_due_at: None,
             ended_at: None,
@@ -103,6 +108,9 @@ impl ConsistencyCheck {
     }
 
     pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport) {
+        if report.is_lossy {
+            self.needed_hashing = Hashing::AfterRoundTrip;
+        }
         if let RoundStage::Collecting(round) = &mut self.stage
             && round.index == report.round
         {
@@ -151,7 +159,9 @@ impl ConsistencyCheck {
                 }
                 self.stage = RoundStage::Proposed;
                 self.was_due_at = self.due_since.take().or(Some(now));
+                self.hashing = self.needed_hashing;
                 Some(Transition::ComputeHash {
+                    hashing: self.hashing,
                     is_requested: self.request.take() == Some(Urgency::Requested),
                 })
             }
@@ -200,7 +210,11 @@ impl ConsistencyCheck {
             Finding::Disputed => group.status.membership.voters.iter().any(could_settle_it),
             Finding::Unconfirmed(_) | Finding::Inconclusive => false,
         };
-        (!is_premature).then_some(CheckResult { round: round.index, finding })
+        (!is_premature).then_some(CheckResult {
+            round: round.index,
+            finding,
+            hashing: self.hashing,
+        })
     }
 
     fn ask_again(&mut self, group: &Group<'_>, now: Instant, output: &mut Output) {

@@ -20,6 +20,12 @@
 //! * It gets the leader's data, usually because the operator has asked for that.
 //! * The operator decides to keep its state.
 //!
+//! A few types lose something when they are stored: a decimal "-0.00" comes back as "0.00". A replica
+//! that has loaded such a `State` then differs from those that have not, and that is no fault. We
+//! notice the loss when we write the snapshot, and mark it, along with all snapshots that descend from
+//! it. A replica that has loaded a marked snapshot skips the rounds that hash the state as it is. It
+//! gets the leader to hold rounds in which every replica hashes a copy that it has encoded and decoded.
+//!
 //! We know nothing about builds or rollouts. A replica saves its state when it stops, so a new build
 //! has no old commands to apply by its own rules, and members can run different builds for good.
 //!

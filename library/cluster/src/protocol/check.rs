@@ -24,6 +24,15 @@ pub(crate) enum Urgency {
     Requested,
 }
 
+/// How all replicas hash a `State` in a round. Any other store ignores this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Hashing {
+    /// As it is, in one pass.
+    Direct,
+    /// After it has been encoded and decoded, because the state loses something in a snapshot.
+    AfterRoundTrip,
+}
+
 /// What a store has said when it was asked for its digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DigestOutcome {
@@ -41,6 +50,8 @@ pub(crate) struct DigestReport {
     pub(crate) outcome: DigestOutcome,
     /// Whether the sender's state comes from another replica, as in [`CheckMeta`].
     pub(crate) is_copy: bool,
+    /// Whether the sender needs [`Hashing::AfterRoundTrip`].
+    pub(crate) is_lossy: bool,
 }
 
 /// The end of a round, as the leader logs it.
@@ -50,6 +61,8 @@ pub struct CheckResult {
     pub round: Index,
     /// What the leader has made of the reports.
     pub finding: Finding,
+    /// How the digests were computed.
+    pub hashing: Hashing,
 }
 
 /// What the reports of a round add up to.

@@ -3,7 +3,7 @@
 //! Commands and states are only bytes here. A replica can therefore store them, vote on them and
 //! send them to others even if its own program cannot read them.
 
-use super::check::CheckResult;
+use super::check::{CheckResult, Hashing};
 use super::commands::Commands;
 use super::nomination::Nominees;
 use crate::api::store::Position;
@@ -33,6 +33,8 @@ pub enum Transition {
         /// Whether the operator has asked for this round. If so, the replicas read their data,
         /// rather than rely on a stored digest.
         is_requested: bool,
+        /// How the replicas compute their digests.
+        hashing: Hashing,
     },
     /// The result of a consistency check, against which each replica verifies its digest.
     VerifyHash(CheckResult),

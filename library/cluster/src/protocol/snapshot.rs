@@ -11,7 +11,9 @@
 
 use crate::api::health::SnapshotTask;
 use crate::api::progress::{Meter, Metered, Meters};
-use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotWriter};
+use crate::api::snapshot_writer::{
+    BUFFER_BYTES, Encoder, LOSSY_MARK, Loss, Medium, SnapshotWriter,
+};
 use crate::util::background::close_in_background;
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
@@ -112,6 +114,13 @@ impl SnapshotData {
 
     pub(crate) fn has_bytes(&self) -> bool {
         self.location.is_some()
+    }
+
+    /// Whether the snapshot of a `State` has the [`LOSSY_MARK`].
+    pub(crate) fn is_marked_as_lossy(&self) -> io::Result<bool> {
+        let mut first = [0];
+        self.reader(0).read_exact(&mut first)?;
+        Ok(first == [LOSSY_MARK])
     }
 
     /// Whether some reader has failed, perhaps on another thread.

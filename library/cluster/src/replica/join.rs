@@ -257,10 +257,11 @@ impl Join<'_> {
         let shared = self.shared;
         let mut log = self.open_log(member_meta)?;
         let result = begin_log(&mut log.log_storage, member_meta, || {
-            let writer = shared.state.inspect(|store| store.snapshot())?;
-            let files = log.files.clone();
-            let write = || write_snapshot(shared, files, ORIGIN, writer, Encoder::Buffered);
-            Ok(with_large_stack(write)??.data)
+            let write = |encoder| {
+                let writer = shared.state.inspect(|store| store.snapshot())?;
+                write_snapshot(shared, log.files.clone(), ORIGIN, writer, encoder)
+            };
+            Ok(with_large_stack(|| Encoder::try_both(write))??.data)
         });
         // Stopping cuts the snapshot short. We have not stored the metadata, so there is no group.
         if shared.mailbox.should_halt() {

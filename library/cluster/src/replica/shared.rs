@@ -17,6 +17,7 @@ use crate::monitor::notes::Notes;
 use crate::monitor::placement::HostLoad;
 use crate::snapshot::log_cache::LogCache;
 use crate::transport::mailbox::Mailbox;
+use crate::util::copiers::Copiers;
 use crate::util::ticker::{TICK, Timed, set_alarm};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -47,6 +48,7 @@ pub(crate) struct Shared {
     pub(crate) dir: Option<PathBuf>,
     pub(crate) timers: IoTimers,
     pub(crate) state: StateLock,
+    pub(crate) copiers: Copiers,
     /// The calls that are waiting. They are only ever locked for a moment, so that a call returns
     /// at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls>,
@@ -100,6 +102,7 @@ impl Shared {
             dir,
             timers: IoTimers::default(),
             state: StateLock::new(store, status.clone(), max_reading_time),
+            copiers: Copiers::default(),
             calls: Mutex::new(Calls::new(&config)),
             status,
             stamp: Mutex::default(),

@@ -45,15 +45,22 @@ impl LogCache {
         self.rounds
     }
 
-    /// The latest agreed round, if it is about the state after this entry. It is if no command lies
-    /// between the two.
+    /// The latest agreed round, if it is about the state after this entry.
     pub(crate) fn agreed_for(&self, index: Index) -> Option<CheckResult> {
-        let agreed =
-            self.rounds.agreed.filter(|it| (self.base().index..=index).contains(&it.round))?;
+        self.rounds.agreed.filter(|agreed| self.is_about(agreed.round, index))
+    }
+
+    /// Whether a start from the state after this entry has a digest to match, or may soon have one.
+    pub(crate) fn has_round_for(&self, index: Index) -> bool {
+        self.agreed_for(index).is_some() || self.is_about(self.rounds.latest, index)
+    }
+
+    /// Whether a round is about the state after `index`. It is if no command lies between the two.
+    fn is_about(&self, round: Index, index: Index) -> bool {
         let is_command = |it: &Transition| matches!(it, Transition::Commands { .. });
-        let between = self.entries(agreed.round + 1..=index);
-        let has_changed = between.iter().any(|(_, entry)| entry.transitions.iter().any(is_command));
-        (!has_changed).then_some(agreed)
+        let mut between = self.iter(round + 1..=index);
+        (self.base().index..=index).contains(&round)
+            && !between.any(|(_, entry)| entry.transitions.iter().any(is_command))
     }
 
     /// The entries that we have in this range, with their indices.

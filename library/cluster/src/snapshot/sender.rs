@@ -34,8 +34,8 @@ const OFFER_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How many batches of old entries may be on their way to a follower. One write to its disk stores
 /// all that have arrived, so with a single batch, a slow disk might never catch up under load. This
-/// is more than a replica's callers can have in flight, and less than a link queues.
-const MAX_BATCHES: usize = 6;
+/// many fit into the follower's inbox.
+const MAX_BATCHES: usize = 14;
 
 /// Up to this size, we send the log even if a snapshot is smaller, because a snapshot leaves the
 /// outcomes of the follower's calls unknown.
@@ -356,16 +356,21 @@ impl SnapshotSender {
         messages
     }
 
-    /// Returns the next batches of old entries for each follower that has room for them.
-    pub(crate) fn old_entries(&mut self, commit: Index) -> io::Result<Vec<(ReplicaID, RaftBody)>> {
+    /// Returns the next batch of old entries for each follower that is ready for one. `has_room`
+    /// says whether the network would take it.
+    pub(crate) fn old_entries(
+        &mut self, commit: Index, has_room: impl Fn(ReplicaID) -> bool,
+    ) -> io::Result<Vec<(ReplicaID, RaftBody)>> {
         let compacted = self.start..self.base;
         let sent_at = self.sent_at;
         let mut messages = Vec::new();
         for (id, follower) in &mut self.followers {
-            if !follower.is_ours || follower.prefers_snapshot() {
-                continue;
-            }
-            while let Some(after) = follower.next_batch_after().filter(|it| compacted.contains(it))
+            let after = follower.sent_up_to();
+            if follower.is_ours
+                && follower.batches.len() < MAX_BATCHES
+                && !follower.prefers_snapshot()
+                && compacted.contains(&after)
+                && has_room(*id)
                 && let Some(read) = self.wal.with(|wal| wal.read_after(after)).flatten()
             {
                 let (prev, entries) = read.inspect_err(|_| self.has_found_damage = true)?;
@@ -428,10 +433,9 @@ impl Follower {
         matches!(self.route, Route::Snapshot { .. })
     }
 
-    /// The entry after which its next batch of old entries begins, unless that has to wait.
-    fn next_batch_after(&self) -> Option<Index> {
-        let sent = self.batches.back().map_or(0, |batch| batch.last);
-        (self.batches.len() < MAX_BATCHES).then_some(sent.max(self.matched))
+    /// The last entry that it has, or that is on its way in a batch.
+    fn sent_up_to(&self) -> Index {
+        self.batches.back().map_or(0, |batch| batch.last).max(self.matched)
     }
 
     fn new(now: Instant) -> Follower {
@@ -516,7 +520,7 @@ mod tests {
         std::fs::write(segment, bytes).unwrap();
         let mut sender = SnapshotSender::new(storage.wal(), &Config::for_tests(2));
         reject(&mut sender, Duration::ZERO, Instant::now());
-        sender.old_entries(BASE.index).unwrap_err();
+        sender.old_entries(BASE.index, |_| true).unwrap_err();
         end_iteration(&mut sender, Instant::now());
         assert!(sender.needs_snapshot());
     }
@@ -528,7 +532,7 @@ mod tests {
         let mut sender = SnapshotSender::new(storage.wal(), &Config::for_tests(2));
         for (sent_at, batches) in [(0, 1), (0, 0), (1, 1)] {
             reject(&mut sender, Duration::from_secs(sent_at), Instant::now());
-            assert_eq!(sender.old_entries(BASE.index).unwrap().len(), batches);
+            assert_eq!(sender.old_entries(BASE.index, |_| true).unwrap().len(), batches);
         }
     }
 

@@ -59,8 +59,11 @@ impl ReplicaStorage {
     ) -> io::Result<SnapshotData> {
         let (data, _) = match self {
             ReplicaStorage::Disk(group_dir) => {
-                SnapshotFiles { dir: group_dir.log_dir(member_meta) }
-                    .create_scratch(writer, meter)?
+                SnapshotFiles { dir: group_dir.log_dir(member_meta) }.create_scratch(
+                    writer,
+                    Encoder::Buffered,
+                    meter,
+                )?
             }
             ReplicaStorage::Memory { .. } => write_to_memory(writer, Encoder::Buffered, meter)?,
         };

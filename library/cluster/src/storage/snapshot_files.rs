@@ -100,12 +100,12 @@ impl SnapshotFiles {
 
     /// Writes a snapshot that only has to last for as long as we are sending it.
     pub(crate) fn create_scratch(
-        &self, writer: SnapshotWriter, meter: Meter,
+        &self, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
         let mut file = self.scratch_file()?;
         let check = || check_room(&self.dir.path);
         let mut paced = Paced::new(&mut file, &check);
-        let loss = write_to_file(writer, Encoder::Buffered, meter, &mut paced)?;
+        let loss = write_to_file(writer, encoder, meter, &mut paced)?;
         let data = SnapshotData::in_file(file, &self.dir.path, 0)?;
         Ok((data.ok_or_else(|| corrupt(&self.dir.path))?, loss))
     }

@@ -14,6 +14,11 @@ use std::sync::Arc;
 pub(crate) trait Attachment: Send {
     /// Queues a packet, without blocking.
     fn send(&self, to: &Address, packet: Packet) -> Result<(), Dropped>;
+
+    /// Whether a few large packets would fit into the queue for this peer.
+    fn has_room(&self, _to: &Address) -> bool {
+        true
+    }
 }
 
 /// A packet was not sent, for example because its queue is full. The reason has been logged.
@@ -50,6 +55,10 @@ impl PacketSender {
             return Err(Dropped);
         }
         self.attachment.send(to, packet)
+    }
+
+    pub(crate) fn has_room(&self, to: &Address) -> bool {
+        self.attachment.has_room(to)
     }
 
     /// Sends one of the core's messages, in several packets if it has many entries.

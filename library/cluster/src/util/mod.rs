@@ -6,6 +6,7 @@
 //! * `ticker`: the thread that keeps time for all replicas of a process.
 
 pub(crate) mod background;
+pub(crate) mod copiers;
 pub(crate) mod logger;
 pub(crate) mod stack;
 pub(crate) mod ticker;

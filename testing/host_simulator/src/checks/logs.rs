@@ -313,7 +313,7 @@ impl Logs {
         }
         self.committed.push(id);
         for transition in entry.transitions.iter() {
-            if let Transition::VerifyHash(CheckResult { round, finding }) = *transition
+            if let Transition::VerifyHash(CheckResult { round, finding, .. }) = *transition
                 && let Finding::Agreed(digest) = finding
             {
                 self.agreed.insert(round, (id.index, digest));

@@ -109,6 +109,8 @@ struct Replica {
     /// What it has done in its current iteration.
     unchecked: Vec<Deed>,
     snapshot: LogId,
+    /// The snapshots that its core has got from a leader.
+    delivered: BTreeSet<LogId>,
     /// Where its core's log ended at the latest update.
     last: LogId,
     /// What its disk has, and what it will have after the current write.
@@ -214,6 +216,9 @@ fn end_after(update: &Update, last: LogId) -> LogId {
 
 impl Replica {
     fn on_delivery(&mut self, message: &Message) {
+        if let Body::InstallSnapshot { snapshot, .. } = &message.body {
+            self.delivered.insert(snapshot.last());
+        }
         if let Body::AppendResponse { last, commit, sent_at, .. } = message.body {
             let peer = self.peers.entry(message.from_id).or_default();
             peer.answered = peer.answered.max((message.term, sent_at));
@@ -384,7 +389,9 @@ impl Evidence {
 
     fn check_update(&mut self, logs: &Logs, raft: &Raft, update: &Update) {
         if let Some(snapshot) = &update.snapshot {
-            let rule = if snapshot.last() == update.base { INSTALLED } else { STORED };
+            let is_installed =
+                snapshot.last() == update.base && self.own().delivered.contains(&snapshot.last());
+            let rule = if is_installed { INSTALLED } else { STORED };
             check_base(logs, update.base, &update.membership, rule);
             if self.check_content(logs, snapshot, rule) {
                 replicas::with(self.group, |replicas| replicas.dir(machine()).is_rotten = true);

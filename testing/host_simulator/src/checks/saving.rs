@@ -13,7 +13,7 @@ use crate::checks::rules::{
 };
 use crate::faults::moments::{self, Moment};
 use crate::os::disk;
-use crate::os::scheduler::{MachineID, Time, check, count, machine, now};
+use crate::os::scheduler::{self, MachineID, Time, check, count, machine, now};
 use crate::scenario::{GroupID, Kind, scenario};
 use crate::workload::ledger;
 use little_raft::{Body, Index, LogId};
@@ -44,11 +44,15 @@ pub(crate) struct Saving {
     hides_state: bool,
     /// Whether it may become outdated.
     has_old_release: bool,
+    /// How many errors we had injected into its process at the start. Another may break its store.
+    errors_at_start: usize,
     /// The entry after which its store began this run, or the operator has kept its state.
     started_at: Option<Index>,
     applied: Index,
     /// What its core knew to be committed at the end of the previous iteration.
     commit: Index,
+    /// How many bytes of entries its core has before its snapshot.
+    pub(crate) earlier_bytes: usize,
     /// Where its log began at the start.
     base: Option<Index>,
     /// The digests that it has computed of its present data, by round.
@@ -83,7 +87,10 @@ pub(crate) fn with<R>(
 
 /// The caller's machine is about to open its store, and to start a replica.
 pub(crate) fn on_start(group: GroupID, has_old_release: bool) {
-    with(group, machine(), |saving| *saving = Saving { has_old_release, ..Saving::default() });
+    let errors_at_start = scheduler::errors();
+    with(group, machine(), |saving| {
+        *saving = Saving { has_old_release, errors_at_start, ..Saving::default() }
+    });
     allow_rewrite(machine());
 }
 
@@ -241,6 +248,7 @@ impl Saving {
         let has_commands = transitions.any(|it| matches!(it, Transition::Commands { .. }));
         // We don't see how far a store has got that skips the log.
         let may_skip = self.has_old_release
+            || scheduler::errors() > self.errors_at_start
             || replicas::dir(group, machine()).is_rotten
             || logs::with(group, |logs| logs.has_lost_a_store);
         let Some(max_bytes) = limit("bytes to apply") else { return };
@@ -271,6 +279,8 @@ impl Saving {
             for index in take(&mut self.begun) {
                 self.check_cost(logs, index);
             }
+            let base = logs.bytes_up_to(raft.log.base.index);
+            self.earlier_bytes = logs.bytes_up_to(raft.log.snapshot_last().index) - base;
             let commit = logs.last_committed().index;
             for (last, hash) in self.files.extract_if(.., |(last, _)| last.index <= commit) {
                 let state = logs.state_after(last).filter(|_| logs.is_committed(last));

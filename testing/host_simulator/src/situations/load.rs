@@ -5,18 +5,19 @@
 
 use crate::checks::liveness::expect_service;
 use crate::checks::members::Change;
-use crate::checks::{history, logs};
+use crate::checks::{history, logs, saving};
 use crate::faults::nemesis::inject;
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, check, count, counted, now, trace};
 use crate::os::{self, disk};
-use crate::scenario::{Fault, scenario};
+use crate::scenario::{Fault, Kind, scenario};
 use crate::situations::steps::{IN_TIME, any_follower, leader_of, make_leader_of_all};
 use crate::situations::steps::{millis, seconds, set_fsyncs};
 use crate::situations::stories::{switch_off, switch_on};
 use crate::workload::ledger::APPLY_TIME;
 use crate::workload::program;
 use little_raft_testkit::engine::faults::cut_links;
+use little_raft_testkit::engine::limit;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -46,7 +47,9 @@ pub(crate) fn slow_follower() {
         write_at_rate(&[1], RATE, seconds(8));
         switch_on(3);
     }
-    disk::with(3, |disk| disk.fsync = millis(dice::one_of([150, 300])));
+    // Each checkpoint of a durable store takes three more fsyncs, and its disk does one at a time.
+    let slowest = if scenario().kind == Kind::DurableStore { 150 } else { 300 };
+    disk::with(3, |disk| disk.fsync = millis(dice::one_of([150, slowest])));
     write_at_rate(&[1], RATE, seconds(30));
     let committed = logs::with(0, |logs| logs.last_committed().index);
     write_at_rate(&[1], RATE, seconds(5));
@@ -54,6 +57,24 @@ pub(crate) fn slow_follower() {
     check!(applied >= committed, IN_TIME, "m3 has applied {applied}, but 5 s ago had {committed}");
     APPLY_TIME.take();
     set_fsyncs(millis(1));
+}
+
+/// The replicas drop a long log before their snapshots from memory, whether they are busy or idle.
+pub(crate) fn dropped_log() {
+    let max_bytes = limit("bytes of log before a snapshot").expect("the scenario has set it");
+    write_at_rate(&[1], 100, seconds(3));
+    if chance(0.5) {
+        count("snapshots of a state that was just compared");
+        scheduler::sleep(seconds(7));
+    }
+    for machine in 1..=3 {
+        program::ask(machine, 0, |client| client.take_snapshot());
+    }
+    scheduler::sleep(seconds(7));
+    for machine in 1..=3 {
+        let bytes = saving::with(0, machine, |saving| saving.earlier_bytes);
+        check!(bytes <= max_bytes, IN_TIME, "m{machine} keeps {bytes} bytes before its snapshot");
+    }
 }
 
 /// The followers store far more than the limit for entries that wait to be applied, but the leader

@@ -32,6 +32,7 @@ pub(crate) fn play(situation: Situation) {
         Situation::CloudDisks => timing::cloud_disks(),
         Situation::SlowFollower => load::slow_follower(),
         Situation::LongUncommittedLog => load::long_uncommitted_log(),
+        Situation::DroppedLog => load::dropped_log(),
         Situation::Overload => load::overload(),
         Situation::ElectionUnderLoad => load::election_under_load(),
         Situation::SlowDeletions => timing::slow_deletions(),

@@ -206,6 +206,12 @@ fn replicas_that_all_crash_with_a_long_uncommitted_log_recover() {
 }
 
 #[test]
+fn a_long_log_before_the_latest_snapshot_is_dropped_from_memory() {
+    let events = survive(Situation::DroppedLog, 4);
+    assert!(events.contains("snapshots of a state that was just compared"));
+}
+
+#[test]
 fn overload_gives_definite_answers_and_lets_an_operator_through() {
     let events = survive(Situation::Overload, 2);
     for event in ["overloaded disks", "overloaded stores", "errors: busy"] {

@@ -15,6 +15,7 @@ mod groups;
 mod health;
 mod identity;
 mod joining;
+mod large_states;
 mod lost_files;
 mod moves;
 mod notes;

@@ -1,12 +1,12 @@
 //! Calls the user's store: it applies the log, takes and restores snapshots, and computes digests.
 //! It also keeps track of the store's [`ReplicaStage`], and gives callers their results.
 //!
-//! Each snapshot is written on a thread of its own, so that a large or stuck group does not keep
-//! the others from compacting their logs. For a `State`, that thread also makes the clone, which we
-//! have to wait for. Allocators keep memory by thread, so this lets each copy reuse the memory of
-//! the one before.
+//! Snapshots and scans run on the replica's [`Copiers`](crate::util::copiers::Copiers), so that a
+//! large or stuck group does not keep the others from compacting their logs. For a `State`, that
+//! thread also makes the clone, which we have to wait for.
 
 use super::batch::{LogBatch, NextEntry, QueuedEntry};
+use super::copy_costs::CopyCosts;
 use super::mode::ApplyMode;
 use super::snapshot_policy::Taken;
 use crate::api::dyn_store::DynStore;
@@ -17,7 +17,7 @@ use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::store::{AnyOutcome, Owner, Position, outdated};
 use crate::consistency::REST_FACTOR;
 use crate::consistency::replica::Purpose;
-use crate::protocol::check::DigestOutcome;
+use crate::protocol::check::{DigestOutcome, Hashing};
 use crate::protocol::commands::Commands;
 use crate::protocol::entry::{StreamID, snapshot_at};
 use crate::protocol::meta::ORIGIN;
@@ -27,13 +27,12 @@ use crate::replica::shared::{Shared, message_of};
 use crate::storage::crash_marker::CrashMarker;
 use crate::storage::files::is_missing;
 use crate::storage::snapshot_files::SnapshotFiles;
-use crate::util::stack::STACK_BYTES;
+use crate::util::copiers::Panic;
 use crossbeam_channel::Sender;
 use little_raft::{Index, LogId, Membership, Snapshot};
 use little_raft_system as system;
 use little_raft_system::simulator::{Action, Observation, SnapshotPurpose, observe, simulator};
 use little_raft_system::sync::{Latch, Mutex};
-use little_raft_system::thread::{self, JoinHandle};
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::mem::take;
@@ -45,6 +44,13 @@ use std::time::{Duration, Instant};
 
 /// The least time between two routine checks of a stored digest. The value is arbitrary.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The time for which a scan holds up the log counts this many times as much as its other work. With
+/// [`REST_FACTOR`], routine checks pause the store for at most 0.4 % of the time.
+const PAUSE_WEIGHT: u32 = 5;
+
+/// Is set when a job in the background has ended.
+type Job = Arc<Latch<()>>;
 
 /// What the applier tells the replica's thread, in the order in which it happened.
 pub(crate) enum Event {
@@ -63,6 +69,8 @@ pub(crate) enum Event {
     Scanned { index: Index, outcome: Option<DigestOutcome>, cost: Duration, matches: Option<bool> },
     /// A scan has found that a snapshot of the state would have about this many bytes.
     Measured(usize),
+    /// We have written or loaded a snapshot in which a `State` loses something.
+    Lossy,
     /// The store has restored the snapshot that ends at this index.
     Restored(Index),
 }
@@ -85,9 +93,11 @@ pub(crate) struct Applier {
     commit_time: Duration,
     /// The outcomes of the commands that we have applied since we last answered our calls.
     outcomes: Vec<(StreamID, AnyOutcome)>,
-    snapshot_thread: Option<JoinHandle>,
-    follower_thread: Option<JoinHandle>,
-    digest_thread: Option<JoinHandle>,
+    /// Whether our `State` was loaded from a snapshot that is marked as lossy.
+    is_lossy: bool,
+    snapshot_job: Option<Job>,
+    follower_job: Option<Job>,
+    digest_job: Option<Job>,
     scans: Arc<Mutex<Scans>>,
     has_begun_snapshot: bool,
 }
@@ -100,6 +110,7 @@ struct Scans {
     doubts_digest: bool,
     /// When we check the stored digest again without being asked.
     next_at: Option<Instant>,
+    costs: CopyCosts,
 }
 
 impl Applier {
@@ -120,9 +131,10 @@ impl Applier {
             crash_marker,
             commit_time: Duration::ZERO,
             outcomes: Vec::new(),
-            snapshot_thread: None,
-            follower_thread: None,
-            digest_thread: None,
+            is_lossy: false,
+            snapshot_job: None,
+            follower_job: None,
+            digest_job: None,
             scans: Arc::new(Mutex::new(scans)),
             has_begun_snapshot: false,
         }
@@ -297,19 +309,14 @@ impl Applier {
         if is_durable || (has_snapshot && self.shared.state.inspect(|it| it.files()).is_empty()) {
             return Ok(());
         }
-        match self.write_last_snapshot(Encoder::Streaming) {
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                self.write_last_snapshot(Encoder::Buffered)
-            }
-            result => result,
-        }
+        Encoder::try_both(|encoder| self.write_last_snapshot(encoder))
     }
 
     fn write_last_snapshot(&mut self, encoder: Encoder) -> io::Result<()> {
         let files = self.files.clone().expect("only a replica with a directory saves its state");
         let deadline = self.shared.saving_deadline();
         let too_late = || io::Error::other("the snapshot takes longer than `Config::stop_timeout`");
-        if !self.join_threads(deadline) {
+        if !self.join_jobs(deadline) {
             return Err(too_late());
         }
         let last = self.applied;
@@ -318,28 +325,26 @@ impl Applier {
         let meter = meters.start(SnapshotTask::Writing, None);
         let outcome = Arc::new(Mutex::new(None));
         let slot = outcome.clone();
-        self.snapshot_thread = self.in_background(
-            "raft snapshot",
-            |store| store.snapshot(),
+        self.snapshot_job = self.in_background(
+            self.freeze_for_snapshot(),
             move |_, writer| files.create_at_stop(last, writer, encoder, meter),
             move |result| {
                 *slot.lock() = Some(result);
                 Event::Snapshot(Taken::Skipped)
             },
         );
-        self.join_threads(deadline);
+        self.join_jobs(deadline);
         meters.cancel();
         outcome.lock().take().unwrap_or_else(|| Err(too_late()))
     }
 
-    /// Waits for the snapshot and digest threads, and returns whether they have all ended in time.
-    /// A thread that hangs in the user's code can do no harm later, because its writer fails from
+    /// Waits for the snapshots and the scan, and returns whether they have all ended in time.
+    /// A job that hangs in the user's code can do no harm later, because its writer fails from
     /// now on.
-    fn join_threads(&mut self, deadline: Instant) -> bool {
-        let threads =
-            [&mut self.snapshot_thread, &mut self.follower_thread, &mut self.digest_thread];
-        let threads = threads.map(Option::take);
-        let have_ended = threads.into_iter().flatten().all(|thread| thread.join_until(deadline));
+    fn join_jobs(&mut self, deadline: Instant) -> bool {
+        let jobs = [&mut self.snapshot_job, &mut self.follower_job, &mut self.digest_job];
+        let jobs = jobs.map(Option::take);
+        let have_ended = jobs.iter().flatten().all(|job| job.wait_until(deadline).is_some());
         if !have_ended {
             self.shared
                 .mailbox
@@ -418,6 +423,7 @@ impl Applier {
         };
         // Only now do we know that the store has not overlooked an error of its reader.
         let result = result.and_then(|()| self.checkpoint(last));
+        let result = result.and_then(|_| self.note_loss_in(snapshot));
         let is_restored = self.check(result, "restore a snapshot").is_some();
         if is_restored && !stage.is_applying() {
             shared.enter(ReplicaStage::CatchingUp);
@@ -428,6 +434,15 @@ impl Applier {
         if is_restored {
             self.send(Event::Restored(last.index));
         }
+    }
+
+    /// Our state now descends from this snapshot.
+    fn note_loss_in(&mut self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
+        self.is_lossy = is_lossy(&self.shared, snapshot)?;
+        if self.is_lossy {
+            self.send(Event::Lossy);
+        }
+        Ok(())
     }
 
     /// Whether this snapshot is the group's initial state, and the store already has that state
@@ -483,13 +498,20 @@ impl Applier {
             }
             Some(false) => {
                 let files = self.files.clone();
-                join(self.snapshot_thread.take());
-                self.snapshot_thread = self.in_background(
-                    "raft snapshot",
-                    |store| store.snapshot(),
+                let events = self.events.clone();
+                join(self.snapshot_job.take());
+                self.snapshot_job = self.in_background(
+                    self.freeze_for_snapshot(),
                     move |shared, writer| {
-                        Ok(write_snapshot(shared, files, last, writer, encoder)
-                            .map_or_else(|error| failure(shared, error), Taken::Done))
+                        let snapshot = match write_snapshot(shared, files, last, writer, encoder) {
+                            Ok(snapshot) => snapshot,
+                            Err(error) => return Ok(failure(shared, error)),
+                        };
+                        // This only prepares for the next start, which reads the mark again.
+                        if is_lossy(shared, &snapshot).unwrap_or(false) {
+                            let _ = events.send(Event::Lossy);
+                        }
+                        Ok(Taken::Done(snapshot))
                     },
                     |result| Event::Snapshot(result.unwrap_or_else(Taken::Failed)),
                 );
@@ -499,16 +521,17 @@ impl Applier {
 
     /// Takes a snapshot for a follower. We must be between two entries, where `membership` is in
     /// effect.
-    pub(crate) fn snapshot_for_follower(&mut self, membership: Arc<Membership>, max_bytes: u64) {
+    pub(crate) fn snapshot_for_follower(
+        &mut self, membership: Arc<Membership>, max_bytes: u64, encoder: Encoder,
+    ) {
         let last = self.applied;
         if !self.is_applying() {
             return self.send(Event::SnapshotForFollower(Taken::Skipped, membership));
         }
         let files = self.files.clone();
-        join(self.follower_thread.take());
-        self.follower_thread = self.in_background(
-            "raft catch-up",
-            |store| store.snapshot(),
+        join(self.follower_job.take());
+        self.follower_job = self.in_background(
+            self.freeze_for_snapshot(),
             move |shared, writer| {
                 if writer.size_hint > max_bytes {
                     return Ok(Taken::TooLarge);
@@ -516,8 +539,8 @@ impl Applier {
                 let meter =
                     shared.mailbox.meters.start(SnapshotTask::Writing, None).up_to(max_bytes);
                 let written = match files {
-                    Some(files) => files.create_scratch(writer, meter),
-                    None => write_to_memory(writer, Encoder::Buffered, meter),
+                    Some(files) => files.create_scratch(writer, encoder, meter),
+                    None => write_to_memory(writer, encoder, meter),
                 };
                 Ok(match written {
                     Ok((data, _)) => Taken::Done(snapshot_at(last, data)),
@@ -533,12 +556,28 @@ impl Applier {
         );
     }
 
+    fn freeze_for_snapshot(
+        &self,
+    ) -> impl FnOnce(&dyn DynStore) -> io::Result<SnapshotWriter> + Send + use<> {
+        let inherits_loss = self.is_lossy;
+        let scans = self.scans.clone();
+        move |store| {
+            let began = system::now();
+            let mut writer = store.snapshot()?;
+            scans.lock().costs.clone_time = system::now() - began;
+            writer.inherits_loss = inherits_loss;
+            Ok(writer)
+        }
+    }
+
     /// Computes the digest for the consistency check. We must be between two entries.
-    pub(crate) fn compute_digest(&mut self, purpose: Purpose) {
+    pub(crate) fn compute_digest(&mut self, purpose: Purpose, hashing: Hashing) {
+        let is_comparable = !self.is_lossy || hashing == Hashing::AfterRoundTrip;
         // A store never goes back behind a digest that it has reported, so after a crash, a new build
         // only applies the commands since the last round.
-        let is_ready =
-            self.is_applying() && (purpose == Purpose::Start || self.make_durable().is_some());
+        let is_ready = is_comparable
+            && self.is_applying()
+            && (purpose == Purpose::Start || self.make_durable().is_some());
         let index = self.applied.index;
         let began = system::now();
         let event = |outcome| Event::Digest { index, outcome, cost: system::now() - began };
@@ -548,47 +587,63 @@ impl Applier {
             return self.send(event(DigestOutcome::Skipped));
         };
         self.scans.lock().doubts_digest |= purpose == Purpose::Requested;
-        let Scans { is_running, doubts_digest, next_at } = *self.scans.lock();
+        let Scans { is_running, doubts_digest, next_at, .. } = *self.scans.lock();
         match stored {
             Some(digest) if !doubts_digest => {
                 self.send(event(DigestOutcome::Computed(digest)));
                 if !is_running && next_at.is_none_or(|at| began >= at) {
-                    self.scan(stored, None);
+                    self.scan(stored, None, hashing);
                 }
             }
             _ if is_running && purpose != Purpose::Start => {
                 self.send(event(DigestOutcome::Skipped))
             }
-            _ => self.scan(stored, Some(purpose)),
+            _ => self.scan(stored, Some(purpose), hashing),
         }
     }
 
     /// Hashes all data in the background. Without a `purpose`, that only checks the `stored` digest.
-    fn scan(&mut self, stored: Option<u64>, purpose: Option<Purpose>) {
-        join(self.digest_thread.take());
+    fn scan(&mut self, stored: Option<u64>, purpose: Option<Purpose>, hashing: Hashing) {
+        join(self.digest_job.take());
+        let has_copy = self.shared.copiers.has_running_job();
+        let in_place = self.scans.lock().costs.should_hash_in_place(has_copy);
         self.scans.lock().is_running = true;
         let index = self.applied.index;
         let began = system::now();
         let scans = self.scans.clone();
         let shared = self.shared.clone();
         let events = self.events.clone();
-        self.digest_thread = self.in_background(
-            "raft digest",
-            |store| store.scan(),
+        let frozen_at = Arc::new(Latch::default());
+        let slot = frozen_at.clone();
+        self.digest_job = self.in_background(
+            move |store| {
+                let scan = match hashing {
+                    Hashing::Direct => store.scan_directly(in_place),
+                    Hashing::AfterRoundTrip => store.scan(),
+                };
+                slot.set(system::now());
+                scan
+            },
             move |shared, scan| {
                 let Some(scan) = scan else { return Ok(None) };
                 let digest = scan.run_with_size(&|| shared.mailbox.should_halt())?;
                 if let Some(bytes) = digest.encoded_bytes {
+                    shared.copiers.on_copied(bytes as u64);
                     let _ = events.send(Event::Measured(bytes));
                 }
                 Ok(Some(digest.in_any_order))
             },
             move |result| {
-                let cost = system::now() - began;
+                let time = system::now() - began;
+                let pause = frozen_at.get().map_or(Duration::ZERO, |at| *at - began);
+                let cost = time.max(pause * PAUSE_WEIGHT);
                 let outcome = outcome_of_scan(&shared, result.map(|it| it.or(stored)));
                 let matches = stored.zip(outcome.digest()).map(|(stored, it)| stored == it);
                 let mut scans = scans.lock();
                 scans.is_running = false;
+                if hashing == Hashing::Direct {
+                    scans.costs.on_scan(in_place, pause, time);
+                }
                 scans.next_at = Some(system::now() + MIN_SCAN_INTERVAL.max(cost * REST_FACTOR));
                 // A scan that began before a request does not answer it.
                 if let Some(matches) = matches.filter(|matches| !matches || purpose.is_some()) {
@@ -605,48 +660,51 @@ impl Applier {
         self.check(result, "make its store durable")
     }
 
-    /// Lets a new thread `freeze` a view of the store, and pass it to `job`. Returns once that
+    /// Lets another thread `freeze` a view of the store, and pass it to `job`. Returns once that
     /// thread has locked the store, so that we cannot change it too early. Whatever happens, one
     /// event follows.
-    fn in_background<V: 'static, R>(
-        &mut self, name: &str, freeze: fn(&dyn DynStore) -> io::Result<V>,
+    fn in_background<V: 'static, R: 'static>(
+        &mut self, freeze: impl FnOnce(&dyn DynStore) -> io::Result<V> + Send + 'static,
         job: impl FnOnce(&Shared, V) -> io::Result<R> + Send + 'static,
         to_event: impl Fn(io::Result<R>) -> Event + Clone + Send + 'static,
-    ) -> Option<JoinHandle> {
+    ) -> Option<Job> {
         let locked = Arc::new(Latch::default());
-        let thread = thread::spawn_with_stack(name, STACK_BYTES, {
+        let work = {
             let locked = locked.clone();
             let shared = self.shared.clone();
+            move || {
+                let view = shared.state.inspect(|store| {
+                    locked.set(());
+                    freeze(store)
+                });
+                observe(Observation::Frozen);
+                job(&shared, view?)
+            }
+        };
+        let ended = Job::default();
+        let finish = {
+            let ended = ended.clone();
+            let mailbox = self.shared.mailbox.clone();
             let events = self.events.clone();
             let to_event = to_event.clone();
-            move || {
-                let take_and_use = || {
-                    let view = shared.state.inspect(|store| {
-                        locked.set(());
-                        freeze(store)
-                    });
-                    observe(Observation::Frozen);
-                    job(&shared, view?)
-                };
-                let result = catch_unwind(AssertUnwindSafe(take_and_use));
+            move |result: Result<_, Panic>| {
                 let result =
                     result.unwrap_or_else(|_| Err(io::Error::other("the snapshot panicked")));
                 let _ = events.send(to_event(result));
-                shared.mailbox.wake();
+                mailbox.wake();
+                // A stop waits for this, and then expects that we hold nothing of the replica's.
+                drop((to_event, events, mailbox));
+                ended.set(());
             }
-        });
-        match thread {
-            Ok(thread) => {
-                locked.wait();
-                self.has_begun_snapshot = true;
-                Some(thread)
-            }
-            Err(error) => {
-                let error = io::Error::other(format!("cannot start a thread: {error}"));
-                self.send(to_event(Err(error)));
-                None
-            }
+        };
+        if let Err(error) = self.shared.copiers.run(work, finish) {
+            let error = io::Error::other(format!("cannot start a thread: {error}"));
+            self.send(to_event(Err(error)));
+            return None;
         }
+        locked.wait();
+        self.has_begun_snapshot = true;
+        Some(ended)
     }
 
     /// Whether we have begun a snapshot since the previous call.
@@ -682,14 +740,18 @@ impl Applier {
 // Once the replica has stopped, another one may use its directory and its store.
 impl Drop for Applier {
     fn drop(&mut self) {
-        self.join_threads(self.shared.saving_deadline());
+        self.join_jobs(self.shared.saving_deadline());
     }
 }
 
-fn join(thread: Option<JoinHandle>) {
-    if let Some(thread) = thread {
-        thread.join();
+fn join(job: Option<Job>) {
+    if let Some(job) = job {
+        job.wait();
     }
+}
+
+fn is_lossy(shared: &Shared, snapshot: &Snapshot<SnapshotData>) -> io::Result<bool> {
+    Ok(shared.apply_mode == ApplyMode::Inline && snapshot.data.is_marked_as_lossy()?)
 }
 
 /// Describes a snapshot's error. A snapshot that was cancelled because we are stopping only counts
@@ -724,5 +786,6 @@ pub(crate) fn write_snapshot(
              difference is harmless"
         ));
     }
+    shared.copiers.on_copied(data.size);
     Ok(snapshot_at(last, data))
 }

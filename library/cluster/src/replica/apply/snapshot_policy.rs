@@ -4,8 +4,10 @@
 //! of the last, which keeps the cost of snapshots proportional to the cost of the log. If a
 //! consistency check finds that the state has shrunk since, we go by its new size.
 //!
-//! The core keeps the entries between its last two snapshots. If there are far more of those than
-//! usual, as after a slow snapshot, a failed one or many restarts, another snapshot is due at once.
+//! The core keeps the entries between its last two snapshots, for followers that are a little behind.
+//! If those take much memory, we make it drop them, because we can also send them from the disk. And if
+//! the log is far longer than usual, as after a slow snapshot, a failed one or many restarts, another
+//! snapshot is due at once.
 //!
 //! A small state is also saved once it is quiet, and a check has agreed with it. If all replicas crash
 //! and come back with a new build, that build then has no commands to apply by its own rules.
@@ -48,6 +50,8 @@ const RETRY_IN_ELECTIONS: u32 = 30;
 /// Freeing fewer bytes than this is not worth an extra entry. The value must exceed what that entry
 /// takes itself.
 const MIN_RECLAIMED_BYTES: Limit = Limit::new("bytes that are worth an entry", 1 << 20, 4096);
+/// More of the log before the latest snapshot is not worth keeping in memory. The value is arbitrary.
+const MAX_EARLIER_BYTES: Limit = Limit::new("bytes of log before a snapshot", 8 << 20, 256);
 /// A log that is shorter than this is not worth a warning.
 const LONG_LOG_BYTES: usize = 64 << 20;
 /// Each attempt at a snapshot for a follower may fill the disk that the log needs too, so we double
@@ -59,6 +63,8 @@ pub(crate) struct SnapshotPolicy {
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
+    /// That snapshot, for as long as the core has the log before it.
+    to_repeat: Option<Snapshot<SnapshotData>>,
     /// The size that we expect of the next snapshot.
     state_size: usize,
     /// How many bytes of the log we have applied since we last began a snapshot.
@@ -81,7 +87,8 @@ pub(crate) struct SnapshotPolicy {
     urgent_again_at: Option<Instant>,
     /// Whether a snapshot has not made any progress for a long time.
     is_stalled: bool,
-    /// Whether we are waiting for a digest.
+    /// Whether we have queued a digest since the latest one was done. We don't count them, because a
+    /// store that lags by more than a round always has one in its queue, and would take no snapshots.
     is_digesting: bool,
     is_durable: bool,
     /// The index of the last snapshot that we have begun, whatever has become of it.
@@ -130,6 +137,7 @@ impl SnapshotPolicy {
             shared,
             latest: LogId::default(),
             latest_size: 0,
+            to_repeat: None,
             state_size: 0,
             earlier_bytes: 0,
             paused_until: None,
@@ -164,6 +172,12 @@ impl SnapshotPolicy {
         self.is_digesting = is_digesting;
     }
 
+    /// Whether a `State` may have a copy already. Digests and both kinds of snapshots take turns.
+    fn has_copy(&self) -> bool {
+        let is_taking = self.is_taking || self.for_follower == ForFollower::Taking;
+        self.shared.apply_mode == ApplyMode::Inline && (is_taking || self.is_digesting)
+    }
+
     pub(crate) fn set_durable(&mut self, is_durable: bool) {
         self.is_durable = is_durable;
     }
@@ -188,6 +202,7 @@ impl SnapshotPolicy {
     fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
         self.record_success(snapshot);
         self.latest = snapshot.last();
+        self.to_repeat = Some(snapshot.clone());
         self.earlier_bytes = self.uncompacted_bytes - self.log_bytes;
         self.uncompacted_bytes = self.log_bytes;
         self.paused_until = None;
@@ -220,11 +235,7 @@ impl SnapshotPolicy {
         &mut self, queued: LogId, verifier: &DigestVerifier, is_catching_up: bool, now: Instant,
     ) -> Option<Encoder> {
         let stage = self.shared.status.stage();
-        if self.is_taking || queued.index == 0 || !stage.is_applying() {
-            return None;
-        }
-        // The digest of a `State` needs a copy of it too, and we don't want two at once.
-        if self.is_digesting && self.shared.apply_mode == ApplyMode::Inline {
+        if self.is_taking || self.has_copy() || queued.index == 0 || !stage.is_applying() {
             return None;
         }
         let is_wanted = self.shared.update_calls(|calls, wakers| {
@@ -272,6 +283,18 @@ impl SnapshotPolicy {
         }
         self.ask_at.get_or_insert(now + self.shared.config.shortest_election_timeout());
         self.ask_at.take_if(|at| now >= *at).is_some()
+    }
+
+    /// Whether the core should drop the log before the latest snapshot.
+    pub(crate) fn has_long_earlier_log(&self) -> bool {
+        let has_disk = self.shared.dir.is_some();
+        has_disk && self.to_repeat.is_some() && self.earlier_bytes > MAX_EARLIER_BYTES.get()
+    }
+
+    /// Returns the latest snapshot. If the core gets that a second time, it drops the log before it.
+    pub(crate) fn repeat_snapshot(&mut self) -> Option<Snapshot<SnapshotData>> {
+        self.earlier_bytes = 0;
+        self.to_repeat.take()
     }
 
     /// Makes the next snapshot due at once.
@@ -357,6 +380,9 @@ impl SnapshotPolicy {
             {
                 self.record_success(&snapshot);
                 self.shared.log.lock().set_snapshot_file(self.latest);
+                if let Some(to_repeat) = &mut self.to_repeat {
+                    *to_repeat = snapshot;
+                }
             }
             Taken::Done(_) | Taken::Skipped | Taken::TooLarge => {}
             Taken::Failed(error) if self.needs_buffered_encoder(&error) => {
@@ -387,15 +413,15 @@ impl SnapshotPolicy {
         self.failures > 1
     }
 
-    /// Returns whether to begin the snapshot that a follower is waiting for.
-    pub(crate) fn begin_for_follower(&mut self, now: Instant) -> bool {
+    /// Returns an encoder if we may begin the snapshot that a follower is waiting for.
+    pub(crate) fn begin_for_follower(&mut self, now: Instant) -> Option<Encoder> {
         let is_taking = self.for_follower == ForFollower::Taking;
         let is_pausing = self.for_follower.is_pausing(now);
-        if is_taking || is_pausing || !self.shared.status.stage().is_applying() {
-            return false;
+        if is_taking || is_pausing || self.has_copy() || !self.shared.status.stage().is_applying() {
+            return None;
         }
         self.for_follower = ForFollower::Taking;
-        true
+        Some(self.encoder)
     }
 
     pub(crate) fn on_taken_for_follower(
@@ -409,6 +435,9 @@ impl SnapshotPolicy {
                 return Some(snapshot);
             }
             Taken::Skipped | Taken::TooLarge => {}
+            Taken::Failed(error) if self.needs_buffered_encoder(&error) => {
+                self.encoder = Encoder::Buffered;
+            }
             Taken::Failed(error) => {
                 self.record_failure(format!("cannot take a snapshot for a follower: {error}"));
                 let pause = self.shared.config.longest_election_timeout() * (1 << self.failures);

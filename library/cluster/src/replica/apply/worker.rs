@@ -18,6 +18,7 @@ use super::mode::ApplyMode;
 use crate::api::snapshot_writer::Encoder;
 use crate::api::store::Position;
 use crate::consistency::replica::Purpose;
+use crate::protocol::check::Hashing;
 use crate::protocol::entry::Transition;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
@@ -76,10 +77,14 @@ pub(crate) enum Work {
     Resume(Position),
     Entry(QueuedEntry),
     Restore(Snapshot<SnapshotData>),
-    Digest(Purpose),
+    Digest(Purpose, Hashing),
     Snapshot(Encoder),
-    /// A snapshot for a follower, with its membership, and the size beyond which we give it up.
-    SnapshotForFollower(Arc<Membership>, u64),
+    /// We give this snapshot up if it exceeds `max_bytes`.
+    SnapshotForFollower {
+        membership: Arc<Membership>,
+        max_bytes: u64,
+        encoder: Encoder,
+    },
 }
 
 impl ApplyWorker {
@@ -206,7 +211,7 @@ fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
             // A restore may take as long as it likes, so we show its progress rather than time it.
             // So may a digest at the start, which waits for the previous scan.
             match work {
-                Work::Restore(_) | Work::Digest(Purpose::Start) => work.run(applier),
+                Work::Restore(_) | Work::Digest(Purpose::Start, _) => work.run(applier),
                 Work::Entry(first) => shared.timers.time_store(|| {
                     if let Some(unfinished) = applier.apply_batch(first, &mut || queue.pop_entry())
                     {
@@ -227,10 +232,10 @@ impl Work {
             Work::Resume(position) => applier.resume(position),
             Work::Entry(entry) => applier.apply_entry(entry),
             Work::Restore(snapshot) => applier.restore(&snapshot),
-            Work::Digest(purpose) => applier.compute_digest(purpose),
+            Work::Digest(purpose, hashing) => applier.compute_digest(purpose, hashing),
             Work::Snapshot(encoder) => applier.snapshot(encoder),
-            Work::SnapshotForFollower(membership, max_bytes) => {
-                applier.snapshot_for_follower(membership, max_bytes)
+            Work::SnapshotForFollower { membership, max_bytes, encoder } => {
+                applier.snapshot_for_follower(membership, max_bytes, encoder)
             }
         }
     }
@@ -238,9 +243,9 @@ impl Work {
     fn size(&self) -> usize {
         match self {
             Work::Resume(_)
-            | Work::Digest(_)
+            | Work::Digest(..)
             | Work::Snapshot(_)
-            | Work::SnapshotForFollower(..) => 0,
+            | Work::SnapshotForFollower { .. } => 0,
             Work::Entry(entry) => entry.size,
             // A restore counts as a full queue, or a slow store could pile up snapshots, each of
             // which keeps its file.

@@ -1,6 +1,6 @@
 //! Remembers where the entries are in the segments, so that we can read them after a compaction.
 
-use little_raft::{Index, LogId};
+use little_raft::{Index, LogId, LogUpdate};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -13,6 +13,8 @@ pub(super) struct EntryIndex {
     extents: VecDeque<Extent>,
     /// The last entry that the log has dropped.
     base: LogId,
+    /// The last entry of the log.
+    last: LogId,
     /// The base with which the log has begun, or that a leader's snapshot has given it.
     origin: LogId,
     /// The sizes of all records that we have been told of.
@@ -74,15 +76,20 @@ impl Retention {
 
 impl EntryIndex {
     /// Adds a record. Its entries would take `on_wire` bytes in a message.
-    pub(super) fn on_record(
-        &mut self, base: LogId, entries: Range<Index>, place: Place, on_wire: u64,
-    ) {
+    pub(super) fn on_record<T, D>(&mut self, update: &LogUpdate<T, D>, place: Place, on_wire: u64) {
+        let base = update.base;
+        let entries = update.first..update.first + update.entries.len();
         // If a snapshot has replaced the log, our earlier entries may not even have been committed.
-        if base != self.base && entries.start == base.index + 1 {
+        // That is not the case if the log was merely compacted up to its last entry.
+        if base != self.base && base != self.last && entries.start == base.index + 1 {
             self.extents.clear();
             self.origin = base;
+            self.last = base;
         }
         self.base = base;
+        if let Some(entry) = update.entries.last() {
+            self.last = LogId { term: entry.term, index: entries.end - 1 };
+        }
         let continues = self.extents.back().is_some_and(|it| it.is_followed_by(&entries, &place));
         self.extents.truncate(self.extents.partition_point(|it| it.entries.start < entries.start));
         let before = self.total;

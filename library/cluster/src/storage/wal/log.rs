@@ -485,8 +485,7 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
     }
 
     fn add_to_index(&mut self, update: &LogUpdate<T, D>, place: Place) -> io::Result<()> {
-        let entries = update.first..update.first + update.entries.len();
-        self.index.on_record(update.base, entries, place, encoded_size(&update.entries)? as u64);
+        self.index.on_record(update, place, encoded_size(&update.entries)? as u64);
         Ok(())
     }
 

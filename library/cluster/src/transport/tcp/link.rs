@@ -179,6 +179,10 @@ impl Link {
 
 impl LinkState {
     /// Queues a packet, however large, unless the group's queue is full. Returns whether it did.
+    pub(super) fn is_half_empty(&self, group: &Group) -> bool {
+        self.queues.get(&group.name).is_none_or(|queue| queue.bytes < MAX_QUEUED_BYTES.get() / 2)
+    }
+
     fn push(&mut self, group: &Arc<Group>, packet: Packet) -> bool {
         let new_queue = || Queue { group: group.clone(), packets: VecDeque::new(), bytes: 0 };
         let queue = self.queues.entry(group.name.clone()).or_insert_with(new_queue);

@@ -196,6 +196,10 @@ impl Attachment for TcpAttachment {
         }
         Ok(())
     }
+
+    fn has_room(&self, to: &Address) -> bool {
+        self.network.sockets.peers.link(to).lock().is_half_empty(&self.group)
+    }
 }
 
 impl Drop for TcpAttachment {

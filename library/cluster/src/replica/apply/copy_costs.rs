@@ -1,0 +1,54 @@
+//! Decides whether the consistency check hashes a `State` in place, or clones it first.
+//!
+//! Nothing can be applied during either. Most large states take about as long to clone as to hash, so
+//! a clone would double the memory and the work, and not even shorten the pause. But a persistent
+//! collection is cloned at once, and some types are slow to serialize. We can only tell by measuring.
+
+use std::time::Duration;
+
+/// A quicker clone has copied a few megabytes at most, so the state is small or shares its data.
+const CHEAP_CLONE: Duration = Duration::from_millis(2);
+/// To save the copy, we accept a pause that is this many times as long.
+const MAX_SLOWDOWN: u32 = 3;
+
+/// How long the state has last taken to be cloned, and to be hashed in one pass.
+#[derive(Clone, Copy, Default)]
+pub(super) struct CopyCosts {
+    pub(super) clone_time: Duration,
+    hash_time: Option<Duration>,
+}
+
+impl CopyCosts {
+    /// A scan has taken this `time`, and has had the state locked during the `pause` at its start.
+    pub(super) fn on_scan(&mut self, was_in_place: bool, pause: Duration, time: Duration) {
+        if was_in_place {
+            self.hash_time = Some(pause);
+        } else {
+            *self = CopyCosts { clone_time: pause, hash_time: Some(time - pause) };
+        }
+    }
+
+    /// `has_copy` says that a snapshot or a backup is being written. We make no second large copy.
+    pub(super) fn should_hash_in_place(self, has_copy: bool) -> bool {
+        let is_quick = self.hash_time.is_some_and(|time| time <= self.clone_time * MAX_SLOWDOWN);
+        self.clone_time >= CHEAP_CLONE && (is_quick || has_copy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn costs(clone_ms: u64, hash_ms: u64) -> CopyCosts {
+        let hash_time = Some(Duration::from_millis(hash_ms));
+        CopyCosts { clone_time: Duration::from_millis(clone_ms), hash_time }
+    }
+
+    #[test]
+    fn a_state_is_only_cloned_if_that_is_cheap_or_shortens_the_pause() {
+        assert!(costs(50, 40).should_hash_in_place(false));
+        assert!(!costs(10, 300).should_hash_in_place(false));
+        assert!(costs(10, 300).should_hash_in_place(true));
+        assert!(!costs(0, 300).should_hash_in_place(true));
+    }
+}

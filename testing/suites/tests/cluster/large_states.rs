@@ -1,0 +1,186 @@
+//! What keeps a large `State` cheap must not change what the consistency check finds. These states
+//! have over a megabyte, because a smaller one is saved after each check.
+
+use crate::support::*;
+use little_raft_cluster::health::Phase;
+use little_raft_cluster::{Error, Handle, State};
+use rust_decimal::Decimal;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+fn padding() -> String {
+    "x".repeat(1_100_000)
+}
+
+/// The replicas only take a snapshot if they are asked to, or stop.
+fn disks(initial_members: usize, others: usize) -> Disks {
+    let mut disks = Disks::new(initial_members, others).calm();
+    disks.config.snapshot_bytes = usize::MAX;
+    disks
+}
+
+static WALKS: AtomicUsize = AtomicUsize::new(0);
+static DECODES: AtomicUsize = AtomicUsize::new(0);
+
+#[derive(Clone)]
+struct Counted(String);
+
+impl Serialize for Counted {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        WALKS.fetch_add(1, SeqCst);
+        self.0.serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Counted {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Counted, D::Error> {
+        DECODES.fetch_add(1, SeqCst);
+        String::deserialize(from).map(Counted)
+    }
+}
+
+impl State for Counted {
+    type Command = ();
+    type Outcome = ();
+
+    fn apply(&mut self, (): ()) {}
+}
+
+#[test]
+fn a_check_walks_the_state_once_and_decodes_nothing() {
+    let disks = disks(1, 0);
+    let replica = disks.try_start(1, Counted(padding())).unwrap();
+    insist(|| replica.read(|_| ()).wait());
+    let first_entry = replica.health().commit;
+    WALKS.store(0, SeqCst);
+    DECODES.store(0, SeqCst);
+    (0..5).for_each(|_| wait_for_agreement(&replica));
+    let walks = WALKS.load(SeqCst);
+    // Each round has two entries, and one may have been under way at either end.
+    let rounds = (replica.health().commit - first_entry) / 2 + 2;
+    assert!((5..=rounds).contains(&walks), "{walks} walks in {rounds} rounds");
+    assert_eq!(DECODES.load(SeqCst), 0);
+}
+
+/// rust_decimal 1.43.0 reads "-0.00" as 0.00. `STEP` stands for the build.
+#[derive(Clone, Serialize, Deserialize)]
+struct Till<const STEP: u64 = 1> {
+    sales: u64,
+    refund: Decimal,
+    padding: String,
+}
+
+impl<const STEP: u64> Default for Till<STEP> {
+    fn default() -> Self {
+        Till { sales: 0, refund: Decimal::ZERO, padding: padding() }
+    }
+}
+
+impl<const STEP: u64> State for Till<STEP> {
+    type Command = ();
+    type Outcome = ();
+
+    fn apply(&mut self, (): ()) {
+        if self.sales == 0 {
+            self.refund = -Decimal::new(0, 2);
+        }
+        self.sales += STEP;
+    }
+}
+
+fn sell_and_compare<const STEP: u64>(replica: &Handle<Till<STEP>>) {
+    insist(|| replica.submit(()).wait());
+    wait_for_agreement(replica);
+}
+
+#[test]
+fn what_a_state_loses_in_its_snapshot_raises_no_alarm_at_a_start_without_a_quorum() {
+    let disks = disks(3, 0);
+    let replicas = disks.bootstrap::<Till, 3>();
+    sell_and_compare(&replicas[0]);
+    drop(replicas);
+    let third = disks.start::<Till>(3);
+    wait_until_eq(|| third.read_stale(|till| till.refund.to_string()), Ok("0.00".into()));
+}
+
+#[test]
+fn a_state_that_descends_from_such_a_snapshot_raises_no_alarm_either() {
+    let disks = disks(3, 1);
+    let [first, second, third] = disks.bootstrap::<Till, 3>();
+    make_leader(&first);
+    sell_and_compare(&first);
+    drop(third);
+    let third = disks.start::<Till>(3);
+    sell_and_compare(&third);
+
+    // These snapshots lose nothing more. One goes to a new member, and one is for the next start.
+    make_leader(&third);
+    for _ in 0..2 {
+        insist(|| third.submit(()).wait());
+        third.snapshot().wait().unwrap();
+    }
+    let fourth = disks.start::<Till>(4);
+    insist(|| third.add_learner(fourth.address()).wait());
+    insist(|| fourth.read(|_| ()).wait());
+    drop([third, fourth]);
+
+    // A new leader knows nothing of the loss, so the two that have never loaded agree on "-0.00".
+    make_leader(&first);
+    make_leader(&second);
+    sell_and_compare(&second);
+    let restarted = [3, 4].map(|id| disks.start::<Till>(id));
+    for replica in &restarted {
+        assert_eq!(insist(|| replica.read(|till| till.refund.to_string()).wait()), "0.00");
+    }
+    sell_and_compare(&second);
+    assert!(second.health().members.iter().all(|member| member.phase != Phase::Diverged));
+}
+
+#[test]
+fn a_state_that_loses_something_in_its_snapshot_is_still_compared() {
+    let disks = disks(3, 0);
+    let [first, _second, third] = disks.bootstrap::<Till, 3>();
+    sell_and_compare(&first);
+    drop(third);
+    let third = disks.start::<Till<2>>(3);
+    insist(|| third.read(|_| ()).wait());
+    insist(|| first.submit(()).wait());
+    wait_until_diverged(&third);
+}
+
+/// A build that adds something to each [`Text`] that it loads.
+#[derive(Clone, Default, Serialize)]
+struct Misread(String);
+
+impl<'de> Deserialize<'de> for Misread {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Misread, D::Error> {
+        Ok(Misread(Text::deserialize(from)?.0 + "!"))
+    }
+}
+
+impl State for Misread {
+    type Command = String;
+    type Outcome = ();
+
+    fn apply(&mut self, text: String) {
+        self.0 = text;
+    }
+}
+
+#[test]
+fn a_long_log_before_a_snapshot_is_kept_while_it_has_the_digest_for_that_snapshot() {
+    let mut disks = disks(1, 0);
+    disks.config.consistency_check_interval = Some(100 * DEADLINE);
+    let [replica] = disks.bootstrap::<Text, 1>();
+    for _ in 0..10 {
+        replica.submit(padding()).wait().unwrap();
+    }
+    wait_for_agreement(&replica);
+    replica.snapshot().wait().unwrap();
+    // This takes a few iterations, in which the replica could drop its log.
+    replica.probe_voters().wait().unwrap();
+    drop(replica);
+    let replica = disks.start::<Misread>(1);
+    wait_until("a verdict", || replica.read_stale(|_| ()) != Err(Error::NotCurrent));
+    assert!(matches!(replica.read_stale(|_| ()), Err(Error::Diverged { .. })));
+}
