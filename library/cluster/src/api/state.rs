@@ -10,8 +10,8 @@ use serde::{Serialize, de::DeserializeOwned};
 /// differs from a quorum refuses calls.
 ///
 /// A snapshot begins with a clone of the value, and the replica cannot apply anything until the
-/// clone is done. If cloning takes too long, keep the large parts in a persistent collection, such
-/// as `imbl::OrdMap`.
+/// clone is done. A consistency check causes a similar pause. If cloning takes too long, keep the
+/// large parts in a persistent collection, such as `imbl::OrdMap`.
 ///
 /// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 128
 /// levels, and at about 100,000 the clone overflows the stack at every replica.
