@@ -152,11 +152,20 @@ async fn a_directory_of_the_old_format_or_without_its_log_is_left_alone() {
 async fn one_data_directory_is_enough_for_a_new_cluster() {
     let mut old = Processes::start(2, "").await;
     send(&old.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
-    old.kill(0);
-    old.kill(1);
     let dir = old.dir.path().join("data/node2");
     let dir = dir.to_str().unwrap();
-    assert!(run("", &["inspect", dir]).out.contains("the data of node 2"));
+    // A node only writes its name into the store a moment after its start.
+    eventually("the node has its name", async || {
+        old.kill(0);
+        old.kill(1);
+        let has_name = run("", &["inspect", dir]).out.contains("the data of node 2");
+        if !has_name {
+            old.spawn_all();
+            old.wait_until_writable(1).await;
+        }
+        has_name
+    })
+    .await;
     let backup = old.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
     assert_eq!(run("", &["recover", dir, backup]).code, 0);
