@@ -30,6 +30,9 @@ use std::rc::Rc;
 
 thread_local! {
     static LAST_MACHINE: Cell<MachineID> = const { Cell::new(STRANGER) };
+    /// The machine from which we have just taken a file. Until its replica has noticed, an audit would
+    /// rightly fail.
+    pub(crate) static HAS_LOST_A_FILE: Cell<Option<MachineID>> = const { Cell::new(None) };
 }
 
 /// The copy of one replica.
@@ -50,6 +53,9 @@ pub(crate) fn begin(original: MachineID) {
 }
 
 pub(crate) fn begin_for(original: MachineID, group: GroupID) {
+    if HAS_LOST_A_FILE.get() == Some(original) {
+        return;
+    }
     let audit = Audit {
         original,
         group,

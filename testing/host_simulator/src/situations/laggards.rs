@@ -288,8 +288,6 @@ pub(crate) fn lost_files() {
         if is_idle {
             snapshot_when_idle(victim);
         }
-        // Until the replica has noticed, an audit would rightly fail.
-        disk::with(victim, |disk| disk.traps.clear());
         let ending = dice::one_of([
             ".segment", ".segment", ".state", ".state", "meta", "identity", "g0/data", "manifest",
         ]);
@@ -298,6 +296,7 @@ pub(crate) fn lost_files() {
         let newest = files.last().map(|(_, file)| *file);
         let Some((path, file)) = dice::any(files) else { continue };
         count("files that were lost under a running replica");
+        audit::HAS_LOST_A_FILE.set(Some(victim));
         saving::on_damage(0, victim);
         let is_corrupted = !ending.starts_with("g0") && chance(0.4);
         disk::with(victim, |disk| {
@@ -317,6 +316,7 @@ pub(crate) fn lost_files() {
         } else {
             time_of(victim, 0, |client| client.passes_probe());
         }
+        audit::HAS_LOST_A_FILE.take();
         audit::begin(victim);
     }
 }

@@ -213,7 +213,7 @@ fn a_long_log_before_the_latest_snapshot_is_dropped_from_memory() {
 
 #[test]
 fn overload_gives_definite_answers_and_lets_an_operator_through() {
-    let events = survive(Situation::Overload, 2);
+    let events = survive(Situation::Overload, 4);
     for event in ["overloaded disks", "overloaded stores", "errors: busy"] {
         assert!(events.contains(event), "there were no {event}");
     }
