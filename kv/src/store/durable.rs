@@ -46,6 +46,8 @@ const URGENT_CHECKPOINT_PAUSE: Duration = Duration::from_secs(1);
 /// A running node gives up an export or a backup when its disk has less free space than this, so
 /// that they do not cause puts to be refused.
 const EXPORT_RESERVE: u64 = 256 << 20;
+/// The part of that which the library counts anyway when it warns of a full disk.
+const LIBRARY_RESERVE: u64 = 64 << 20;
 /// We look at the disk after this many bytes of an export, so a small one always succeeds.
 const EXPORT_STEP: usize = 4 << 20;
 pub(crate) const NEWER_RELEASE: &str = "the cluster uses a newer release of kv; upgrade this node";
@@ -302,6 +304,10 @@ impl little_raft_cluster::Store for DurableStore {
 
     fn files(&self) -> Vec<PathBuf> {
         vec![self.disk.dir().join(super::disk::FILE)]
+    }
+
+    fn snapshot_space(&self) -> Option<u64> {
+        Some(self.store.size_with_history() + EXPORT_RESERVE - LIBRARY_RESERVE)
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {

@@ -5,12 +5,14 @@
 // `little_raft`. Time, threads, locks, files and sockets must come from `little_raft_system`, so
 // that the simulator can replace them.
 
+// Clusters for a program's tests.
+#[cfg(feature = "testing")]
+pub mod testing;
+
 // What a program calls.
 pub mod endpoint;
 mod handle;
 mod host;
-#[cfg(feature = "testing")]
-pub mod testing;
 
 // The threads that connect it all.
 mod replica;
@@ -74,6 +76,7 @@ pub mod store {
     pub use crate::api::store::outdated;
     pub use crate::api::view_thread::Freeze;
     pub use crate::storage::files::{create_dir, sync_dir};
+    pub use crate::storage::space::check_room;
     pub use bytes::Bytes;
     pub use little_raft_codec::CodecError;
 }

@@ -24,8 +24,9 @@ use std::sync::LazyLock;
 /// compared across releases, so no seed may ever change.
 const MAP: u64 = 12;
 
-/// The most that MessagePack puts before a text or a collection.
-const HEADER_BYTES: usize = 5;
+/// What MessagePack puts before a text or a collection. It is less for short ones, and only more from
+/// 65,536 entries on.
+const HEADER_BYTES: usize = 3;
 
 /// What each byte adds to the digest of a list, for [`Between::RoundTrip`].
 static BYTE_HASHES: LazyLock<[u64; 256]> = LazyLock::new(|| {
@@ -241,12 +242,24 @@ impl Parts {
     }
 }
 
+/// MessagePack writes a number in the shortest form that holds it.
+#[inline]
+fn number_bytes(value: i64) -> usize {
+    match value {
+        -0x20..0x80 => 1,
+        -0x80..0x100 => 2,
+        -0x8000..0x1_0000 => 3,
+        -0x8000_0000..0x1_0000_0000 => 5,
+        _ => 9,
+    }
+}
+
 macro_rules! numbers {
     ($($name:ident: $type:ty),*) => {$(
         #[inline]
         fn $name(self, value: $type) -> Result<Structure, Error> {
             let structure = self.scalar(mix(value as u64, 3)).empty_if(value as u64 == 0);
-            Ok(self.of_type(stringify!($type), structure).with_size(1 + size_of::<$type>()))
+            Ok(self.of_type(stringify!($type), structure).with_size(number_bytes(value as i64)))
         }
     )*};
 }
@@ -295,7 +308,7 @@ impl ser::Serializer for Hasher {
     }
 
     fn serialize_f64(self, value: f64) -> Result<Structure, Error> {
-        Ok(self.of_type("f64", self.serialize_u64(value.to_bits())?))
+        Ok(self.of_type("f64", self.serialize_u64(value.to_bits())?).with_size(9))
     }
 
     fn serialize_str(self, value: &str) -> Result<Structure, Error> {
@@ -309,7 +322,7 @@ impl ser::Serializer for Hasher {
     }
 
     fn serialize_none(self) -> Result<Structure, Error> {
-        Ok(Structure { is_none: true, is_empty: true, ..Structure::new(4) })
+        Ok(Structure { is_none: true, is_empty: true, ..Structure::new(4).with_size(1) })
     }
 
     fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<Structure, Error> {
@@ -325,7 +338,7 @@ impl ser::Serializer for Hasher {
     }
 
     fn serialize_unit(self) -> Result<Structure, Error> {
-        Ok(Structure { is_none: true, is_empty: true, ..Structure::new(6) })
+        Ok(Structure { is_none: true, is_empty: true, ..Structure::new(6).with_size(1) })
     }
 
     fn serialize_unit_struct(self, name: &'static str) -> Result<Structure, Error> {

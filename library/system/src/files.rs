@@ -33,6 +33,8 @@ pub struct Metadata {
     /// Identifies it, wherever it is moved. This is always 0 on Windows, which does not let anybody
     /// replace a directory that has open files.
     pub id: u128,
+    /// Whether it is a directory.
+    pub is_dir: bool,
 }
 
 /// The size of a file system, in bytes.
@@ -132,12 +134,20 @@ impl FileSystem for RealFiles {
         // that write's fsync another request to the disk.
         #[cfg(target_os = "linux")]
         {
-            use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
-            if let Ok(found) =
-                statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE)
-            {
+            use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
+            if let Ok(found) = statx(
+                CWD,
+                path,
+                AtFlags::empty(),
+                StatxFlags::INO | StatxFlags::SIZE | StatxFlags::TYPE,
+            ) {
                 let device = makedev(found.stx_dev_major, found.stx_dev_minor);
-                return Ok(Metadata { len: found.stx_size, id: file_id(device, found.stx_ino) });
+                let is_dir = FileType::from_raw_mode(found.stx_mode.into()).is_dir();
+                return Ok(Metadata {
+                    len: found.stx_size,
+                    id: file_id(device, found.stx_ino),
+                    is_dir,
+                });
             }
         }
         fs::metadata(path).map(Metadata::from)
@@ -229,11 +239,11 @@ impl From<fs::Metadata> for Metadata {
     #[cfg(unix)]
     fn from(real: fs::Metadata) -> Metadata {
         use std::os::unix::fs::MetadataExt;
-        Metadata { len: real.len(), id: file_id(real.dev(), real.ino()) }
+        Metadata { len: real.len(), id: file_id(real.dev(), real.ino()), is_dir: real.is_dir() }
     }
 
     #[cfg(not(unix))]
     fn from(real: fs::Metadata) -> Metadata {
-        Metadata { len: real.len(), id: 0 }
+        Metadata { len: real.len(), id: 0, is_dir: real.is_dir() }
     }
 }

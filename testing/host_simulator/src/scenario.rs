@@ -53,7 +53,8 @@ pub enum Situation {
     /// A member that was off is removed, and deleting its segments takes seconds. Neither a write
     /// nor a stop waits.
     SlowDeletions,
-    /// Freeing the blocks of an old snapshot takes a second. No write waits.
+    /// Freeing the blocks of an old snapshot takes seconds. No write waits, and old snapshots do not
+    /// pile up.
     FreedSnapshots,
     /// Slow disks all pause for 4 s, during the same write. The group keeps its leader.
     PausedDisks,

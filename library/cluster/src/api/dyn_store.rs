@@ -23,6 +23,8 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn committed(&self) -> io::Result<Option<Position>>;
     fn sync(&mut self) -> io::Result<()>;
     fn files(&self) -> Vec<PathBuf>;
+    fn snapshot_space(&self) -> Option<u64>;
+    fn maintain(&self) -> io::Result<bool>;
     fn digest(&self) -> io::Result<Option<u64>>;
     fn scan(&self) -> io::Result<Option<Scan>>;
     fn scan_directly(&self, in_place: bool) -> io::Result<Option<Scan>>;
@@ -69,6 +71,14 @@ impl<S: Store> DynStore for S {
 
     fn files(&self) -> Vec<PathBuf> {
         Store::files(self)
+    }
+
+    fn snapshot_space(&self) -> Option<u64> {
+        Store::snapshot_space(self)
+    }
+
+    fn maintain(&self) -> io::Result<bool> {
+        Store::maintain(self).map_err(to_io)
     }
 
     fn is_value(&self) -> bool {

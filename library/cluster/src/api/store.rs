@@ -163,6 +163,23 @@ pub trait Store: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// The most bytes of disk space that a snapshot would take right now, including any temporary
+    /// files. The replica [warns](crate::health::Health::warnings) while its disk lacks that space. It
+    /// asks up to ten times a second while the store changes, and commands wait meanwhile.
+    ///
+    /// With `None`, we go by the size of the [`files`](Self::files) or, if there are none, of the
+    /// latest snapshot. So implement this if your files are compressed, or have many free pages.
+    fn snapshot_space(&self) -> Option<u64> {
+        None
+    }
+
+    /// Not part of the public API. Does one short step of work that only concerns this replica, such
+    /// as shrinking a file, and returns whether there is more. We call it after changes.
+    #[doc(hidden)]
+    fn maintain(&self) -> StoreResult<bool> {
+        Ok(false)
+    }
+
     /// A hash of the data, which must be the same for stores that have applied the same commands,
     /// whether or not they have restored a snapshot on the way, and **in every release.** Without
     /// this or a [`scan`](Self::scan), a replica that differs is not

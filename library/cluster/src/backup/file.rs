@@ -186,7 +186,7 @@ fn open_with_info(path: &Path) -> io::Result<(BackupInfo, SnapshotData)> {
         let header = read_header(&mut file)?;
         let Ok(rest) = strip_format_line(&header, MAGIC, path) else { return Ok(None) };
         let Some((info, rest)) = take_info(rest) else { return Ok(None) };
-        let data = SnapshotData::in_file(file, path, header.len() - rest.len())?;
+        let data = SnapshotData::in_file(file, path, header.len() - rest.len(), drop)?;
         Ok(data.map(|data| (info, data)))
     };
     open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {

@@ -15,6 +15,7 @@ use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::{AppliedFile, AppliedRecord};
 use crate::storage::crash_marker::{CommandPlace, CrashMarker};
+use crate::storage::deleter::Deleter;
 use crate::storage::group_dir::{LogDir, group_path, read_meta};
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::storage::wal::identity::check_owner;
@@ -270,7 +271,8 @@ impl Survivor {
     }
 
     pub(super) fn snapshot(&self) -> io::Result<Snapshot<SnapshotData>> {
-        let snapshot = SnapshotFiles { dir: self.dir.clone() }.newest_in(self.log()?)?;
+        let files = SnapshotFiles::new(self.dir.clone(), Deleter::default());
+        let snapshot = files.newest_in(self.log()?)?;
         snapshot.ok_or_else(|| no_state(self.dir.path.display()))
     }
 

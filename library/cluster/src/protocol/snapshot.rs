@@ -14,7 +14,6 @@ use crate::api::progress::{Meter, Metered, Meters};
 use crate::api::snapshot_writer::{
     BUFFER_BYTES, Encoder, LOSSY_MARK, Loss, Medium, SnapshotWriter,
 };
-use crate::util::background::close_in_background;
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
 use little_raft_system::files::File;
@@ -64,6 +63,7 @@ struct SharedFile {
     path: PathBuf,
     /// Whether a read has failed, or has found the file too short.
     is_unreadable: AtomicBool,
+    close: Box<dyn Fn(File) + Send + Sync>,
 }
 
 /// The last reference to a file is often dropped on the replica's thread, which must not wait while
@@ -71,7 +71,7 @@ struct SharedFile {
 impl Drop for SharedFile {
     fn drop(&mut self) {
         if let Some(file) = self.file.get_mut().take() {
-            close_in_background(file);
+            (self.close)(file);
         }
     }
 }
@@ -94,9 +94,10 @@ impl SnapshotData {
     }
 
     /// Refers to a snapshot that begins at `start`, and ends with its checksum, which is not
-    /// verified yet. Returns `None` if the file is too short for that.
+    /// verified yet. Returns `None` if the file is too short for that. `close` gets the file once the
+    /// last reference to it is gone.
     pub(crate) fn in_file(
-        mut file: File, path: &Path, start: usize,
+        mut file: File, path: &Path, start: usize, close: impl Fn(File) + Send + Sync + 'static,
     ) -> io::Result<Option<SnapshotData>> {
         let Some(size) = file.metadata()?.len.checked_sub((start + CHECKSUM_BYTES) as u64) else {
             return Ok(None);
@@ -107,7 +108,8 @@ impl SnapshotData {
         file.read_exact(&mut checksum)?;
         let checksum = u32::from_le_bytes(checksum);
         let file = Mutex::new(Some(file));
-        let shared = SharedFile { file, path: path.into(), is_unreadable: false.into() };
+        let close = Box::new(close);
+        let shared = SharedFile { file, path: path.into(), is_unreadable: false.into(), close };
         let tail = FileTail { shared: Arc::new(shared), position };
         Ok(Some(SnapshotData { size, checksum, location: Some(Location::File(tail)) }))
     }

@@ -10,7 +10,7 @@ use crate::api::phase::Phase;
 use crate::consistency::replica::Standing;
 use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
-use crate::storage::space::reserve_of;
+use crate::storage::space::SpaceEstimate;
 use little_raft::{Index, Status};
 use little_raft_system as system;
 use little_raft_system::files::Space;
@@ -92,6 +92,11 @@ impl Shared {
             Some(phase) => phase,
         };
         let space = self.dir.as_ref().and_then(|dir| system::files().space(dir));
+        // If we are stuck or have no data yet, the log mostly repeats the reason.
+        let mut warnings = self.warnings(&published, phase != Phase::Stuck && !has_no_data);
+        if let Some(space) = space {
+            warnings.extend(space_warning(space, published.space_estimate, &progress));
+        }
         Health {
             address: self.mailbox.address.to_string(),
             phase,
@@ -99,8 +104,7 @@ impl Shared {
             fenced: if let ReplicaStage::Fenced(reason) = stage { Some(*reason) } else { None },
             is_obsolete: published.lifecycle.is_obsolete,
             is_verifying,
-            // If we are stuck or have no data yet, the log mostly repeats the reason.
-            warnings: self.warnings(&published, phase != Phase::Stuck && !has_no_data, space),
+            warnings,
             snapshot_error: published.snapshot_error.clone(),
             leader: published.leader(now),
             term: status.as_ref().map_or(0, |status| status.term),
@@ -188,9 +192,7 @@ impl Shared {
         })
     }
 
-    fn warnings(
-        &self, published: &ReplicaStatus, shows_log: bool, space: Option<Space>,
-    ) -> Vec<String> {
+    fn warnings(&self, published: &ReplicaStatus, shows_log: bool) -> Vec<String> {
         let mut warnings = if shows_log { self.mailbox.logger.recent() } else { Vec::new() };
         warnings.extend(published.snapshot_error.clone());
         if published.has_lost_snapshot {
@@ -207,19 +209,23 @@ impl Shared {
         {
             warnings.push(format!("died in its previous run while it applied {command}"));
         }
-        if let Some(space) = space {
-            let needed = reserve_of(space).saturating_add(published.snapshot_bytes);
-            if space.free < needed {
-                warnings.push(format!(
-                    "has {} MB of free space, but needs {} MB for its log and another snapshot: \
-                     enlarge its disk",
-                    space.free / 1_000_000,
-                    needed.div_ceil(1_000_000)
-                ));
-            }
-        }
         warnings
     }
+}
+
+fn space_warning(
+    space: Space, estimate: SpaceEstimate, progress: &[SnapshotProgress],
+) -> Option<String> {
+    let is_sending = |it: &&SnapshotProgress| matches!(it.task, SnapshotTask::Sending(_));
+    let needed = estimate.needed(space, progress.iter().filter(|it| !is_sending(it)).count());
+    (space.free < needed).then(|| {
+        format!(
+            "has {} MB of free space, but needs {} MB for its log and for a backup or a follower's \
+             snapshot: enlarge its disk, or delete data",
+            space.free / 1_000_000,
+            needed.div_ceil(1_000_000)
+        )
+    })
 }
 
 fn group_health_without_leader(addresses: &Addresses, status: Option<&Status>) -> GroupHealth {

@@ -10,6 +10,7 @@ use crate::api::pending::Wakers;
 use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
 use crate::storage::crash_marker::CommandPlace;
+use crate::storage::space::SpaceEstimate;
 use little_raft::{Index, Role, Status};
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::block_on;
@@ -41,8 +42,7 @@ pub(crate) struct ReplicaStatus {
     pub(super) snapshot_error: Option<String>,
     /// Whether a start would fail, because the snapshot is missing or corrupt.
     pub(super) has_lost_snapshot: bool,
-    /// The size of the latest snapshot that had any bytes.
-    pub(super) snapshot_bytes: u64,
+    pub(super) space_estimate: SpaceEstimate,
     /// The command in which the previous run died.
     pub(super) fatal_command: Option<CommandPlace>,
     /// The core's status at the end of its latest iteration. `None` before the first one, and once

@@ -458,7 +458,6 @@ mod tests {
     use crate::protocol::entry::snapshot_at;
     use crate::storage::group_dir::LogDir;
     use crate::storage::log::GroupStorage;
-    use crate::storage::snapshot_files::SnapshotFiles;
     use crate::storage::{DiskStorage, Identity};
     use little_raft::{Entry, LogId, LogUpdate, Message, Storage};
     use std::path::Path;
@@ -489,8 +488,7 @@ mod tests {
     fn compacted_log(dir: &Path) -> GroupStorage {
         let identity = Identity { cluster: 1.into(), replica: 1 };
         DiskStorage::create(dir, identity).unwrap();
-        let files = SnapshotFiles { dir: LogDir { path: dir.into(), identity } };
-        let mut storage = GroupStorage::open(files, 0).unwrap();
+        let mut storage = GroupStorage::open(LogDir { path: dir.into(), identity }, 0).unwrap();
         storage.load().unwrap();
         for (base, first) in [(LogId::default(), 1), (BASE, 5)] {
             let entries = vec![Entry { term: 1, transitions: Arc::default(), membership: None }; 4];

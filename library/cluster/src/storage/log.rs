@@ -1,5 +1,6 @@
 //! The [`Storage`] of one group: a write-ahead log, and snapshots in files beside it.
 
+use super::group_dir::LogDir;
 use super::snapshot_files::SnapshotFiles;
 use super::wal::index::{Keep, Retention};
 use super::wal::log::Wal;
@@ -45,14 +46,17 @@ pub(crate) struct GroupStorage {
 }
 
 impl GroupStorage {
-    pub(crate) fn open(
-        snapshots: SnapshotFiles, snapshot_bytes: usize,
-    ) -> io::Result<GroupStorage> {
-        let mut wal = Wal::open(&snapshots.dir.path, snapshots.dir.identity)?;
+    pub(crate) fn open(dir: LogDir, snapshot_bytes: usize) -> io::Result<GroupStorage> {
+        let mut wal = Wal::open(&dir.path, dir.identity)?;
+        let snapshots = SnapshotFiles::new(dir, wal.deleter());
         // We don't know yet what the other members need.
         let everything = Keep { after: 0, max_bytes: u64::MAX };
         wal.retain(Retention { for_all: everything, for_reachable: everything });
         Ok(GroupStorage { wal: Arc::new(Mutex::new(wal)), snapshots, snapshot_bytes })
+    }
+
+    pub(crate) fn snapshots(&self) -> SnapshotFiles {
+        self.snapshots.clone()
     }
 
     pub(crate) fn wal(&self) -> WalHandle {

@@ -12,6 +12,7 @@
 //! groups/NAME/*.segment          the write-ahead log
 //! groups/NAME/INDEX-TERM.state   the latest snapshot, unless the store keeps its own position
 //! groups/NAME/*.part             a snapshot that is still arriving
+//! groups/NAME/*.deleted          an old snapshot whose space has yet to be freed
 //! groups/NAME/applied            the last applied entry, and the members' high-water marks
 //! groups/NAME/applying           the command that crashed the process, if any
 //! admin/                         reserved for an operator's tools
@@ -21,6 +22,7 @@
 // * `wal`: the write-ahead log.
 // * `snapshot_files`: the snapshots beside it.
 // * `log`: combines those two into the `Storage` of a group.
+// * `deleter`: frees old segments and snapshots in the background.
 // * `applied`, `crash_marker`: the files `applied` and `applying`.
 // * `replica_storage`: hides whether a replica is on disk or, in a test, in memory.
 // * `disk_storage`, `memory`, `updates`: the public storages, and the rule for merging updates.
@@ -30,6 +32,7 @@
 pub(crate) mod applied;
 pub(crate) mod crash_marker;
 pub(crate) mod data_dir;
+pub(crate) mod deleter;
 pub(crate) mod disk_storage;
 pub(crate) mod files;
 pub(crate) mod format;

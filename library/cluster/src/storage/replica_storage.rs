@@ -1,5 +1,6 @@
 //! Where a replica keeps its metadata and its log: in a directory or, for tests, in memory.
 
+use super::deleter::Deleter;
 use super::group_dir::GroupDir;
 use super::log::{GroupStorage, WalHandle};
 use super::snapshot_files::SnapshotFiles;
@@ -59,11 +60,8 @@ impl ReplicaStorage {
     ) -> io::Result<SnapshotData> {
         let (data, _) = match self {
             ReplicaStorage::Disk(group_dir) => {
-                SnapshotFiles { dir: group_dir.log_dir(member_meta) }.create_scratch(
-                    writer,
-                    Encoder::Buffered,
-                    meter,
-                )?
+                let files = SnapshotFiles::new(group_dir.log_dir(member_meta), Deleter::default());
+                files.create_scratch(writer, Encoder::Buffered, meter)?
             }
             ReplicaStorage::Memory { .. } => write_to_memory(writer, Encoder::Buffered, meter)?,
         };
@@ -105,9 +103,9 @@ impl ReplicaStorage {
     ) -> io::Result<OpenLog> {
         match self {
             ReplicaStorage::Disk(group_dir) => {
-                let files = SnapshotFiles { dir: group_dir.log_dir(member_meta) };
-                let log_storage = Box::new(GroupStorage::open(files.clone(), snapshot_bytes)?);
-                Ok(OpenLog { wal: log_storage.wal(), log_storage, files: Some(files) })
+                let storage = GroupStorage::open(group_dir.log_dir(member_meta), snapshot_bytes)?;
+                let files = Some(storage.snapshots());
+                Ok(OpenLog { wal: storage.wal(), log_storage: Box::new(storage), files })
             }
             ReplicaStorage::Memory { log_storage, .. } => Ok(OpenLog {
                 log_storage: log_storage.take().expect("a log is opened once"),

@@ -5,6 +5,7 @@
 //! the newest whose last entry is in the log. Any that are newer came from a leader, just before a
 //! crash. A checkpoint has no file, so if there is none, the store itself has to be recent enough.
 
+use super::deleter::Deleter;
 use super::files::write_atomically;
 use super::files::{explain, list_dir, open_patiently, remove, rename_open, sync_dir};
 use super::format::{corrupt, read_header, strip_format_line};
@@ -16,7 +17,6 @@ use crate::api::progress::{Meter, Meters};
 use crate::api::snapshot_writer::{Encoder, Loss, SnapshotWriter};
 use crate::protocol::entry::{Transition, contains, snapshot_at};
 use crate::protocol::snapshot::{SnapshotData, hash, write_to_file};
-use crate::util::background::close_in_background;
 use little_raft::{LogId, LogUpdate, Snapshot};
 use little_raft_system::files::{Access, File};
 use little_raft_system::simulator::Action;
@@ -29,6 +29,7 @@ const MAGIC: &str = "little_raft_cluster state";
 #[derive(Clone)]
 pub(crate) struct SnapshotFiles {
     pub(crate) dir: LogDir,
+    pub(crate) deleter: Deleter,
 }
 
 /// The file of a snapshot that is still arriving. It outlives a restart, so that we need not fetch
@@ -49,6 +50,10 @@ pub(crate) struct Prefix {
 }
 
 impl SnapshotFiles {
+    pub(crate) fn new(dir: LogDir, deleter: Deleter) -> SnapshotFiles {
+        SnapshotFiles { dir, deleter }
+    }
+
     /// Writes a durable file with the state after the entry `last`. `Paced` does the fsync in small
     /// steps, so that it does not hold up those of the log.
     pub(crate) fn create(
@@ -106,8 +111,7 @@ impl SnapshotFiles {
         let check = || check_room(&self.dir.path);
         let mut paced = Paced::new(&mut file, &check);
         let loss = write_to_file(writer, encoder, meter, &mut paced)?;
-        let data = SnapshotData::in_file(file, &self.dir.path, 0)?;
-        Ok((data.ok_or_else(|| corrupt(&self.dir.path))?, loss))
+        Ok((self.data_at(file, &self.dir.path, 0)?, loss))
     }
 
     /// Opens the file for a snapshot that the leader has announced, and deletes those for any
@@ -156,7 +160,7 @@ impl SnapshotFiles {
     pub(crate) fn delete_if_malformed(&self, last: LogId) -> io::Result<()> {
         match self.open(&self.path(last), last) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                remove(&self.path(last))?;
+                self.deleter.delete_snapshot(&self.path(last))?;
                 sync_dir(&self.dir.path)
             }
             _ => Ok(()),
@@ -174,7 +178,13 @@ impl SnapshotFiles {
     }
 
     fn data_in(&self, file: File, path: &Path, last: LogId) -> io::Result<SnapshotData> {
-        let data = SnapshotData::in_file(file, path, self.header(last).len());
+        self.data_at(file, path, self.header(last).len())
+    }
+
+    fn data_at(&self, file: File, path: &Path, start: usize) -> io::Result<SnapshotData> {
+        let deleter = self.deleter.clone();
+        let data =
+            SnapshotData::in_file(file, path, start, move |file| deleter.close_snapshot(file));
         data.map_err(|error| explain(error, "read", path))?.ok_or_else(|| corrupt(path))
     }
 
@@ -196,13 +206,7 @@ impl SnapshotFiles {
     fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
         self.check_dir()?;
         for name in list_dir(&self.dir.path)?.iter().filter(|name| is_unwanted(name)) {
-            let path = self.dir.path.join(name);
-            // While the file is open, deleting its name is quick.
-            let file = files().open(&path, Access::Read);
-            remove(&path)?;
-            if let Ok(file) = file {
-                close_in_background(file);
-            }
+            self.deleter.delete_snapshot(&self.dir.path.join(name))?;
         }
         Ok(())
     }
@@ -257,7 +261,7 @@ impl PartialFile {
     /// resume it.
     fn give_up_on_error(&self, result: io::Result<()>) -> io::Result<()> {
         result.map_err(|error| {
-            let _ = remove(&self.path);
+            let _ = self.files.deleter.delete_snapshot(&self.path);
             explain(error, "write", &self.path)
         })
     }

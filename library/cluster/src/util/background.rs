@@ -1,7 +1,6 @@
 //! Threads that only exist while they have work, so that idle groups cost none.
 
-use little_raft_system::files::File;
-use little_raft_system::sync::{Condvar, Mutex};
+use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use little_raft_system::{self as system, thread};
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,17 +10,6 @@ use std::time::Duration;
 
 /// The thread ends after this long without a job. The value is arbitrary.
 const IDLE_TIME: Duration = Duration::from_secs(2);
-/// Freeing a smaller file takes less than a millisecond.
-const LARGE_FILE_BYTES: u64 = 1 << 20;
-
-/// Closes a large file on another thread. If the file has been deleted, that is when its blocks are
-/// freed, which has taken us 0.7 s for a gigabyte on ext4.
-pub(crate) fn close_in_background(file: File) {
-    if file.metadata().is_ok_and(|metadata| metadata.len >= LARGE_FILE_BYTES) {
-        // If there is no thread to be had, the file is closed here.
-        let _ = thread::spawn("raft closer", move || drop(file));
-    }
-}
 
 /// Runs jobs on another thread, one after the other. Dropping it waits for the job that is running,
 /// and discards the others, so that a long queue of deletions cannot hold up a stop.
@@ -54,6 +42,17 @@ impl Background {
     pub(crate) fn run(&mut self, job: impl FnOnce() + Send + 'static) {
         let mut jobs = self.queue.jobs.lock();
         jobs.waiting.push_back(Box::new(job));
+        self.on_added(jobs);
+    }
+
+    /// Like [`run`](Self::run), but `job` goes before those that are waiting.
+    pub(crate) fn run_first(&mut self, job: impl FnOnce() + Send + 'static) {
+        let mut jobs = self.queue.jobs.lock();
+        jobs.waiting.push_front(Box::new(job));
+        self.on_added(jobs);
+    }
+
+    fn on_added(&self, mut jobs: MutexGuard<'_, Jobs>) {
         jobs.unfinished += 1;
         let has_thread = replace(&mut jobs.has_thread, true);
         drop(jobs);
@@ -95,7 +94,7 @@ impl Drop for Background {
         jobs.is_closed = true;
         let discarded = take(&mut jobs.waiting);
         jobs.unfinished -= discarded.len();
-        drop(jobs);
+        drop((jobs, discarded));
         self.queue.changed.notify_all();
         self.wait();
     }

@@ -99,10 +99,7 @@ pub(crate) fn paused_disks() {
 pub(crate) fn slow_deletions() {
     let leader = leader_of(0);
     let absent = any_follower();
-    let segments = || {
-        let files = disk::with(leader, |disk| disk.volume.files(&group_dir(0)));
-        files.iter().filter(|(path, _)| path.extension() == Some("segment".as_ref())).count()
-    };
+    let segments = || files_of(leader, "segment");
     inject(Fault::Kill, absent, NEVER);
     while segments() < 20 {
         time_of_write(leader);
@@ -126,7 +123,13 @@ pub(crate) fn slow_deletions() {
     check!(segments() < 10, IN_TIME, "m{leader} still has {} segments", segments());
 }
 
-/// A leader keeps the snapshot that a new member has fetched for a minute.
+fn files_of(machine: MachineID, extension: &str) -> usize {
+    let files = disk::with(machine, |disk| disk.volume.files(&group_dir(0)));
+    files.iter().filter(|(path, _)| path.extension() == Some(extension.as_ref())).count()
+}
+
+/// A leader keeps the snapshot that a new member has fetched for a minute. After that, snapshots
+/// come due faster than the old ones can be freed.
 pub(crate) fn freed_snapshots() {
     let leader = leader_of(0);
     for machine in scenario().machines() {
@@ -139,6 +142,12 @@ pub(crate) fn freed_snapshots() {
         let time = time_of_write(leader);
         check!(time < millis(400), IN_TIME, "a write has waited {time:?} for a file to be closed");
         scheduler::sleep(millis(400));
+    }
+    disk::with(leader, |disk| disk.freeing = seconds(5));
+    for _ in 0..200 {
+        time_of_write(leader);
+        let count = files_of(leader, "deleted");
+        check!(count <= 2, IN_TIME, "{count} old snapshots take up space on m{leader}");
     }
 }
 

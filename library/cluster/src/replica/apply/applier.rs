@@ -27,6 +27,7 @@ use crate::replica::shared::{Shared, message_of};
 use crate::storage::crash_marker::CrashMarker;
 use crate::storage::files::is_missing;
 use crate::storage::snapshot_files::SnapshotFiles;
+use crate::storage::space::bytes_at;
 use crate::util::copiers::Panic;
 use crossbeam_channel::Sender;
 use little_raft::{Index, LogId, Membership, Snapshot};
@@ -652,6 +653,23 @@ impl Applier {
                 Event::Scanned { index, outcome: purpose.map(|_| outcome), cost, matches }
             },
         );
+    }
+
+    /// Lets the store do a step of its own work, and asks it how much space a snapshot would take.
+    /// Returns whether there is more such work.
+    pub(super) fn maintain(&mut self) -> bool {
+        if !self.is_applying() || self.shared.dir.is_none() {
+            return false;
+        }
+        let result = self.shared.state.inspect(|store| store.maintain());
+        let Some(has_more) = self.check(result, "maintain its store") else { return false };
+        let bytes = self.shared.state.inspect(|store| {
+            let size_of_files =
+                || store.files().iter().map(|file| bytes_at(file)).reduce(u64::saturating_add);
+            store.snapshot_space().or_else(size_of_files)
+        });
+        self.shared.status.edit(|status| status.space_estimate.of_store = bytes);
+        has_more
     }
 
     /// Makes the store durable. Returns whether it keeps its position, or `None` if it has failed.

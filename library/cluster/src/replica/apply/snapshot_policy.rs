@@ -24,6 +24,7 @@ use crate::protocol::snapshot::SnapshotData;
 use crate::replica::lifecycle::ReplicaStage;
 use crate::replica::shared::Shared;
 use crate::snapshot::sender::Supply;
+use crate::storage::deleter::Deleter;
 use little_raft::{Index, LogId, Snapshot};
 use little_raft_system as system;
 use little_raft_system::Limit;
@@ -60,6 +61,7 @@ const MAX_DOUBLINGS: u32 = 6;
 
 pub(crate) struct SnapshotPolicy {
     shared: Arc<Shared>,
+    deleter: Deleter,
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
@@ -132,9 +134,10 @@ pub(crate) enum Taken {
 }
 
 impl SnapshotPolicy {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, deleter: Deleter) -> Self {
         SnapshotPolicy {
             shared,
+            deleter,
             latest: LogId::default(),
             latest_size: 0,
             to_repeat: None,
@@ -180,6 +183,7 @@ impl SnapshotPolicy {
 
     pub(crate) fn set_durable(&mut self, is_durable: bool) {
         self.is_durable = is_durable;
+        self.shared.status.edit(|status| status.space_estimate.is_durable = is_durable);
     }
 
     /// Counts the log from the snapshot that we start with, or from one that the leader has sent.
@@ -214,12 +218,13 @@ impl SnapshotPolicy {
     /// its large snapshot and its long log.
     pub(crate) fn on_measured(&mut self, state_bytes: usize) {
         self.state_size = self.latest_size.min(state_bytes);
+        self.shared.status.edit(|status| status.space_estimate.measured = state_bytes as u64);
     }
 
     fn record_success(&self, snapshot: &Snapshot<SnapshotData>) {
         self.shared.status.edit(|status| status.snapshot_error = None);
         if snapshot.data.has_bytes() {
-            self.shared.status.edit(|status| status.snapshot_bytes = snapshot.data.size);
+            self.shared.status.edit(|status| status.space_estimate.measured = snapshot.data.size);
         }
     }
 
@@ -249,7 +254,8 @@ impl SnapshotPolicy {
         let can_wait =
             verifier.awaits_first_round() && !self.is_durable && self.excess_bytes().is_none();
         let is_long = self.log_bytes >= due_at || self.is_oversized(is_catching_up, now);
-        let has_grown = is_long && queued > self.latest && !can_wait;
+        let has_room = !self.deleter.is_freeing_snapshot();
+        let has_grown = is_long && queued > self.latest && !can_wait && has_room;
         let is_small = !self.is_durable && self.state_size <= SMALL_STATE_BYTES;
         let is_unsaved = |changed_at| changed_at > self.latest.index.max(self.begun_at);
         let is_quiet = is_small && verifier.quiet_since().is_some_and(is_unsaved);

@@ -24,17 +24,23 @@ use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::util::stack::STACK_BYTES;
 use little_raft::{Index, LogId, Membership, Snapshot};
-use little_raft_system::Limit;
 use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use little_raft_system::thread::{self, JoinHandle};
+use little_raft_system::{self as system, Limit};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// While this many bytes of committed entries wait to be applied, a leader proposes nothing, and a
 /// follower accepts no entries. It is four times what the callers of one replica can have in flight.
 const MAX_QUEUED_BYTES: Limit = Limit::new("bytes to apply", 16 << 20, 1024);
+
+/// A store's maintenance follows this long after a change, and its steps are at least this far apart.
+/// The value is arbitrary.
+const MAINTENANCE_PAUSE: Duration = Duration::from_millis(100);
+/// After a slow step we pause this many times as long, so that the commands get most of the time.
+const MAINTENANCE_REST_FACTOR: u32 = 4;
 
 pub(crate) struct ApplyWorker {
     shared: Arc<Shared>,
@@ -207,7 +213,14 @@ impl ApplyWorker {
 
 fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
     shared.catch_panic(|| {
-        while let Some(work) = queue.pop() {
+        let mut maintenance_at = None;
+        while queue.wait(maintenance_at) {
+            if maintenance_at.is_some_and(|at| system::now() >= at) {
+                maintenance_at = maintain(shared, applier);
+                continue;
+            }
+            let Some(work) = queue.pop() else { continue };
+            maintenance_at.get_or_insert_with(|| system::now() + MAINTENANCE_PAUSE);
             // A restore may take as long as it likes, so we show its progress rather than time it.
             // So may a digest at the start, which waits for the previous scan.
             match work {
@@ -224,6 +237,15 @@ fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
             shared.mailbox.wake();
         }
     });
+}
+
+/// Does one step of the store's maintenance, and returns when the next is due, if there is one.
+fn maintain(shared: &Shared, applier: &mut Applier) -> Option<Instant> {
+    let began = system::now();
+    let mut has_more = false;
+    shared.timers.time_store(|| has_more = applier.maintain());
+    let now = system::now();
+    has_more.then(|| now + MAINTENANCE_PAUSE.max((now - began) * MAINTENANCE_REST_FACTOR))
 }
 
 impl Work {
@@ -262,13 +284,16 @@ impl Queue {
         self.changed.notify_one();
     }
 
-    /// Waits for work. Returns `None` once the queue is closed, even if there is more.
+    /// Waits for work or for the deadline. Returns `false` once the queue is closed, even if there
+    /// is more work.
+    fn wait(&self, deadline: Option<Instant>) -> bool {
+        let mut backlog = self.backlog.lock();
+        self.changed.wait_while(&mut backlog, deadline, |it| it.work.is_empty() && !it.is_closed);
+        !backlog.is_closed
+    }
+
     fn pop(&self) -> Option<Work> {
         let mut backlog = self.backlog.lock();
-        self.changed.wait_while(&mut backlog, None, |it| it.work.is_empty() && !it.is_closed);
-        if backlog.is_closed {
-            return None;
-        }
         let work = backlog.work.pop_front()?;
         backlog.bytes -= work.size();
         Some(work)

@@ -6,9 +6,9 @@ use super::record::{RecordOwner, SECTOR, has_bad_sector, read_record, write_reco
 use super::segment::{Append, Segment};
 use crate::protocol::identity::Identity;
 use crate::protocol::packet::{BATCH_BYTES, encode_sized, encoded_size};
+use crate::storage::deleter::Deleter;
 use crate::storage::files::{Lock, corrupt, explain, is_missing, lock_dir, lock_for_reading};
-use crate::storage::files::{numbered_files, open_patiently, remove, sync_dir};
-use crate::util::background::Background;
+use crate::storage::files::{numbered_files, open_patiently, sync_dir};
 use little_raft::{Entry, Index, LogId, LogUpdate, Snapshot, Storage};
 use little_raft_system::files;
 use little_raft_system::files::Access;
@@ -41,8 +41,7 @@ pub struct Wal<T, D = Vec<u8>> {
     dir: PathBuf,
     identity: Identity,
     owner: RecordOwner,
-    /// Deletes old segments, which can take seconds. The next start finds those that a stop leaves.
-    deleter: Background,
+    deleter: Deleter,
     /// Held while the directory is in use.
     lock: Option<Arc<Lock>>,
     segment_size: u64,
@@ -103,8 +102,15 @@ impl<T, D> Wal<T, D> {
     pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<Wal<T, D>> {
         let dir = dir.as_ref();
         check_owner(dir, identity)?;
-        let lock = lock_dir(dir)?;
-        Ok(Wal::new(absolute(dir)?, identity, Some(lock)))
+        let lock = Arc::new(lock_dir(dir)?);
+        let mut wal = Wal::new(absolute(dir)?, identity, Some(lock.clone()));
+        wal.deleter = Deleter::start(&wal.dir, lock);
+        Ok(wal)
+    }
+
+    /// The deleter for this directory, which stops when the log is dropped.
+    pub(crate) fn deleter(&self) -> Deleter {
+        self.deleter.clone()
     }
 
     /// From now on, a segment is full at this many bytes.
@@ -181,10 +187,10 @@ impl<T, D> Wal<T, D> {
         self.index.bytes_after(index)
     }
 
-    fn new(dir: PathBuf, identity: Identity, lock: Option<Lock>) -> Wal<T, D> {
+    fn new(dir: PathBuf, identity: Identity, lock: Option<Arc<Lock>>) -> Wal<T, D> {
         Wal {
-            deleter: Background::new("raft deleter"),
-            lock: lock.map(Arc::new),
+            deleter: Deleter::default(),
+            lock,
             dir,
             identity,
             owner: RecordOwner::of(identity),
@@ -217,9 +223,10 @@ impl<T, D> Wal<T, D> {
                      longer needed, and is being deleted",
                     path.display()
                 );
-                remove(&path)?;
+                self.deleter.delete(path);
             }
         }
+        self.deleter.delete_leftovers()?;
         self.delete_old_snapshots()
     }
 
@@ -257,20 +264,9 @@ impl<T, D> Wal<T, D> {
         for remaining in (0..self.unused_segments()).rev() {
             let is_spare = remaining == 0 && self.excess_of(&self.segments[0]) == 0;
             if !is_spare && let Some(segment) = self.pop_segment() {
-                self.delete_later(segment.path);
+                self.deleter.delete(segment.path);
             }
         }
-    }
-
-    fn delete_later(&mut self, path: PathBuf) {
-        let Some(lock) = self.lock.clone() else { return };
-        let dir = self.dir.clone();
-        self.deleter.run(move || {
-            // If a copy was mounted over our directory, that copy may still need its segment.
-            if let Err(error) = lock.check_not_replaced(&dir).and_then(|()| remove(&path)) {
-                log::warn!("an unused log segment stays until the next start: {error}");
-            }
-        });
     }
 
     /// A file that is too long counts as full too, so that we get rid of it.
@@ -326,10 +322,16 @@ impl<T, D> Wal<T, D> {
     fn delete_old_snapshots(&self) -> io::Result<()> {
         for number in numbered_files(&self.dir, "snapshot")? {
             if Some(number) != self.snapshot {
-                remove(&self.snapshot_path(number))?;
+                self.deleter.delete_snapshot(&self.snapshot_path(number))?;
             }
         }
         Ok(())
+    }
+}
+
+impl<T, D> Drop for Wal<T, D> {
+    fn drop(&mut self) {
+        self.deleter.stop();
     }
 }
 
@@ -428,7 +430,10 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         }
         self.is_ready = true;
         self.persist(log)?;
-        old.iter().try_for_each(|segment| remove(&segment.path))
+        for segment in old {
+            self.deleter.delete(segment.path);
+        }
+        Ok(())
     }
 
     /// Reads about a batch of the compacted entries after an index, and returns them with the ID of
@@ -493,7 +498,7 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
     pub fn read(dir: impl AsRef<Path>) -> io::Result<Option<LogUpdate<T, D>>> {
         let dir = dir.as_ref();
         let identity = read_identity(dir)?;
-        let lock = lock_for_reading(dir)?;
+        let lock = lock_for_reading(dir)?.map(Arc::new);
         Wal::new(dir.to_path_buf(), identity, lock).read_all(Access::Read)
     }
 

@@ -46,7 +46,7 @@ impl Segment {
         let path = Segment::path(dir, first_record);
         let file = open_patiently(|| files().open(&path, access))
             .map_err(|error| explain(error, "open", &path))?;
-        let Metadata { len: length, id } = file.metadata()?;
+        let Metadata { len: length, id, .. } = file.metadata()?;
         let file = Some(file);
         Ok(Segment {
             path,

@@ -26,7 +26,7 @@ pub struct Disk {
     /// Until `slow_until`, they take this much longer.
     pub slowdown: Duration,
     pub slow_until: Time,
-    /// How long it takes to delete a segment of the log, or to close a deleted file of a megabyte.
+    /// How long it takes to delete a segment or a snapshot, or to close a deleted file of a megabyte.
     pub freeing: Duration,
     pub hung_until: Time,
     pub full_until: Time,
@@ -168,7 +168,8 @@ impl Disk {
     }
 
     fn metadata(&self, inode: Inode) -> Metadata {
-        Metadata { len: self.volume.bytes(inode).len() as u64, id: inode as u128 }
+        let len = self.volume.bytes(inode).len() as u64;
+        Metadata { len, id: inode as u128, is_dir: self.volume.is_dir(inode) }
     }
 }
 
@@ -228,7 +229,8 @@ impl FileSystem for Files {
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.metadata(path)?;
         let time = with_own(|disk| Ok(disk.freeing))?;
-        if !time.is_zero() && path.extension() == Some("segment".as_ref()) {
+        let extension = path.extension().and_then(|it| it.to_str());
+        if !time.is_zero() && matches!(extension, Some("segment" | "state" | "part" | "deleted")) {
             wait_until(now() + time);
         }
         perform(Call::Remove, |disk| disk.volume.remove(path))?;

@@ -96,6 +96,10 @@ impl Volume {
         &self.nodes[file].cached.bytes
     }
 
+    pub fn is_dir(&self, inode: Inode) -> bool {
+        self.nodes[inode].is_dir
+    }
+
     pub fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         Ok(self.nodes[self.find(dir)?].cached.names.keys().cloned().collect())
     }
