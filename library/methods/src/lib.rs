@@ -76,8 +76,11 @@ pub mod macros {
     pub use crate::context::{migration_target, peek_at_time};
     pub use crate::replicated::Caller;
     pub use crate::service::{Methods, Migrate, NoResult, Reply, decode};
-    pub use crate::state::{Durable, InMemory, KeyTable, OnDisk, Records, WriteSnapshot};
+    pub use crate::state::{
+        Durable, InMemory, KeyTable, OnDisk, Records, Shrinking, WriteSnapshot,
+    };
     pub use crate::state_dir::SCRATCH_PREFIX;
     pub use crate::timers::{DueTime, TimerResult};
+    pub use little_raft_cluster::store::check_room;
     pub use serde_bytes::ByteBuf;
 }

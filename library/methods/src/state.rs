@@ -66,6 +66,22 @@ pub trait Durable: Sized + Send + 'static {
         0
     }
 
+    /// As for [`Store::snapshot_space`](little_raft_cluster::Store::snapshot_space).
+    fn snapshot_space(&self) -> Option<u64> {
+        None
+    }
+
+    /// Whether the state's files have space to give back.
+    fn shrinking(&self) -> StoreResult<Shrinking> {
+        Ok(Shrinking::NotNeeded)
+    }
+
+    /// Gives some of that space back, in one short step that changes no data. This is called right
+    /// after a checkpoint.
+    fn shrink(&mut self) -> StoreResult<()> {
+        Ok(())
+    }
+
     /// Reads the output of [`snapshot`](Self::snapshot) into a new state. The node takes a checkpoint
     /// afterwards.
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
@@ -98,6 +114,17 @@ pub trait Durable: Sized + Send + 'static {
     fn adopt(&mut self, _file: &Path) -> StoreResult<u32> {
         Err(NO_PLAIN_FILES.into())
     }
+}
+
+/// Whether to call [`Durable::shrink`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shrinking {
+    /// There is too little to gain.
+    NotNeeded,
+    /// The node should ask again soon, even if nothing changes.
+    Postponed,
+    /// Now is a good time.
+    Due,
 }
 
 /// Where a [`Durable`] state keeps idempotency keys that need not fit into memory.
@@ -149,6 +176,18 @@ pub trait Kind<S> {
     /// As for [`Durable::size_hint`].
     fn size_hint(_state: &S) -> u64 {
         0
+    }
+
+    fn snapshot_space(_state: &S) -> Option<u64> {
+        None
+    }
+
+    fn shrinking(_state: &S) -> StoreResult<Shrinking> {
+        Ok(Shrinking::NotNeeded)
+    }
+
+    fn shrink(_state: &mut S) -> StoreResult<()> {
+        Ok(())
     }
 
     fn view(state: &S) -> StoreResult<S>;
@@ -247,6 +286,18 @@ impl<S: Durable> Kind<S> for OnDisk {
 
     fn size_hint(state: &S) -> u64 {
         state.size_hint()
+    }
+
+    fn snapshot_space(state: &S) -> Option<u64> {
+        state.snapshot_space()
+    }
+
+    fn shrinking(state: &S) -> StoreResult<Shrinking> {
+        state.shrinking()
+    }
+
+    fn shrink(state: &mut S) -> StoreResult<()> {
+        state.shrink()
     }
 
     fn files(state: &S) -> Vec<PathBuf> {

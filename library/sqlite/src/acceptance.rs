@@ -27,7 +27,8 @@ pub(crate) fn accept_schema(sandbox: &Sandbox) -> StoreResult<()> {
     // snapshot.
     connection.prepare("PRAGMA integrity_check")?;
     sandbox.check_writes()?;
-    schema::check_stored_columns(connection)
+    schema::check_stored_columns(connection)?;
+    schema::check_can_be_copied(connection)
 }
 
 /// If `is_final`, fails unless methods can use the schema. Otherwise another migration follows

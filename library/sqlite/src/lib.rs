@@ -23,6 +23,7 @@ mod redo;
 mod rules;
 mod sandbox;
 mod schema;
+mod space;
 mod store;
 mod vacuum;
 mod wal;
@@ -39,12 +40,15 @@ pub use rusqlite::{self, Row, named_params, params};
 pub mod macros {
     pub use crate::console::{dry_run, execute, query};
     pub use crate::database::{Outcome, Savepoint};
+    pub use crate::space::{shrink, shrinking, snapshot_space};
     pub use crate::store::{
         adopt, checkpoint, checksums, digest, engine, files, migrate, open, open_with, records,
         restore, roll_back, size_hint, snapshot, unpack, view,
     };
     pub use little_raft_methods::StoreResult;
-    pub use little_raft_methods::macros::{Console, Durable, KeyTable, Records, WriteSnapshot};
+    pub use little_raft_methods::macros::{
+        Console, Durable, KeyTable, Records, Shrinking, WriteSnapshot,
+    };
 }
 
 /// Implements `Durable` for a struct whose only field is `db`. Any other field would be neither
@@ -96,6 +100,18 @@ macro_rules! durable {
 
                 fn size_hint(&self) -> u64 {
                     store::size_hint(&self.db)
+                }
+
+                fn snapshot_space(&self) -> Option<u64> {
+                    store::snapshot_space(&self.db)
+                }
+
+                fn shrinking(&self) -> StoreResult<store::Shrinking> {
+                    store::shrinking(&self.db)
+                }
+
+                fn shrink(&mut self) -> StoreResult<()> {
+                    store::shrink(&mut self.db)
                 }
 
                 fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {

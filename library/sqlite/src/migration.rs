@@ -175,7 +175,7 @@ impl Migration<'_> {
                     ["deferred", "immediate", "exclusive", "transaction"].contains(word)
                 })
             }
-            // The file shrinks at every checkpoint anyway.
+            // Each node shrinks its file anyway.
             ["vacuum"] | ["vacuum", "main"] => true,
             ["pragma", "main", ".", name, ref rest @ ..] | ["pragma", name, ref rest @ ..] => {
                 match rest {

@@ -114,6 +114,33 @@ pub(crate) fn check_stored_columns(connection: &Connection) -> StoreResult<()> {
     }
 }
 
+/// Fails if a snapshot could not copy a table with its rowids, or a digest could not read them.
+pub(crate) fn check_can_be_copied(connection: &Connection) -> StoreResult<()> {
+    // With `raise()` in a table or an index, `VACUUM INTO` fails, or numbers the rows from 1.
+    for Object { kind, name, sql, .. } in objects(connection)? {
+        let calls_raise = |tokens: &[lexer::Token]| {
+            let is_call = |how| lexer::starts_with(tokens, &["raise", "(", how]);
+            ["ignore", "rollback", "abort", "fail"].into_iter().any(is_call)
+        };
+        if kind != "trigger" && lexer::tokens(&sql).windows(3).any(calls_raise) {
+            return Err(Box::new(Error::refused(format!(
+                "the {kind} {name} uses raise(), which only works in a trigger, and would keep us \
+                 from taking backups: remove it"
+            ))));
+        }
+    }
+    let query = "SELECT tables.name
+        FROM sqlite_schema AS tables, pragma_table_xinfo(tables.name) AS columns
+        WHERE tables.type = 'table' AND lower(columns.name) = '_rowid_'";
+    match connection.query_row(query, [], |row| row.get::<_, String>(0)).optional()? {
+        Some(table) => Err(Box::new(Error::refused(format!(
+            "the table {table} has a column named _rowid_, which hides the row IDs that the nodes \
+             compare: rename the column"
+        )))),
+        None => Ok(()),
+    }
+}
+
 /// A table, a view or a trigger that is not in the database file, as in `TABLE temp."name"`.
 /// SQLite's own tables cannot be dropped, and are empty once the others are gone.
 pub(crate) fn first_temporary_object(connection: &Connection) -> rusqlite::Result<Option<String>> {

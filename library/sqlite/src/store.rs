@@ -11,9 +11,11 @@ use crate::functions::Inputs;
 use crate::redo::{self, Step};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use crate::{acceptance, digest, native, schema, vacuum, wal};
+use crate::{acceptance, digest, native, schema, space, vacuum, wal};
 use little_raft_methods::StoreResult;
-use little_raft_methods::macros::{Records, SCRATCH_PREFIX, WriteSnapshot, migration_target};
+use little_raft_methods::macros::{
+    Records, SCRATCH_PREFIX, WriteSnapshot, check_room, migration_target,
+};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use std::fs::{self, File};
@@ -21,6 +23,7 @@ use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const FILE: &str = "db.sqlite";
@@ -31,9 +34,6 @@ const STEP_BYTES: i32 = 4 << 20;
 
 /// The oldest SQLite that we test, which is the one in rusqlite 0.42.
 const OLDEST_SQLITE: i32 = 3_054_001;
-
-/// Makes each commit give its free pages back. It has to be set before the first page is written.
-const SHRINK: &str = "PRAGMA auto_vacuum = FULL";
 
 /// `FULL` makes a commit durable before it returns. A cache of 32 MB holds what a busy second
 /// changes, so that no page is written twice, and a log that a large migration has blown up shrinks
@@ -134,9 +134,8 @@ impl Database {
                     .into(),
             );
         }
-        if pragma(&sandbox.connection, "page_count")? == 0 {
-            sandbox.connection.execute_batch(SHRINK)?;
-        }
+        // This has to come before the first page is written.
+        space::enable_shrinking(&sandbox.connection)?;
         if let Place::Directory(dir) = &place {
             sandbox.file = Some(Arc::new(File::options().write(true).open(dir.join(FILE))?));
         }
@@ -319,18 +318,6 @@ fn copy_pages(
     }
 }
 
-/// Fails if the disk is down to the space that the node reserves for its log and its checkpoints.
-fn check_room(path: &Path) -> io::Result<()> {
-    const RESERVE: u64 = 256 << 20;
-    // The node may have deleted the directory. In that case we find out when we write.
-    let Ok(disk) = fs4::statvfs(path) else { return Ok(()) };
-    if disk.available_space() < RESERVE.min(disk.total_space() / 2) {
-        let text = "there is no room for a temporary copy of the database. Enlarge the disk";
-        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
-    }
-    Ok(())
-}
-
 /// Opens the database in this directory, or creates it with the first migration.
 pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
     open_with(dir, migrations, |_| Ok(()))
@@ -464,11 +451,18 @@ fn end_step(file: &File, path: &Path) -> io::Result<()> {
 fn write_in_steps(
     connection: &mut Connection, file: File, path: PathBuf,
 ) -> rusqlite::Result<Receiver<io::Error>> {
-    /// About 200 rows.
-    const INSTRUCTIONS: i32 = 1000;
+    /// About two rows, which may be huge.
+    const INSTRUCTIONS: i32 = 10;
+    /// With small rows, it would take too long to look at the file each time.
+    const PAUSE: Duration = Duration::from_millis(1);
     let (send_failure, failure) = channel();
     let mut synced = 0;
+    let mut looked_at = Instant::now();
     let mut step = move || {
+        if looked_at.elapsed() < PAUSE {
+            return Ok(());
+        }
+        looked_at = Instant::now();
         let length = file.metadata()?.len();
         if length < synced + STEP_BYTES as u64 {
             return Ok(());
@@ -612,6 +606,8 @@ pub fn unpack(snapshot: &mut dyn Read, file: &Path) -> StoreResult<()> {
     let connection = native::open(file, OpenFlags::default())?;
     // In WAL mode, even a reader would have to create files beside it.
     connection.execute_batch("PRAGMA journal_mode = DELETE; PRAGMA secure_delete = ON")?;
+    // Nobody is going to shrink this file in steps.
+    connection.execute_batch("PRAGMA auto_vacuum = FULL")?;
     Ok(connection.execute_batch(DROP_OWN_TABLES)?)
 }
 
@@ -660,10 +656,9 @@ fn copy_compacted(source: &Sandbox, path: &Path) -> StoreResult<()> {
     // If the source does not shrink at all, this only affects the copy. Otherwise it would be a
     // write.
     if pragma(&source.connection, "auto_vacuum")? == 0 {
-        source.connection.execute_batch(SHRINK)?;
+        space::enable_shrinking(&source.connection)?;
     }
-    vacuum::vacuum_into(source, path)?;
-    Ok(native::open(path, OpenFlags::default())?.execute_batch(SHRINK)?)
+    vacuum::vacuum_into(source, path)
 }
 
 /// Holds a database from elsewhere to the rules that our own have followed from the start.

@@ -75,27 +75,30 @@ pub(crate) fn trim(connection: &Connection, path: &Path) -> StoreResult<()> {
     Ok(())
 }
 
-/// Backfills if the log has grown long enough, or if that would make the database file shrink by a
-/// tenth. No transaction may be open.
+/// Backfills if the log has grown long enough. No transaction may be open.
 ///
 /// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have
 /// to stop the node.
 pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
-    let Some(file) = &sandbox.file else { return Ok(()) };
-    let connection = &sandbox.connection;
-    let query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
-    let needed_bytes: u64 = connection.query_row(query, [], |row| row.get(0))?;
-    let would_shrink = needed_bytes < file.metadata()?.len() / 10 * 9;
-    if committed_pages(connection)? < MAX_PAGES && !would_shrink {
-        return Ok(());
+    if committed_pages(&sandbox.connection)? >= MAX_PAGES {
+        backfill(sandbox)?;
     }
+    Ok(())
+}
+
+/// Returns whether the database has all pages now, which a reader of older ones can prevent. No
+/// transaction may be open.
+pub(crate) fn backfill(sandbox: &Sandbox) -> StoreResult<bool> {
+    let Some(file) = &sandbox.file else { return Ok(true) };
+    let connection = &sandbox.connection;
     // If one of the next steps fails, the log has the only good copy of some pages, so SQLite must
     // not delete it when we close the connection.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-    connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()))?;
+    let (is_busy, in_log, moved): (bool, i64, i64) =
+        connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| row.try_into())?;
     // If a reader keeps SQLite from finishing, it skips its own fsync. It still counts the pages
     // that it has moved as done, and reads them from the database from now on.
     file.sync_data()?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
-    Ok(())
+    Ok(!is_busy && moved == in_log)
 }

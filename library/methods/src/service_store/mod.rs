@@ -25,7 +25,7 @@ use crate::migration::{migrate, migrate_on_trial};
 use crate::records::Own;
 use crate::service::{NoResult, Reply, Service};
 use crate::shared::{Shared, Summary};
-use crate::state::Kind;
+use crate::state::{Kind, Shrinking};
 use crate::state_dir::StateDir;
 use crate::timers::Timers;
 use little_raft_cluster::store::{Scan, outdated};
@@ -246,6 +246,16 @@ impl<S: Service> Store for ServiceStore<S> {
         S::Kind::files(&self.inner.lock().state)
     }
 
+    fn snapshot_space(&self) -> Option<u64> {
+        S::Kind::snapshot_space(&self.inner.lock().state)
+    }
+
+    fn maintain(&self) -> StoreResult<bool> {
+        let mut inner = self.inner.lock();
+        check_not_failed(&self.shared)?;
+        inner.shrink().inspect_err(|error| drop(self.shared.failure.set(error.to_string())))
+    }
+
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         let mut inner = self.inner.lock();
         self.save_for_reader(&mut inner)?;
@@ -345,6 +355,16 @@ impl<S: Service> Inner<S> {
             self.own.keys.move_to(table, self.own.header.monotonic_time())?;
         }
         S::Kind::checkpoint(&mut self.state, &self.own.for_checkpoint(self.position))
+    }
+
+    /// Takes one step, and returns whether there may be more.
+    fn shrink(&mut self) -> StoreResult<bool> {
+        let shrinking = S::Kind::shrinking(&self.state)?;
+        if shrinking == Shrinking::Due {
+            self.checkpoint()?;
+            S::Kind::shrink(&mut self.state)?;
+        }
+        Ok(shrinking != Shrinking::NotNeeded)
     }
 
     fn apply(&mut self, action: Action<'_>, term: Term) -> StoreResult<Outcome> {

@@ -2,6 +2,7 @@
 
 use crate::ledger::{Ledger, Refusal};
 use crate::replicas::{Replica, Replicas, Sql, statements};
+use crate::space::{DISK, rerun_on_small_disk};
 use little_raft_methods::check::Check;
 use little_raft_methods::macros::Durable;
 use little_raft_methods::replicated;
@@ -10,7 +11,6 @@ use little_raft_sqlite::{Database, ErrorKind, Result, macros, named_params};
 use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fs};
 use tempfile::TempDir;
@@ -144,32 +144,11 @@ fn a_damaged_file_yields_no_snapshot_and_stops_the_node_even_if_the_method_ignor
     assert!(failure_in(&mut replica.sql, "SELECT * FROM t").contains("malformed"));
 }
 
-/// The environment variable that names the disk of a test in its own mount namespace.
-const DISK: &str = "LITTLE_RAFT_SMALL_DISK";
-
-/// Starts a test again in a mount namespace, with a disk of 1 MB at [`DISK`], after this shell
-/// script.
-fn rerun_on_small_disk(test: &str, script: &str) {
-    let unshare = || {
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--mount"]);
-        command
-    };
-    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
-        return test_support::skip("`unshare` cannot create a mount namespace");
-    }
-    let dir = TempDir::new().unwrap();
-    let script = format!("mount -t tmpfs -o size=1m none ${DISK}\n{script}\nexec \"$0\" \"$@\"");
-    let mut child = unshare();
-    child.args(["sh", "-ec", &script]).arg(env::current_exe().unwrap()).arg(test);
-    let output = child.env(DISK, dir.path()).output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains(" 1 passed"), "{output:?}");
-}
-
 #[test]
 fn a_full_disk_stops_the_node_even_if_the_method_ignores_errors() {
-    let Some(dir) = env::var_os(DISK) else { return rerun_on_small_disk("a_full_disk_stops", "") };
+    let Some(dir) = env::var_os(DISK) else {
+        return rerun_on_small_disk("a_full_disk_stops", 1, "");
+    };
     let mut state = Sql { db: macros::open(Path::new(&dir), &["CREATE TABLE t (a)"]).unwrap() };
     // The value must be larger than SQLite's cache, or nothing is written before a checkpoint.
     let failure = failure_in(&mut state, "INSERT INTO t VALUES (zeroblob(40e6))");
@@ -202,7 +181,11 @@ impl LargeTimer {
 #[test]
 fn a_full_temporary_disk_fails_a_read_but_never_skips_a_timer() {
     if env::var_os(DISK).is_none() {
-        return rerun_on_small_disk("a_full_temporary", &format!("export SQLITE_TMPDIR=${DISK}"));
+        return rerun_on_small_disk(
+            "a_full_temporary",
+            1,
+            &format!("export SQLITE_TMPDIR=${DISK}"),
+        );
     }
     let mut state = LargeTimer { db: Database::in_memory(MIGRATIONS).unwrap() };
     assert_eq!(state.count().unwrap_err().kind(), ErrorKind::TooBig);
@@ -220,7 +203,7 @@ fn a_large_call_needs_no_temporary_directory() {
         done
         cd /tmp";
     let Some(dir) = env::var_os(DISK) else {
-        return rerun_on_small_disk("a_large_call_needs_no", MAKE_READ_ONLY);
+        return rerun_on_small_disk("a_large_call_needs_no", 1, MAKE_READ_ONLY);
     };
     let mut state = Sql { db: macros::open(Path::new(&dir), &["CREATE TABLE t (a)"]).unwrap() };
     state.run(statements("INSERT INTO t VALUES (zeroblob(200000))")).unwrap();

@@ -2,6 +2,7 @@
 
 use crate::cluster::{v1, v2};
 use crate::replicas::{Replica, Sql, statements};
+use crate::space::shrink;
 use crate::support::Cluster;
 use little_raft_methods::Service;
 use little_raft_methods::macros::{Durable, Records};
@@ -329,9 +330,9 @@ fn a_snapshot_is_about_as_large_as_the_data_and_keeps_the_rowids() {
 /// With this index, `VACUUM INTO` of SQLite 3.55.0 numbers the rows from 1.
 #[test]
 fn a_snapshot_fails_rather_than_changing_a_rowid() {
-    let mut replica = Replica::new(&["CREATE TABLE t (a); INSERT INTO t (rowid) VALUES (5), (9);
-        CREATE INDEX i ON t (a) WHERE 1 OR raise(ignore)"]);
-    replica.checkpoint();
+    let mut replica = Replica::new(&["CREATE TABLE t (a); INSERT INTO t (rowid) VALUES (5), (9)"]);
+    // A migration would refuse it.
+    replica.restart(|file| create(file, "CREATE INDEX i ON t (a) WHERE 1 OR raise(ignore)"));
     let error = replica.sql.snapshot().unwrap()(&mut Vec::new()).unwrap_err();
     assert!(error.to_string().contains("would change the row IDs of t"), "{error}");
 }
@@ -350,10 +351,11 @@ fn a_snapshot_keeps_the_order_of_the_schema_and_an_unused_sequence_table() {
 
 #[test]
 fn the_file_shrinks_while_the_node_runs_even_if_it_was_packed() {
-    for mode in ["NONE", "INCREMENTAL"] {
+    for mode in ["NONE", "FULL", "INCREMENTAL"] {
         let mut replica = Replica::new(MAIL_SCHEMA);
         let plain = replica.dir.path().join("plain.sqlite");
-        let gap = "CREATE TABLE t (a); INSERT INTO t (rowid) VALUES (7)";
+        let gap = "INSERT INTO mails VALUES (zeroblob(2e6));
+            CREATE TABLE t (a); INSERT INTO t (rowid) VALUES (7)";
         create(
             &plain,
             &format!("PRAGMA auto_vacuum = {mode}; {}; {MAILS}; {PURGE}; {gap}", MAIL_SCHEMA[0]),
@@ -363,7 +365,7 @@ fn the_file_shrinks_while_the_node_runs_even_if_it_was_packed() {
         let file = replica.dir.path().join("db.sqlite");
         let before = fs::metadata(&file).unwrap().len();
         macros::migrate(&mut replica.sql.db, 2).unwrap();
-        replica.checkpoint();
+        shrink(&mut replica);
         assert!(fs::metadata(&file).unwrap().len() < before / 4);
         assert_eq!(replica.sql.query("SELECT rowid FROM t").unwrap(), "7");
     }
@@ -405,4 +407,13 @@ fn a_table_that_nobody_could_write_is_found_by_pack_or_else_by_the_trial_of_the_
         pack::<v2::Notes>(&file, &backup).unwrap();
         assert!(try_migration::<v2::Notes>(&backup).unwrap_err().to_string().contains(reason));
     }
+}
+
+#[test]
+fn pack_refuses_a_table_whose_row_ids_are_hidden() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("old.sqlite");
+    create(&file, &format!("{}; CREATE TABLE c (_rowid_)", v1::SCHEMA));
+    let error = pack::<v2::Notes>(&file, dir.path().join("backup")).unwrap_err();
+    assert!(error.to_string().contains("a column named _rowid_"), "{error}");
 }

@@ -14,6 +14,7 @@ mod migrations;
 mod operator;
 mod releases;
 mod replicas;
+mod space;
 #[path = "../../../methods/tests/methods/support.rs"]
 mod support;
 mod traps;

@@ -243,3 +243,18 @@ fn a_call_that_repairs_an_old_orphan_does_not_excuse_a_new_one() {
     replica.sql.run(statements("INSERT INTO c VALUES (2); INSERT INTO p VALUES (2)")).unwrap();
     replica.checkpoint();
 }
+
+#[test]
+fn a_schema_that_a_snapshot_cannot_copy_or_a_check_cannot_compare_is_refused() {
+    assert_fails("CREATE INDEX i ON teams (name) WHERE 1 OR raise(ignore)", "uses raise()");
+    assert_fails("CREATE TABLE t (a CHECK (1 OR RAISE (ABORT, 'no')))", "uses raise()");
+    assert_fails("CREATE TABLE t (_ROWID_)", "a column named _rowid_");
+    assert_fails("CREATE TABLE t (a, [_rowid_] AS (a))", "a column named _rowid_");
+
+    let mut replicas = migrated(
+        "CREATE TABLE raise (raise DEFAULT 'raise(ignore)', rowid);
+         CREATE TRIGGER t BEFORE DELETE ON raise BEGIN SELECT raise(abort, 'no'); END",
+    );
+    replicas.call("INSERT INTO raise DEFAULT VALUES");
+    assert_eq!(replicas.steady.copy().sql.digest(), replicas.steady.sql.digest());
+}

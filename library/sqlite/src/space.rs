@@ -1,0 +1,91 @@
+//! Gives the database's free pages back to the file system, and says how much room a snapshot needs.
+//!
+//! Each node shrinks its file by itself, in small transactions between the replicated ones. With
+//! `auto_vacuum = FULL`, SQLite would do that as a part of the deletion. But to move one page into a
+//! gap, it then writes almost every freed page to its log. So a large deletion would fill the disks
+//! of all nodes at once, just when somebody is trying to free them.
+
+use crate::database::Database;
+use crate::sandbox::{Sandbox, run_to_end};
+use crate::{redo, wal};
+use little_raft_methods::StoreResult;
+use little_raft_methods::macros::Shrinking;
+use rusqlite::{Connection, ErrorCode};
+use std::sync::Arc;
+
+/// A step frees this many pages, and so writes about 4 MB to SQLite's log at most.
+const PAGES_PER_STEP: u64 = 1000;
+/// We leave free pages for later rows, up to this fraction of the file, or up to [`MIN_FREE_BYTES`].
+/// Both are arbitrary.
+const FREE_FRACTION: u64 = 10;
+const MIN_FREE_BYTES: u64 = 1 << 20;
+
+/// The size of the database in bytes, including the open transaction.
+struct Size {
+    total: u64,
+    free: u64,
+}
+
+impl Size {
+    fn of(connection: &Connection) -> rusqlite::Result<Size> {
+        let pragma = |name| connection.pragma_query_value(None, name, |row| row.get::<_, u64>(0));
+        let page = pragma("page_size")?;
+        Ok(Size { total: pragma("page_count")? * page, free: pragma("freelist_count")? * page })
+    }
+}
+
+/// Lets [`shrink`] work. If a file has no `auto_vacuum` and is not empty, this only affects the copies
+/// that `VACUUM INTO` makes of it.
+pub(crate) fn enable_shrinking(connection: &Connection) -> rusqlite::Result<()> {
+    const INCREMENTAL: i64 = 2;
+    let mode: i64 = connection.pragma_query_value(None, "auto_vacuum", |row| row.get(0))?;
+    if mode == INCREMENTAL {
+        return Ok(());
+    }
+    connection.pragma_update(None, "auto_vacuum", INCREMENTAL)
+}
+
+/// See `Durable::shrinking`.
+pub fn shrinking(database: &Database) -> StoreResult<Shrinking> {
+    let Some(file) = &database.sandbox.file else { return Ok(Shrinking::NotNeeded) };
+    database.restore_transaction()?;
+    let Size { total, free } = Size::of(&database.sandbox.connection)?;
+    if free <= MIN_FREE_BYTES.max(total / FREE_FRACTION) {
+        return Ok(Shrinking::NotNeeded);
+    }
+    // Each view shares our file. While one is open, the steps would only pile up in SQLite's log.
+    let has_view = Arc::strong_count(file) > 1;
+    Ok(if has_view { Shrinking::Postponed } else { Shrinking::Due })
+}
+
+/// See `Durable::shrink`. The open transaction must be empty.
+pub fn shrink(database: &mut Database) -> StoreResult<()> {
+    debug_assert!(database.steps.get_mut().is_empty());
+    let sandbox = &database.sandbox;
+    redo::end_transaction(&sandbox.connection)?;
+    // Another program may be reading the file, which has the same effect as a view.
+    if wal::backfill(sandbox)? {
+        free_pages(sandbox)?;
+        // This is what cuts the file short.
+        wal::backfill(sandbox)?;
+    }
+    Ok(sandbox.connection.execute_batch("BEGIN IMMEDIATE")?)
+}
+
+/// If the disk has no room even for one step, we try again later. The node can still serve reads.
+fn free_pages(sandbox: &Sandbox) -> rusqlite::Result<()> {
+    let sql = format!("PRAGMA incremental_vacuum({PAGES_PER_STEP})");
+    match run_to_end(&mut sandbox.connection.prepare(&sql)?) {
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::DiskFull) => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// A snapshot has a copy of all pages and, at the same time, a compacted copy of that. It also begins
+/// with a checkpoint, which writes the new pages to SQLite's log and then to the file.
+pub fn snapshot_space(database: &Database) -> Option<u64> {
+    let Size { total, free } = Size::of(&database.sandbox.connection).ok()?;
+    let in_file = database.sandbox.file.as_ref()?.metadata().ok()?.len();
+    let new_pages = total.saturating_sub(in_file);
+    Some(total + (total - free) + 2 * new_pages)
+}

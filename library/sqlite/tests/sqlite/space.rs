@@ -1,0 +1,156 @@
+//! Disks that are nearly full: deleting must help, and a node must warn before a backup fails.
+
+use crate::replicas::{Replica, Sql, statements};
+use crate::support::{Cluster, wait_for, wait_for_warning};
+use little_raft_methods::Replicated;
+use little_raft_methods::macros::{Durable, Shrinking};
+use little_raft_sqlite::macros;
+use std::env;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::process::Command;
+use tempfile::TempDir;
+
+const MIB: u64 = 1 << 20;
+
+/// The environment variable that names the disk of a test in its own mount namespace.
+pub const DISK: &str = "LITTLE_RAFT_SMALL_DISK";
+
+/// Starts a test again in a mount namespace, with a disk of this many MiB at [`DISK`], after this
+/// shell script.
+pub fn rerun_on_small_disk(test: &str, mebibytes: u64, script: &str) {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount"]);
+        command
+    };
+    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
+        return test_support::skip("`unshare` cannot create a mount namespace");
+    }
+    let dir = TempDir::new().unwrap();
+    let mount = format!("mount -t tmpfs -o size={mebibytes}m none ${DISK}");
+    let script = format!("{mount}\n{script}\nexec \"$0\" \"$@\"");
+    let mut child = unshare();
+    child.args(["sh", "-ec", &script]).arg(env::current_exe().unwrap()).arg(test);
+    let output = child.env(DISK, dir.path()).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && text.contains(" 1 passed"), "{output:?}");
+}
+
+/// Whether the test's temporary directories are on a small disk. If not, this runs it again on one.
+fn is_on_small_disk(test: &str, mebibytes: u64) -> bool {
+    let is_rerun = env::var_os(DISK).is_some();
+    if !is_rerun {
+        rerun_on_small_disk(test, mebibytes, &format!("export TMPDIR=${DISK}"));
+    }
+    is_rerun
+}
+
+/// Returns a file that takes up all of the small disk but this many bytes.
+fn fill_disk(but: u64) -> File {
+    let mut filler = tempfile::tempfile().unwrap();
+    while filler.write_all(&[1; 1 << 16]).is_ok() {}
+    release(&filler, but);
+    filler
+}
+
+fn release(filler: &File, bytes: u64) {
+    filler.set_len(filler.metadata().unwrap().len() - bytes).unwrap();
+}
+
+/// Does what a node does while it is idle.
+pub fn shrink(replica: &mut Replica) {
+    while replica.sql.shrinking().unwrap() == Shrinking::Due {
+        replica.checkpoint();
+        replica.sql.shrink().unwrap();
+    }
+}
+
+fn size_of(file: &Path) -> u64 {
+    fs::metadata(file).unwrap().len()
+}
+
+/// With `auto_vacuum = FULL`, SQLite 3.55.0 writes nearly every freed page to its log, because it has
+/// to move the newer row.
+#[test]
+fn freeing_space_needs_no_space_in_proportion_to_what_is_freed() {
+    if !is_on_small_disk("freeing_space_needs_no_space", 200) {
+        return;
+    }
+    const SCHEMA: &str = "CREATE TABLE junk (a); CREATE TABLE kept (a)";
+    const FILL: &str =
+        "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 400)
+        INSERT INTO junk SELECT zeroblob(100000) FROM n";
+    for (index, deletion) in [
+        ("", "DELETE FROM junk WHERE rowid > 0"),
+        ("", "DROP TABLE junk"),
+        ("CREATE INDEX i ON junk (a)", "DROP INDEX i"),
+    ] {
+        let schema = format!("{SCHEMA}; {index}").leak();
+        let mut replica = Replica::new(vec![&*schema, deletion].leak());
+        replica.sql.run(statements(FILL)).unwrap();
+        replica.sql.run(statements("INSERT INTO kept VALUES (zeroblob(20000))")).unwrap();
+        replica.restart(|_| {});
+        let file = replica.dir.path().join("db.sqlite");
+        let before = size_of(&file);
+
+        let _filler = fill_disk(8 * MIB);
+        macros::migrate(&mut replica.sql.db, 2).unwrap();
+        shrink(&mut replica);
+        assert!(size_of(&file) < before - 30 * MIB, "{deletion}");
+        assert_eq!(replica.sql.query("SELECT length(a) FROM kept").unwrap(), "20000");
+    }
+}
+
+/// A lone node whose database has this many MiB, and then one small row.
+fn node_with(cluster: &Cluster, mebibytes: u64) -> Replicated<Sql> {
+    let node = cluster.start::<Sql>(0);
+    for _ in 0..mebibytes {
+        write(&node, "INSERT INTO t VALUES (zeroblob(1 << 20))");
+    }
+    write(&node, "INSERT INTO t VALUES (zeroblob(20000))");
+    node.handle().snapshot().wait().unwrap();
+    node
+}
+
+fn write(node: &Replicated<Sql>, sql: &str) {
+    node.client().run(statements(sql)).wait().unwrap().unwrap();
+}
+
+#[test]
+fn an_idle_node_on_a_nearly_full_disk_gives_back_the_space_of_deleted_rows() {
+    if !is_on_small_disk("an_idle_node_on_a_nearly_full_disk", 200) {
+        return;
+    }
+    let mut cluster = Cluster::new(1);
+    cluster.config.consistency_check_interval = None;
+    let node = node_with(&cluster, 60);
+    let _filler = fill_disk(12 * MIB);
+    write(&node, "DELETE FROM t WHERE length(a) > 20000");
+    let has_room = || node.handle().health().free_bytes.unwrap() > 60 * MIB;
+    wait_for("the file to shrink", || has_room().then_some(()));
+    write(&node, "INSERT INTO t VALUES (1)");
+    assert_eq!(node.client().query("SELECT count(*) FROM t").wait(), Ok(Ok("2".into())));
+}
+
+#[test]
+fn a_backup_has_room_unless_the_node_warns() {
+    if !is_on_small_disk("a_backup_has_room_unless", 300) {
+        return;
+    }
+    let cluster = Cluster::new(1);
+    let node = node_with(&cluster, 30);
+    // This is enough for the reserve and for one copy, but SQLite makes two.
+    let filler = fill_disk(110 * MIB);
+    wait_for_warning(&node, "enlarge its disk");
+    let elsewhere = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let backup = || node.handle().write_backup(elsewhere.path().join("backup"));
+    assert!(backup().unwrap_err().to_string().contains("which we keep for the log"));
+
+    let warns = || node.handle().health().warnings.iter().any(|it| it.contains("of free space"));
+    while warns() {
+        release(&filler, MIB);
+    }
+    backup().unwrap();
+}
