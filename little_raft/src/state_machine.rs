@@ -13,6 +13,11 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
     /// Returns the id that [`StateMachine::register_transition_state`] uses to report what happened
     /// to this transition.
     ///
+    /// The id names one *attempt*, and not your client's request. So give a retry a new id. To keep
+    /// a request from being applied twice, put the client's session and a sequence number into the
+    /// transition, and keep each session's latest answer in your state (thesis §6.3).
+    /// `docs/traits.md` in the repository shows how.
+    ///
     /// Never use an id twice, not even after a restart. A replica with a [`Storage`] applies and
     /// reports old transitions again when it restarts, and a client waiting on a reused id would
     /// mistake such a report for its own. A random number will do, and so will the start time
@@ -112,6 +117,8 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// restart, the transitions that follow the latest snapshot are applied again, unless
     /// [`get_applied_index`](Self::get_applied_index) says that you already have them. Every new
     /// leader appends one no-op, which arrives here like any other transition.
+    ///
+    /// To return a result, send it from here to whoever waits for this transition's id.
     fn apply_transition(&mut self, transition: T);
 
     /// Like [`apply_transition`](Self::apply_transition), but borrows the transition from the log.

@@ -2,8 +2,7 @@
 //! this module.
 //!
 //! Get an [`Endpoint`] from a [`TcpNetwork`] or a [`ChannelNetwork`], and pass it to your
-//! [`Replica`](little_raft::Replica). `examples/counter/examples/tcp.rs` in the repository is a
-//! whole program.
+//! [`Replica`](little_raft::Replica). `docs/traits.md` in the repository builds a whole service on it.
 
 // The core sends messages to IDs, and the transport sends bytes to addresses. This module only
 // translates between the two, and nothing else in the library depends on it.
@@ -28,7 +27,7 @@ use crate::transport::tcp::Multiplexer;
 use crate::transport::tcp::transport::Transport;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Role, Status, Storage, Term};
-use little_raft::{RejectionReason, Request};
+use little_raft::{Progress, RejectionReason, Request};
 use little_raft_codec::{decode, encode};
 use little_raft_system as system;
 use little_raft_system::streams::Stream;
@@ -77,7 +76,7 @@ struct EndpointHeader {
 /// The network connects and reconnects in the background, resolves host names again on every
 /// attempt, and gives its replicas [`Hint`]s about their peers. It learns the address of any
 /// replica that writes to it. So you only have to tell a new member where all the others are, and
-/// they can keep their old arguments.
+/// they can keep their old arguments, even if the new member has the address of an old one.
 ///
 /// We close a connection with a warning if it delivers a corrupt frame, or comes from another
 /// cluster. **Without TLS, anybody who can reach the port and knows the cluster ID can pose as a
@@ -279,6 +278,9 @@ struct LatestStatus {
     /// How many requests have been sent, and how many of them `status` reflects.
     requests_sent: usize,
     requests_shown: usize,
+    /// Whether any status so far has had the replica among the members.
+    was_member: bool,
+    is_removed: bool,
 }
 
 /// The endpoint's side of a [`Control`]. It withdraws the status however the replica ends.
@@ -302,6 +304,8 @@ impl Endpoint {
             election_timeout,
             requests_sent: 0,
             requests_shown: 0,
+            was_member: false,
+            is_removed: false,
         };
         let (send_request, requests) = unbounded();
         Endpoint {
@@ -366,8 +370,11 @@ impl Endpoint {
         }
     }
 
-    /// Learns who has sent a packet, and returns its header and the rest, or why we refuse it.
-    fn admit<'a>(&self, packet: &'a Received) -> Result<(EndpointHeader, &'a [u8]), String> {
+    /// Learns who has sent a packet, and returns its header and its message, or why we refuse it. It
+    /// may have no message for us.
+    fn admit<'a>(
+        &self, packet: &'a Received,
+    ) -> Result<Option<(EndpointHeader, &'a [u8])>, String> {
         let Ok((header @ EndpointHeader { magic: MAGIC, from_id, to_id, .. }, rest)) =
             postcard::take_from_bytes(&packet.bytes)
         else {
@@ -376,8 +383,18 @@ impl Endpoint {
         if packet.group_id != Some(self.group_id) {
             return Err("has other initial members: replace the replica that is wrong".into());
         }
+        let is_introduction = rest.is_empty();
         if to_id != self.id() {
-            return Err(format!("takes it for replica {to_id}: check its addresses"));
+            // We may have the address of a replica that we replace. It gets messages until we have
+            // its vote, and introductions for as long as our peers keep their old arguments.
+            if !is_introduction && !self.is_waiting_for_vote() {
+                self.sender.mailbox.logger.warn_if_lasting(&format!(
+                    "ignores {}, which takes it for replica {to_id}: check its addresses, or remove \
+                     that replica",
+                    packet.from
+                ));
+            }
+            return Ok(None);
         }
         self.addresses.learn(from_id, &packet.from).map_err(|configured| {
             format!(
@@ -385,7 +402,12 @@ impl Endpoint {
                  the address"
             )
         })?;
-        Ok((header, rest))
+        Ok((!is_introduction).then_some((header, rest)))
+    }
+
+    fn is_waiting_for_vote(&self) -> bool {
+        let latest = self.status.latest.lock();
+        latest.status.as_ref().is_some_and(|it| !it.membership.voters.contains(&self.id()))
     }
 
     /// Returns the message in a packet, unless it has none or we have to ignore it.
@@ -396,8 +418,7 @@ impl Endpoint {
         let from = &packet.from;
         let logger = &self.sender.mailbox.logger;
         let (EndpointHeader { from_id, term, .. }, message) = match self.admit(&packet) {
-            Ok((_introduction, [])) => return None,
-            Ok(parts) => parts,
+            Ok(parts) => parts?,
             Err(reason) => {
                 logger.warn(&format!("ignores {from}, which {reason}"));
                 return None;
@@ -474,7 +495,18 @@ where
             self.next_introduction = now + INTRODUCTION_INTERVAL;
             self.introduce();
         }
+        let is_member = status.membership.members().contains(&self.id());
         let mut latest = self.status.latest.lock();
+        latest.was_member |= is_member;
+        // Until the change is committed, the others may still need our vote. If even the joint
+        // membership lacks us, we have been a learner, and are not going to get the next entry.
+        let is_final = !status.is_changing || !status.membership.outgoing.is_empty();
+        let is_out = latest.was_member && !is_member && is_final;
+        if is_out && !latest.is_removed {
+            let name = self.sender.mailbox.logger.name();
+            log::info!("{name} has been removed from the cluster, so you can stop it");
+        }
+        latest.is_removed = !is_member && (is_out || latest.is_removed);
         latest.status = Some(status);
         latest.reported_at = now;
         latest.requests_shown = self.requests_handled;
@@ -503,32 +535,62 @@ where
     }
 }
 
+/// Why a [`Control`] has not completed a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ControlError {
+    /// The replica has rejected the request, or was still busy with a change when the time ran out.
+    Rejected(RejectionReason),
+    /// This replica was to become a voter, but has not acknowledged the log in time. It is a learner
+    /// now, and the voters have not changed.
+    NotCaughtUp(ReplicaID),
+}
+
+/// What a [`Control`] has to do next for a request.
+enum Step {
+    Request(Request),
+    WaitFor(ReplicaID),
+    Done,
+}
+
 impl Control {
     /// Changes the members to exactly these voters and learners (§6), and blocks until the change is
-    /// committed. Call it at the leader. Start a new replica with
-    /// [`joining`](little_raft::Replica::joining) first. We add it as a learner, and then give it
-    /// its vote as soon as a quorum of the new voters has caught up (thesis §4.2.1). That quorum need
-    /// not include the new replica, so a mistyped ID can become a voter too.
+    /// committed. Call it at the leader.
+    ///
+    /// Start a new replica with [`joining`](little_raft::Replica::joining) first. We add it as a
+    /// learner, and only give it a vote once it has answered during this call, and has the entries
+    /// that were committed before (thesis §4.2.1). We do not check those that are voters already, so
+    /// you can replace a voter while another is down.
     ///
     /// # Errors
     /// [`RejectionReason::NotLeader`] unless this replica leads. After `timeout`, the error says what
-    /// stood in the way. A part of the change may still happen, and the call is safe to repeat.
+    /// stood in the way, which is [`ControlError::NotCaughtUp`] for a mistyped ID. A part of the change
+    /// may still happen, and the call is safe to repeat.
     pub fn change_members(
         &self, voters: &[ReplicaID], learners: &[ReplicaID], timeout: Duration,
-    ) -> Result<(), RejectionReason> {
+    ) -> Result<(), ControlError> {
         let voters = BTreeSet::from_iter(voters.iter().copied());
         let learners = &BTreeSet::from_iter(learners.iter().copied()) - &voters;
-        self.request_until_done(timeout, |Status { membership, is_changing, .. }| {
+        let before = self.status().unwrap_or_default();
+        self.request_until_done(timeout, |status| {
+            let Status { membership, is_changing, .. } = status;
             if !is_changing && membership.voters == voters && membership.learners == learners {
-                return None;
+                return Step::Done;
             }
             let newcomers = &voters - &membership.members();
-            Some(if newcomers.is_empty() {
-                Request::ChangeMembers { voters: voters.clone(), learners: learners.clone() }
-            } else {
+            if !newcomers.is_empty() {
                 let learners = &membership.learners | &newcomers;
-                Request::ChangeMembers { voters: membership.voters.clone(), learners }
-            })
+                let voters = membership.voters.clone();
+                return Step::Request(Request::ChangeMembers { voters, learners });
+            }
+            let mut new_voters = voters.difference(&membership.voters);
+            match new_voters.find(|id| !has_caught_up(**id, &before, status)) {
+                Some(id) => Step::WaitFor(*id),
+                None => {
+                    let (voters, learners) = (voters.clone(), learners.clone());
+                    Step::Request(Request::ChangeMembers { voters, learners })
+                }
+            }
         })
     }
 
@@ -539,41 +601,64 @@ impl Control {
     /// [`change_members`](Self::change_members).
     pub fn transfer_leadership(
         &self, to: ReplicaID, timeout: Duration,
-    ) -> Result<(), RejectionReason> {
-        self.request_until_done(timeout, |status| {
-            (status.leader != Some(to)).then_some(Request::TransferLeadership(to))
+    ) -> Result<(), ControlError> {
+        self.request_until_done(timeout, |status| match status.leader {
+            Some(leader) if leader == to => Step::Done,
+            _ => Step::Request(Request::TransferLeadership(to)),
         })
     }
 
-    /// Keeps making the request that `next` derives from the status, until there is none.
+    /// Keeps taking the step that `next` derives from the status, until there is none.
     fn request_until_done(
-        &self, timeout: Duration, next: impl Fn(&Status) -> Option<Request>,
-    ) -> Result<(), RejectionReason> {
+        &self, timeout: Duration, next: impl Fn(&Status) -> Step,
+    ) -> Result<(), ControlError> {
+        use ControlError::{NotCaughtUp, Rejected};
         use RejectionReason::{ChangeInProgress, InvalidTransferee, NotLeader};
         let began = system::now();
         let id = self.mailbox.id();
-        let mut status = self.status().filter(|it| it.leader == Some(id)).ok_or(NotLeader)?;
+        let mut status =
+            self.status().filter(|it| it.leader == Some(id)).ok_or(Rejected(NotLeader))?;
         let (reply, results) = unbounded();
-        let mut obstacle = ChangeInProgress;
-        while let Some(request) = next(&status) {
+        let mut obstacle = Rejected(ChangeInProgress);
+        loop {
+            let request = match next(&status) {
+                Step::Done => return Ok(()),
+                Step::Request(request) => Some(request),
+                Step::WaitFor(learner) => {
+                    obstacle = NotCaughtUp(learner);
+                    None
+                }
+            };
             if status.leader.is_some_and(|leader| leader != id) {
-                return Err(NotLeader);
+                return Err(Rejected(NotLeader));
             }
-            if obstacle == InvalidTransferee || system::now() - began > timeout {
+            if obstacle == Rejected(InvalidTransferee) || system::now() - began > timeout {
                 return Err(obstacle);
             }
-            if !status.is_changing {
+            if let Some(request) = request.filter(|_| !status.is_changing) {
+                obstacle = Rejected(ChangeInProgress);
                 self.latest.lock().requests_sent += 1;
-                self.send_request.send((request, reply.clone())).or(Err(NotLeader))?;
+                self.send_request.send((request, reply.clone())).or(Err(Rejected(NotLeader)))?;
                 self.mailbox.wake();
             }
             system::thread::sleep(POLL_INTERVAL);
-            status = self.status().ok_or(NotLeader)?;
+            status = self.status().ok_or(Rejected(NotLeader))?;
             for result in results.try_iter() {
-                obstacle = result.err().unwrap_or(ChangeInProgress);
+                obstacle = Rejected(result.err().unwrap_or(ChangeInProgress));
             }
         }
-        Ok(())
+    }
+
+    /// Whether the replica has learned, since it was started, that it has been removed. You can
+    /// stop it then. One that was down or cut off at that time never finds out.
+    pub fn is_removed(&self) -> bool {
+        self.latest.lock().is_removed
+    }
+
+    /// Makes the replica look for messages.
+    #[cfg(feature = "testing")]
+    pub(crate) fn wake(&self) {
+        self.mailbox.wake();
     }
 
     /// Tells the replica to stop at the end of its current iteration.
@@ -597,6 +682,37 @@ impl Control {
         Some(status)
     }
 }
+
+/// Whether a peer has answered between these two statuses of its leader, and has the entries that
+/// were committed at the first.
+fn has_caught_up(id: ReplicaID, before: &Status, now: &Status) -> bool {
+    let progress_in = |status: &Status| match &status.role {
+        Role::Leader { peers, .. } => peers.get(&id).cloned().unwrap_or_default(),
+        _ => Progress::default(),
+    };
+    let Progress { matched, acked_at, .. } = progress_in(now);
+    acked_at > progress_in(before).acked_at && matched >= before.commit.max(1)
+}
+
+impl fmt::Display for ControlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use RejectionReason::{ChangeInProgress, InvalidTransferee, NoQuorum, NotLeader};
+        let text = match self {
+            ControlError::NotCaughtUp(id) => &format!(
+                "replica {id} has not acknowledged the log, so it stays a learner and the voters are \
+                 unchanged: check its ID and its addresses, and try again"
+            ),
+            ControlError::Rejected(NotLeader) => "this replica is not the leader: ask the leader",
+            ControlError::Rejected(NoQuorum) => "too few of those voters are up to form a quorum",
+            ControlError::Rejected(InvalidTransferee) => "only a voter can become the leader",
+            ControlError::Rejected(ChangeInProgress) => "a change is still under way: try again",
+            ControlError::Rejected(_) => "the leader is handing over: try again",
+        };
+        f.write_str(text)
+    }
+}
+
+impl Error for ControlError {}
 
 impl<S: Store> Handle<S> {
     /// Not part of the public API. Our tests use it to run a handle on faulty parts. Each

@@ -1,7 +1,6 @@
 //! Tests that whole clusters survive failures.
 
 use crate::support::*;
-use crate::threads::Threads;
 use little_raft::TransitionAbandonedReason::OutcomeUnknown;
 use little_raft::{ReadState, TransitionState};
 
@@ -13,36 +12,39 @@ use std::time::Instant;
 /// that the users were told must be consistent with the final state.
 fn survive(count: usize, snapshot_delta: usize, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = Threads::start(count, snapshot_delta);
-    cluster.network.set_unreliable(true);
+    let mut cluster = start_cluster(count, snapshot_delta);
+    cluster.network().set_unreliable(true);
     let mut stopped = Vec::new();
     // For each read, how much had been written anywhere when it started.
     let mut written_before = BTreeMap::new();
     let mut last = 0;
     for _ in 0..8 {
-        cluster.network.heal();
-        let id = random.random_range(0..count);
+        cluster.heal();
+        let id = random.random_range(1..=count);
         match random.random_range(0..3) {
-            0 => cluster.partition(id),
-            1 => cluster.network.cut(id, (id + 1) % count),
-            _ => stopped.push(cluster.restart(id)),
+            0 => cluster.isolate(id),
+            1 => cluster.network().cut(id, id % count + 1),
+            _ => {
+                stopped.extend(cluster.crash(id));
+                cluster.restart(id);
+            }
         }
         let began = Instant::now();
         let answered = ready_reads(&cluster);
         let mut used_at = began;
         // A quorum is connected, so it elects a leader, which answers.
-        wait_until("an answer", || {
+        cluster.wait_until("an answer", || {
             // If we sent requests more often, a busy machine might never elect a leader.
             if used_at.elapsed() < HEARTBEAT {
                 return false;
             }
             used_at = Instant::now();
-            let lengths = cluster.replicas.iter().map(|one| one.user().written.len());
+            let lengths = (1..=count).map(|id| cluster.with(id, |user| user.written.len()));
             let written = lengths.max().unwrap_or_default();
-            for replica in &cluster.replicas {
+            for id in 1..=count {
                 last += 1;
                 written_before.insert(last, written);
-                replica.enqueue(|user| {
+                cluster.with(id, |user| {
                     user.pending_reads.push(last);
                     user.pending.push(Write(last));
                 });
@@ -50,28 +52,31 @@ fn survive(count: usize, snapshot_delta: usize, seed: u64) {
             began.elapsed() > ELECTION.1 * 3 && ready_reads(&cluster) > answered
         });
     }
-    cluster.network.heal();
-    cluster.network.set_unreliable(false);
+    cluster.heal();
+    cluster.network().set_unreliable(false);
     // Once a replica has reported the outcome of a later transition, it has no earlier ones
     // pending.
-    for replica in &cluster.replicas {
+    for id in 1..=count {
         last += 1;
-        replica.write(last);
+        write_at(&cluster, id, last);
     }
-    wait_until("a last write", || {
+    cluster.wait_until("a last write", || {
         last += 1;
-        cluster.write(last)
+        write(&cluster, last)
     });
-    let written = cluster.wait_until_converged(last);
-    for replica in cluster.replicas.iter().chain(&stopped) {
-        check(&written, &replica.user(), &written_before);
+    let written = wait_until_converged(&cluster, last);
+    for id in 1..=count {
+        cluster.with(id, |user| check(&written, user, &written_before));
+    }
+    for user in &stopped {
+        check(&written, user, &written_before);
     }
 }
 
-fn ready_reads(cluster: &Threads) -> usize {
+fn ready_reads(cluster: &Replicas) -> usize {
     let count =
         |user: &User| user.answers.iter().filter(|one| one.state == ReadState::Ready).count();
-    cluster.replicas.iter().map(|replica| count(&replica.user())).sum()
+    cluster.ids().into_iter().map(|id| cluster.with(id, |user| count(user))).sum()
 }
 
 fn check(written: &[usize], user: &User, written_before: &BTreeMap<usize, usize>) {

@@ -17,4 +17,3 @@ mod slow;
 mod snapshots;
 mod stopping;
 mod support;
-mod threads;

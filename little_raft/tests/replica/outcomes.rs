@@ -1,7 +1,6 @@
 //! Which outcomes of a transition are reported to the user.
 
 use crate::support::*;
-use crate::threads::Threads;
 use little_raft::{Body, LogId, Message, Replica, Snapshot};
 use little_raft::{TransitionAbandonedReason::*, TransitionState::*};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,14 +51,14 @@ fn a_transition_that_another_leader_replaces_is_abandoned() {
 
 #[test]
 fn a_partitioned_leader_does_not_know_the_outcome() {
-    let cluster = Threads::start(3, 1);
+    let cluster = start_cluster(3, 1);
     let old = cluster.wait_for_leader();
-    cluster.partition(old);
-    cluster.replicas[old].enqueue(|user| user.pending.push(Write(1000)));
-    let last = (1..).filter(|number| cluster.write(*number)).nth(4).unwrap();
-    cluster.network.heal();
-    cluster.wait_until_converged(last);
-    let states = cluster.replicas[old].user().states_of(1000);
+    cluster.isolate(old);
+    cluster.with(old, |user| user.pending.push(Write(1000)));
+    let last = (1..).filter(|number| write(&cluster, *number)).nth(4).unwrap();
+    cluster.heal();
+    wait_until_converged(&cluster, last);
+    let states = cluster.with(old, |user| user.states_of(1000));
     assert_eq!(states, [Queued, Abandoned(OutcomeUnknown)]);
 }
 

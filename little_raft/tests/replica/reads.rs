@@ -1,18 +1,17 @@
 //! Linearizable reads, at the leader.
 
 use crate::support::*;
-use crate::threads::Threads;
 use little_raft::ReadState::*;
 
 #[test]
 fn a_leader_answers_when_its_state_has_everything_from_before() {
-    let cluster = Threads::start(3, 0);
+    let cluster = start_cluster(3, 0);
     let mut ready = 0;
-    for (count, written) in (1..=20).zip((1..).filter(|number| cluster.write(*number))) {
-        let leader = &cluster.replicas[cluster.wait_for_leader()];
-        leader.enqueue(|user| user.pending_reads.push(written));
-        wait_until("an answer", || leader.user().answer_to(written).is_some());
-        let answer = leader.user().answers.last().cloned().unwrap();
+    for (count, written) in (1..=20).zip((1..).filter(|number| write(&cluster, *number))) {
+        let leader = cluster.wait_for_leader();
+        cluster.with(leader, |user| user.pending_reads.push(written));
+        let answer =
+            cluster.wait_for("an answer", || cluster.with(leader, |user| user.answers.pop()));
         if answer.state == Ready {
             ready += 1;
             // The no-op is there as well.
@@ -31,17 +30,16 @@ fn a_follower_abandons_a_read_at_once() {
 
 #[test]
 fn a_partitioned_leader_answers_no_read() {
-    let cluster = Threads::start(3, 0);
-    let id = cluster.wait_for_leader();
-    cluster.partition(id);
-    let old = &cluster.replicas[id];
+    let cluster = start_cluster(3, 0);
+    let old = cluster.wait_for_leader();
+    cluster.isolate(old);
     let mut last = 0;
-    wait_until("another leader", || {
+    cluster.wait_until("another leader", || {
         last += 1;
-        old.enqueue(|user| user.pending_reads.push(last));
+        cluster.with(old, |user| user.pending_reads.push(last));
         cluster.leader().is_some()
     });
-    wait_until("all answers", || old.user().answers.len() == last);
-    let answers = old.user().answers.clone();
+    cluster.wait_until("all answers", || cluster.with(old, |user| user.answers.len() == last));
+    let answers = cluster.with(old, |user| user.answers.clone());
     assert!(answers.iter().all(|answer| answer.state == Abandoned), "{answers:?}");
 }

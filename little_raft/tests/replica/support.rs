@@ -7,6 +7,7 @@ use little_raft::{
     StateMachine, Status, Storage, TransitionState,
 };
 use little_raft_cluster::storage::MemoryStorage;
+use little_raft_cluster::testing::ReplicaCluster;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
@@ -360,6 +361,38 @@ pub(crate) fn lock(user: &Mutex<User>) -> MutexGuard<'_, User> {
         }
         assert!(began.elapsed() < DEADLINE, "the replica does not unlock the mutex");
     }
+}
+
+pub(crate) type Replicas = ReplicaCluster<User, Write, Data>;
+
+pub(crate) fn start_cluster(voters: usize, snapshot_delta: usize) -> Replicas {
+    let configure = move |_, replica: Replica<_, _, _, _>| replica.with_snapshots(snapshot_delta);
+    ReplicaCluster::start_with(voters, Write(NOOP), |_| User::default(), configure)
+}
+
+/// Proposes a number at one replica, and returns whether it was applied rather than abandoned.
+pub(crate) fn write_at(cluster: &Replicas, id: usize, number: usize) -> bool {
+    use TransitionState::{Abandoned, Applied};
+    cluster.with(id, |user| user.pending.push(Write(number)));
+    let states = || cluster.with(id, |user| user.states_of(number));
+    cluster.wait_until("an outcome", || {
+        states().iter().any(|it| matches!(it, Applied | Abandoned(_)))
+    });
+    states().contains(&Applied)
+}
+
+pub(crate) fn write(cluster: &Replicas, number: usize) -> bool {
+    write_at(cluster, cluster.wait_for_leader(), number)
+}
+
+/// Waits until all replicas have the same state and it contains `number`, and returns that state.
+pub(crate) fn wait_until_converged(cluster: &Replicas, number: usize) -> Data {
+    cluster.wait_for("equal states", || {
+        let state_of = |id| cluster.with(id, |user| user.written.clone());
+        let mut states = Vec::from_iter(cluster.ids().into_iter().map(state_of));
+        states.dedup();
+        states.pop().filter(|state| states.is_empty() && state.contains(&number))
+    })
 }
 
 /// An append from a leader whose whole log is from `term`. It has one entry for each number,

@@ -1,18 +1,24 @@
-//! A whole cluster in one process, for testing your state or your store.
+//! A whole cluster in one process, for testing your state, your store or your state machine.
 //!
 //! A [`TestCluster`] needs no ports or directories. It lets you crash and partition its replicas,
-//! and it checks that your commands are deterministic and your snapshots complete.
+//! and it checks that your commands are deterministic and your snapshots complete. If you implement
+//! the core's `StateMachine` instead, take a [`ReplicaCluster`].
 //!
 //! This module needs the feature `testing`, which `little_raft_testkit` switches on for you.
 
 // This file has the typed API. `harness` runs the replicas, and `audit` looks for mistakes in the
-// user's store.
+// user's store. `replicas` and `link` are for the two traits, and use none of that.
 
 // Not part of the public API. `little_raft_methods` feeds it with generated commands.
 #[doc(hidden)]
 pub mod audit;
 mod files;
 mod harness;
+mod link;
+mod replicas;
+
+pub use link::Link;
+pub use replicas::ReplicaCluster;
 
 use crate::api::address::Address;
 use crate::api::config::Config;

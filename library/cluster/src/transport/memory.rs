@@ -99,6 +99,19 @@ impl ChannelNetwork {
     pub fn set_unreliable(&self, is_unreliable: bool) {
         self.links.lock().is_unreliable = is_unreliable;
     }
+
+    /// Returns what the network would deliver now, for a message that is not sent as bytes. `delayed`
+    /// belongs to that link.
+    #[cfg(feature = "testing")]
+    pub(crate) fn pass<M: Clone>(
+        &self, (from, to): (ReplicaID, ReplicaID), message: M, delayed: &mut Option<M>,
+    ) -> Vec<M> {
+        let links = self.links.lock();
+        if links.cuts.contains(&(from, to)) {
+            return Vec::new();
+        }
+        if links.is_unreliable { mistreat(message, delayed) } else { vec![message] }
+    }
 }
 
 impl Links {
@@ -124,21 +137,15 @@ impl Links {
             receiver.deliver(Received { from: Address::of(from), group_id, bytes: packet });
         }
     }
+}
 
-    fn deliver_unreliably(&mut self, delivery: InFlight) {
-        match rand::random_range(0..10) {
-            0 => {}
-            1 => {
-                self.deliver(delivery.clone());
-                self.deliver(delivery);
-            }
-            2 => {
-                if let Some(overtaken) = self.delayed.replace(delivery) {
-                    self.deliver(overtaken);
-                }
-            }
-            _ => self.deliver(delivery),
-        }
+/// Returns what an unreliable network delivers now. It may hold `message` back in `delayed`.
+fn mistreat<M: Clone>(message: M, delayed: &mut Option<M>) -> Vec<M> {
+    match rand::random_range(0..10) {
+        0 => Vec::new(),
+        1 => vec![message.clone(), message],
+        2 => Vec::from_iter(delayed.replace(message)),
+        _ => vec![message],
     }
 }
 
@@ -155,7 +162,9 @@ impl Attachment for ChannelAttachment {
             InFlight { from: self.mailbox.id(), to, group_id: packet.group_id, packet: bytes };
         let mut links = self.links.lock();
         if links.is_unreliable {
-            links.deliver_unreliably(delivery);
+            for delivery in mistreat(delivery, &mut links.delayed) {
+                links.deliver(delivery);
+            }
         } else {
             links.deliver(delivery);
         }

@@ -60,6 +60,35 @@ fn an_endpoint_with_other_initial_members_is_kept_out() {
 }
 
 #[test]
+fn a_new_id_at_an_old_address_warns_of_no_healthy_peer() {
+    keep_warnings();
+    let networks = [1, 4, 5, 6].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
+    for (old_id, successor) in [14, 15, 16].into_iter().zip(&networks[1..]) {
+        networks[0].set_peer(old_id, successor.address()).unwrap();
+    }
+    let [mut peer, mut joining, mut joined, mut confused] =
+        networks.map(|it| it.endpoint("replaced", 1..=3).unwrap());
+    Cluster::<u8>::register_status(&mut joining, Status::default());
+    let warnings = |id| warnings_with(&format!("which takes it for replica {id}: "));
+    let mut exchange = |receivers: &[usize]| {
+        // Without a leader, the peer introduces itself to all three.
+        Cluster::<u8>::register_status(&mut peer, Status::default());
+        for to in receivers {
+            peer.send_message(*to, append::<u8>(1, *to, 0, Vec::new()));
+        }
+        for endpoint in [&mut joining, &mut joined, &mut confused] {
+            assert_eq!(Cluster::<u8>::receive_messages(endpoint), []);
+        }
+    };
+    // That takes long enough for the other two to have warned.
+    wait_until("the warning", || {
+        exchange(&[14, 16]);
+        warnings(16) > 0
+    });
+    assert_eq!((warnings(14), warnings(15)), (0, 0));
+}
+
+#[test]
 fn a_control_shows_no_leader_while_its_replica_is_stuck_and_no_status_once_it_has_stopped() {
     let mut endpoint = ChannelNetwork::default().endpoint(1).with_election_timeout(DEADLINE);
     let control = endpoint.control();

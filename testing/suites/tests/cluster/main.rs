@@ -21,6 +21,7 @@ mod moves;
 mod notes;
 mod proxy;
 mod releases;
+mod replica_clusters;
 mod rows;
 mod stores;
 mod streams;

@@ -28,9 +28,10 @@ fn no_modules_of_kv_import_each_other_in_a_cycle() {
 }
 
 /// The modules of the library, from the top layer down, as `docs/design.md` shows them.
-const LAYERS: [&[&str]; 8] = [
+const LAYERS: [&[&str]; 9] = [
     &["lib"],
-    &["host", "handle", "endpoint", "testing"],
+    &["testing"],
+    &["host", "handle", "endpoint"],
     &["replica"],
     &["calls", "membership", "snapshot", "consistency", "monitor", "backup"],
     &["transport", "storage"],
@@ -50,8 +51,7 @@ fn a_module_of_the_library_only_imports_from_lower_layers() {
     for (file, imports) in &all {
         let own = module_of(file);
         for import in imports.iter().filter(|import| module_of(import) != own) {
-            let returns_a_handle =
-                matches!(own, "host" | "endpoint" | "testing") && import == "handle";
+            let returns_a_handle = matches!(own, "host" | "endpoint") && import == "handle";
             if depth(module_of(import)) <= depth(own) && !returns_a_handle {
                 found.push(format!("{file} imports {import}"));
             }

@@ -1,0 +1,178 @@
+//! The test cluster for the two traits, and what a `Control` does with the members.
+
+use crate::support::{DEADLINE, keep_warnings, wait_until_eq, warnings_with};
+use little_raft::RejectionReason::InvalidTransferee;
+use little_raft::{
+    LogUpdate, ReplicaID, StateMachine, StateMachineTransition, Storage, TransitionState,
+};
+use little_raft_cluster::endpoint::ControlError::{NotCaughtUp, Rejected};
+use little_raft_cluster::testing::ReplicaCluster;
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+use std::{io, mem};
+
+/// It has no serde, which the cluster must not ask for.
+#[derive(Clone, Debug)]
+struct Add(u64);
+
+impl StateMachineTransition for Add {
+    type TransitionID = u64;
+
+    fn get_id(&self) -> u64 {
+        self.0
+    }
+}
+
+#[derive(Default)]
+struct Sum {
+    added: BTreeSet<u64>,
+    pending: Vec<Add>,
+}
+
+impl StateMachine<Add> for Sum {
+    fn register_transition_state(&mut self, _id: u64, _state: TransitionState) {}
+
+    fn apply_transition(&mut self, Add(number): Add) {
+        assert_ne!(number, 13, "bad luck");
+        self.added.insert(number);
+    }
+
+    fn get_pending_transitions(&mut self) -> Vec<Add> {
+        mem::take(&mut self.pending)
+    }
+}
+
+type Cluster = ReplicaCluster<Sum, Add>;
+
+const SHORT: Duration = Duration::from_millis(300);
+
+fn start(voters: usize) -> Cluster {
+    ReplicaCluster::start(voters, Add(0), |_| Sum::default())
+}
+
+fn add(cluster: &Cluster, number: u64) {
+    cluster.wait_for("a write", || {
+        cluster.with(cluster.leader()?, |sum| {
+            sum.pending.push(Add(number));
+            sum.added.get(&number).copied()
+        })
+    });
+}
+
+fn voters_of(cluster: &Cluster) -> Vec<ReplicaID> {
+    let status = cluster.wait_for("a status", || cluster.control(cluster.leader()?).status());
+    status.membership.voters.iter().copied().collect()
+}
+
+fn panic_of(run: impl FnOnce()) -> String {
+    *catch_unwind(AssertUnwindSafe(run)).unwrap_err().downcast().unwrap()
+}
+
+#[test]
+fn a_wait_that_times_out_shows_every_replica() {
+    let mut cluster = start(3);
+    add(&cluster, 1);
+    cluster.crash(2);
+    cluster.isolate(3);
+    cluster.set_timeout(SHORT);
+    let text = panic_of(|| _ = cluster.wait_for_leader());
+    let lines = Vec::from_iter(text.lines());
+    assert_eq!(lines[0], "waited 300ms for a leader");
+    assert!(
+        lines[1].starts_with("replica 1 ") && lines[1].contains("voters are {1, 2, 3}"),
+        "{text}"
+    );
+    assert!(lines[2].starts_with("replica 2 is down"), "{text}");
+    assert!(lines[3].ends_with("it is cut off from [1, 2]"), "{text}");
+}
+
+#[test]
+fn a_panic_or_an_error_in_a_replica_fails_the_test() {
+    assert!(panic_of(|| add(&start(1), 13)).contains("replica 1 has panicked: assertion"));
+
+    struct Broken;
+    impl Storage<Add> for Broken {
+        fn load(&mut self) -> io::Result<Option<LogUpdate<Add>>> {
+            Err(io::Error::other("no disk"))
+        }
+        fn persist(&mut self, _update: LogUpdate<Add>) -> io::Result<()> {
+            unreachable!()
+        }
+    }
+    // This test waits for nothing.
+    let text = panic_of(|| {
+        Cluster::start_with(1, Add(0), |_| Sum::default(), |_, it| it.with_storage(Broken));
+    });
+    assert_eq!(text, "replica 1 has failed: no disk");
+}
+
+#[test]
+fn a_restarted_replica_has_its_log_and_a_new_state_machine() {
+    let mut cluster = start(1);
+    add(&cluster, 7);
+    cluster.with(1, |sum| sum.added.insert(8));
+    assert!(cluster.crash(1).unwrap().added.contains(&8));
+    cluster.restart(1);
+    cluster.wait_for_all("the log", |sum| sum.added == [0, 7].into());
+}
+
+#[test]
+fn a_mistyped_id_gets_no_vote_and_neither_does_a_learner_that_has_stopped() {
+    let mut cluster = start(3);
+    cluster.change_members(&[1, 2, 3], &[4]);
+    add(&cluster, 1);
+    cluster.wait_for_all("the write", |sum| sum.added.contains(&1));
+    cluster.crash(4);
+    // Once this is committed, the leader has read all that the learner has sent.
+    add(&cluster, 2);
+    for absent in [44, 4] {
+        let promote = || {
+            cluster.control(cluster.wait_for_leader()).change_members(&[1, 2, absent], &[], SHORT)
+        };
+        wait_until_eq(promote, Err(NotCaughtUp(absent)));
+        assert_eq!(voters_of(&cluster), [1, 2, 3]);
+    }
+
+    // A voter that is down does not hold the change up.
+    cluster.crash(2);
+    cluster.restart(4);
+    cluster.change_members(&[1, 2, 4], &[]);
+    cluster.crash(3);
+    add(&cluster, 3);
+}
+
+#[test]
+fn a_removed_replica_says_so_once_whether_it_has_led_or_not() {
+    keep_warnings();
+    let mut cluster = start(1);
+    cluster.change_members(&[1, 901, 902, 903], &[904]);
+    cluster.restart(905);
+    cluster.wait_for("the transfer", || {
+        cluster.control(cluster.leader()?).transfer_leadership(901, DEADLINE).ok()
+    });
+    cluster.change_members(&[1, 903], &[]);
+    for id in [901, 902, 904] {
+        cluster.wait_until("the removal", || cluster.control(id).is_removed());
+    }
+    add(&cluster, 1);
+    for id in 901..=905 {
+        let is_removed = [901, 902, 904].contains(&id);
+        assert_eq!(cluster.control(id).is_removed(), is_removed);
+        assert_eq!(
+            warnings_with(&format!("replica {id} has been removed")),
+            usize::from(is_removed)
+        );
+    }
+    cluster.change_members(&[1, 902, 903], &[]);
+    cluster.wait_until("the return", || !cluster.control(902).is_removed());
+}
+
+#[test]
+fn a_lone_leader_takes_requests_although_no_packet_wakes_it() {
+    let mut cluster = start(1);
+    let control = cluster.control(cluster.wait_for_leader());
+    assert_eq!(control.transfer_leadership(2, DEADLINE), Err(Rejected(InvalidTransferee)));
+    cluster.change_members(&[1, 4], &[]);
+    assert_eq!(voters_of(&cluster), [1, 4]);
+}
