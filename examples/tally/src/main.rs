@@ -1,0 +1,143 @@
+use crossbeam_channel::bounded;
+use little_raft::{Replica, ReplicaID};
+use little_raft_cluster::endpoint::TcpNetwork;
+use little_raft_cluster::storage::{DiskStorage, Identity};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{env, error::Error, fs, thread};
+use tally::{Answer, Counter, NOOP, Request};
+
+type Result<V> = std::result::Result<V, Box<dyn Error>>;
+
+const INITIAL_MEMBERS: [ReplicaID; 3] = [1, 2, 3];
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Deserialize)]
+struct Config {
+    cluster: String,
+    /// The addresses of each replica: one for Raft, and one for clients.
+    replicas: BTreeMap<ReplicaID, (String, String)>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Call {
+    Write(Request),
+    Read,
+    SetVoters(Vec<ReplicaID>),
+}
+
+fn identity(config: &Config, replica: ReplicaID) -> Result<Identity> {
+    Ok(Identity { cluster: config.cluster.parse()?, replica })
+}
+
+fn run(config: &Config, id: ReplicaID) -> Result<()> {
+    let (address, for_clients) = config.replicas.get(&id).ok_or("that ID has no addresses")?;
+    let storage = DiskStorage::open(format!("data/{id}"), identity(config, id)?)?;
+    let network = TcpNetwork::bind(identity(config, id)?, address)?;
+    for (peer, (address, _)) in &config.replicas {
+        network.set_peer(*peer, address)?;
+    }
+    let endpoint = network.endpoint("tally", INITIAL_MEMBERS)?;
+    let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
+    let (notify, recv_transition) = bounded(1);
+
+    let peers = INITIAL_MEMBERS.into_iter().filter(|peer| *peer != id).collect();
+    let cluster = Arc::new(Mutex::new(endpoint));
+    let counter = Arc::new(Mutex::new(Counter::default()));
+    let heartbeat = Duration::from_millis(100);
+    let election = (5 * heartbeat, 10 * heartbeat);
+    let mut replica = Replica::new(id, peers, cluster, counter.clone(), NOOP, heartbeat, election)
+        .with_storage(storage)
+        .with_snapshots(10_000);
+    if !INITIAL_MEMBERS.contains(&id) {
+        replica = replica.joining();
+    }
+
+    let answer = move |call| -> Result<Answer> {
+        let answer = match call {
+            Call::Write(request) => counter.lock().unwrap().submit(request),
+            Call::Read => counter.lock().unwrap().read(),
+            Call::SetVoters(voters) => {
+                control.change_members(&voters, &[], TIMEOUT)?;
+                return Ok(Answer::Done);
+            }
+        };
+        // If the channel is full, the replica has been notified already.
+        let _ = notify.try_send(());
+        Ok(answer.recv_timeout(TIMEOUT).or(Err("this replica does not lead"))?)
+    };
+    let listener = TcpListener::bind(for_clients)?;
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let answer = answer.clone();
+            thread::spawn(move || serve(&stream, answer).ok());
+        }
+    });
+    Ok(replica.start(recv_msg, recv_transition)?)
+}
+
+/// A connection carries one call and one reply, each as a line of JSON.
+fn serve(mut stream: &TcpStream, answer: impl Fn(Call) -> Result<Answer>) -> Result<()> {
+    let reply = answer(receive(stream)?).map_err(|error| error.to_string());
+    Ok(writeln!(stream, "{}", serde_json::to_string(&reply)?)?)
+}
+
+fn receive<V: serde::de::DeserializeOwned>(stream: &TcpStream) -> Result<V> {
+    stream.set_read_timeout(Some(2 * TIMEOUT))?;
+    let mut line = String::new();
+    BufReader::new(stream.take(4096)).read_line(&mut line)?;
+    Ok(serde_json::from_str(&line)?)
+}
+
+/// Sends the same call to each replica in turn, until one of them answers.
+fn call(config: &Config, call: Call) -> Result<Answer> {
+    let ask = |address: &str| -> Result<Answer> {
+        let mut stream = TcpStream::connect_timeout(&address.parse()?, TIMEOUT)?;
+        writeln!(stream, "{}", serde_json::to_string(&call)?)?;
+        Ok(receive::<std::result::Result<Answer, String>>(&stream)??)
+    };
+    let began = Instant::now();
+    let mut errors = BTreeMap::new();
+    while began.elapsed() < 3 * TIMEOUT {
+        for (id, (_, address)) in &config.replicas {
+            match ask(address) {
+                Ok(answer) => return Ok(answer),
+                Err(error) => errors.insert(id, error.to_string()),
+            };
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+    Err(format!("the call may or may not have succeeded: {errors:?}").into())
+}
+
+fn main() -> Result<()> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
+    let config: Config = serde_json::from_str(&fs::read_to_string("tally.json")?)?;
+    let arguments = Vec::from_iter(env::args().skip(1));
+    let answer = match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
+        ["init", id] => {
+            let id = id.parse()?;
+            return Ok(DiskStorage::create(format!("data/{id}"), identity(&config, id)?)?);
+        }
+        ["run", id] => return run(&config, id.parse()?),
+        ["add", amount] => {
+            let amount = amount.parse()?;
+            let Answer::Session(session) = call(&config, Call::Write(Request::OpenSession))? else {
+                return Err("the cluster has opened no session".into());
+            };
+            call(&config, Call::Write(Request::Add { session, sequence: 1, amount }))?
+        }
+        ["sum"] => call(&config, Call::Read)?,
+        ["voters", ref ids @ ..] => {
+            let voters = ids.iter().map(|id| Ok(id.parse()?)).collect::<Result<_>>()?;
+            call(&config, Call::SetVoters(voters))?
+        }
+        _ => return Err("pass init ID, run ID, add AMOUNT, sum, or voters ID...".into()),
+    };
+    println!("{answer:?}");
+    Ok(())
+}

@@ -1,0 +1,63 @@
+use little_raft_cluster::testing::ReplicaCluster;
+use tally::{Answer, Counter, NOOP, Request};
+
+/// A request in the first session.
+fn add(sequence: u64, amount: i64) -> Request {
+    Request::Add { session: 1, sequence, amount }
+}
+
+#[test]
+fn the_sum_survives_the_loss_of_the_leader() {
+    let mut cluster = ReplicaCluster::start(3, NOOP, |_id| Counter::default());
+    cluster.call(|counter| counter.submit(Request::OpenSession));
+    assert_eq!(cluster.call(|counter| counter.submit(add(1, 40))), Answer::Sum(40));
+    cluster.crash(cluster.wait_for_leader());
+    assert_eq!(cluster.call(|counter| counter.submit(add(2, 2))), Answer::Sum(42));
+}
+
+#[test]
+fn a_retry_gets_the_first_answer_even_after_a_restart_from_snapshots() {
+    let new_counter = |_id| Counter::default();
+    let mut cluster =
+        ReplicaCluster::start_with(3, NOOP, new_counter, |_id, replica| replica.with_snapshots(2));
+    cluster.call(|counter| counter.submit(Request::OpenSession));
+    cluster.call(|counter| counter.submit(Request::OpenSession));
+    assert_eq!(cluster.call(|counter| counter.submit(add(1, 40))), Answer::Sum(40));
+    cluster.call(|counter| counter.submit(Request::Add { session: 2, sequence: 1, amount: 2 }));
+
+    for id in cluster.ids() {
+        cluster.restart(id);
+    }
+    assert_eq!(cluster.call(|counter| counter.submit(add(1, 40))), Answer::Sum(40));
+    cluster.wait_for_all("the sum", |counter| counter.data.sum == 42);
+}
+
+#[test]
+fn a_leader_that_is_cut_off_answers_no_read() {
+    let cluster = ReplicaCluster::start(3, NOOP, |_id| Counter::default());
+    cluster.call(|counter| counter.submit(Request::OpenSession));
+    let old_leader = cluster.wait_for_leader();
+    cluster.isolate(old_leader);
+    let late_read = cluster.with(old_leader, Counter::read);
+    cluster.call(|counter| counter.submit(add(1, 42)));
+
+    assert!(late_read.recv().is_err());
+    assert_eq!(cluster.with(old_leader, |counter| counter.data.sum), 0);
+    assert_eq!(cluster.call(Counter::read), Answer::Sum(42));
+}
+
+#[test]
+fn a_new_member_takes_the_place_of_an_old_one() {
+    let new_counter = |_id| Counter::default();
+    let mut cluster =
+        ReplicaCluster::start_with(3, NOOP, new_counter, |_id, replica| replica.with_snapshots(2));
+    cluster.crash(3);
+    cluster.call(|counter| counter.submit(Request::OpenSession));
+    for sequence in 1..=20 {
+        cluster.call(|counter| counter.submit(add(sequence, 2)));
+    }
+    cluster.change_members(&[1, 2, 4], &[]);
+    cluster.crash(1);
+    assert_eq!(cluster.call(|counter| counter.submit(add(21, 2))), Answer::Sum(42));
+    cluster.wait_for_all("the sum", |counter| counter.data.sum == 42);
+}
