@@ -36,7 +36,9 @@ spec:
   # zero would delete all data.
   selector: { matchLabels: { app: kv } }
   template:
-    metadata: { labels: { app: kv } }
+    metadata:
+      labels: { app: kv }
+      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "7201" }
     spec:
       topologySpreadConstraints:
         - maxSkew: 1

@@ -25,7 +25,9 @@ spec:
   # zero would delete all data.
   selector: { matchLabels: { app: bookings } }
   template:
-    metadata: { labels: { app: bookings } }
+    metadata:
+      labels: { app: bookings }
+      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9000" }
     spec:
       topologySpreadConstraints:
         - maxSkew: 1
@@ -43,9 +45,13 @@ spec:
             - { name: RAFT_ADDRESS, value: "$(POD).bookings:7000" }
             - { name: RAFT_SEEDS, value: "bookings-0.bookings:7000,bookings-1.bookings:7000,bookings-2.bookings:7000" }
             - { name: RAFT_LISTEN, value: "0.0.0.0:7000" }
+            - { name: RAFT_METRICS, value: "0.0.0.0:9000" }
             - { name: RAFT_DATA, value: /data/node }
             - { name: RAFT_AUTO_JOIN, value: "true" }
-          ports: [{ name: raft, containerPort: 7000 }, { name: http, containerPort: 8000 }]
+          ports:
+            - { name: raft, containerPort: 7000 }
+            - { name: http, containerPort: 8000 }
+            - { name: metrics, containerPort: 9000 }
           volumeMounts: [{ name: data, mountPath: /data }]
           # A node may need a while to open its log.
           startupProbe:

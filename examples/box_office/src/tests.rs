@@ -60,16 +60,24 @@ fn each_show_has_a_group_of_its_own() -> Result<()> {
 }
 
 #[expect(dead_code, reason = "it takes Kubernetes to run this, so we only compile it")]
-fn start_in_a_pod() -> Result<little_raft_cluster::Handle<Show>> {
+fn run_in_a_pod() -> Result<()> {
+    use little_raft_admin::Admin;
     use little_raft_cluster::transport::Transport;
     use little_raft_cluster::{Config, Host};
 
     let address = format!("{}.office:7000", std::env::var("HOSTNAME")?);
     let host = Host::open_with("/data", "box-office", &address, Transport::tcp_at("0.0.0.0:7000"))?;
+    let admin = Admin::open(host)?;
+    admin.stop_on_signal()?;
+    admin.serve_metrics("0.0.0.0:9000")?;
     let seeds = (0..3).map(|number| format!("office-{number}.office:7000"));
-    let replica =
-        host.start("show", Config::new(seeds).bootstrapping().joining(), Show::new(80))?;
-    Ok(replica)
+    let mut config = Config::new(seeds).joining();
+    if std::env::var_os("GROUP_EXISTS").is_none() {
+        config = config.bootstrapping();
+    }
+    let replica = admin.start("show", config, Show::new(80))?;
+    replica.wait_until_stopped()?;
+    Ok(())
 }
 
 #[test]

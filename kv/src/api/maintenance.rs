@@ -270,6 +270,8 @@ impl Server {
             if blob.is_empty() {
                 let blob = Bytes::copy_from_slice(backup.context.finish().as_ref());
                 room.send(SnapshotResponse { blob, version, ..SnapshotResponse::default() });
+                log::info!(target: "kv::backups", "has sent a backup to a client");
+                self.database.metrics().on_backup();
                 return Ok(());
             }
             let remaining_bytes = backup.remaining;

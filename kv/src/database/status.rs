@@ -84,7 +84,7 @@ impl Database {
         let mut node = NodeStatus { id: self.own.id, health, ..NodeStatus::default() };
         let Some(status) = status else { return Some(node) };
         let voters = status.membership.all_voters();
-        // The members in `health` are a moment old, so they could lack a change that has succeeded.
+        // We go by our own log, which also has the voters that are on their way out.
         for (replica, address) in addresses {
             let seen = node.health.members.iter().find(|member| member.id == replica);
             node.replicas.push(Member {

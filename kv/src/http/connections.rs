@@ -424,14 +424,17 @@ async fn must_close(server: &Server) {
     }
 }
 
-/// Twice a second, closes connections that are idle or too slow, and tidies up the metrics. Returns
+/// Twice a second, closes connections that are idle or too slow, and updates the metrics. Returns
 /// when the node has stopped.
 async fn check_regularly(server: Arc<Server>, connections: Arc<Connections>) {
     while server.database.is_running() {
         connections.close_idle();
         server.budget.evict_slow_connections();
-        let metrics = server.database.metrics().clone();
-        tokio::task::spawn_blocking(move || metrics.run_upkeep());
+        let database = server.database.clone();
+        tokio::task::spawn_blocking(move || {
+            database.metrics().report(|| Some(database.node_status()?.health));
+            database.metrics().run_upkeep();
+        });
         tokio::time::sleep(10 * TICK).await;
     }
 }

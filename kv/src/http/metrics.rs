@@ -3,7 +3,6 @@
 
 use crate::api::Server;
 use crate::database::Database;
-use crate::directory::GROUP;
 use crate::http::gateway::grpc_methods;
 use crate::http::{Response, response};
 use crate::metrics::Metrics;
@@ -12,7 +11,7 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use hyper::{HeaderMap, StatusCode};
 use little_raft_cluster::health::Phase;
-use metrics::{Counter, Histogram, Label, counter, gauge, histogram};
+use metrics::{Counter, Histogram, Label, counter, describe_gauge, gauge, histogram};
 use prost_reflect::MethodDescriptor;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -203,8 +202,13 @@ fn set_node_gauges(server: &Server) {
 fn set_replication_gauges(database: &Database) {
     let node = database.node_status().unwrap_or_default();
     let unreachable = node.members().filter(|member| member.phase == Phase::Unreachable).count();
+    describe_gauge!("little_raft_unreachable_members", "the members that the leader cannot reach");
+    describe_gauge!(
+        "little_raft_certificate_seconds_left",
+        "the time until the certificate expires"
+    );
     gauge!("little_raft_unreachable_members").set(unreachable as f64);
-    crate::lock(&database.metrics().library).update(&[(GROUP.into(), node.health)].into());
+    database.metrics().report(|| Some(database.node_status()?.health));
     if let Some(expiry) = database.certificate_expiry() {
         let left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
         gauge!("little_raft_certificate_seconds_left").set(left);

@@ -1,8 +1,8 @@
 //! The program's side: one thread accepts commands, and another keeps an eye on the replicas.
 
 use crate::admin_dir::{AdminDir, has_data};
-use crate::gauges::Gauges;
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
+use crate::reporter::Reporter;
 use little_raft_cluster::backup::{self, inspect, list_groups};
 use little_raft_cluster::config::Bootstrap;
 use little_raft_cluster::health::{Health, Phase};
@@ -109,7 +109,7 @@ impl Admin {
     /// their states. Without that, the next build applies their latest commands again.
     ///
     /// If `main` does not return within a second after that, we end the process. The exit code is then
-    /// 1 if a replica has failed, and otherwise 0.
+    /// 1 if a replica has failed or could not save its state in time, and otherwise 0.
     ///
     /// # Errors
     /// If the handler cannot be installed, or no thread can be started.
@@ -124,6 +124,27 @@ impl Admin {
             signal_hook::low_level::exit((!have_stopped).into());
         };
         spawn("raft signals", stop).map(drop)
+    }
+
+    /// Serves the [metrics](crate#metrics) to Prometheus over HTTP, at an address such as
+    /// `"0.0.0.0:9000"`, for as long as the process runs. They include any that your program reports
+    /// through the `metrics` crate. This needs the feature `prometheus`.
+    ///
+    /// # Errors
+    /// If we cannot listen at that address, or the process has a recorder already. That recorder gets
+    /// our metrics anyway, so you do not need this call.
+    #[cfg(feature = "prometheus")]
+    pub fn serve_metrics(&self, address: &str) -> io::Result<()> {
+        use little_raft_cluster::health::Histogram;
+        use metrics_exporter_prometheus::PrometheusBuilder;
+        use std::net::ToSocketAddrs;
+
+        let serve = || -> StoreResult<()> {
+            let socket = address.to_socket_addrs()?.next().ok_or("that name has no address")?;
+            let builder = PrometheusBuilder::new().set_buckets(&Histogram::BOUNDS)?;
+            Ok(builder.with_http_listener(socket).install()?)
+        };
+        serve().map_err(|it| io::Error::other(format!("cannot serve metrics at {address}: {it}")))
     }
 
     /// The host that this `Admin` was opened with.
@@ -193,6 +214,10 @@ impl Admin {
         lock(&self.server.groups).insert(group.into(), weak);
         if is_restoring {
             lock(&self.server.restoring).insert(group.into());
+        }
+        // The group's metrics should be there at the next scrape.
+        if let Some(watcher) = &self.watcher {
+            watcher.thread().unpark();
         }
         Ok(replica)
     }
@@ -385,10 +410,10 @@ impl Server {
     }
 
     fn watch(&self) {
-        let mut gauges = Gauges::default();
+        let mut reporter = Reporter::default();
         while !self.is_closing.load(SeqCst) {
             let healths = self.healths();
-            gauges.update(&healths);
+            reporter.update(&healths);
             self.finish_restores(&healths);
             thread::park_timeout(WATCH_INTERVAL);
         }

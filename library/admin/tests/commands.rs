@@ -3,11 +3,13 @@
 use little_raft_admin::{Admin, run_to};
 use little_raft_cluster::config::{Bootstrap, Consent};
 use little_raft_cluster::health::Phase;
-use little_raft_cluster::{Config, Handle, Host, State};
+use little_raft_cluster::{Config, Error, Handle, Host, State};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -488,31 +490,66 @@ fn only_the_owner_can_reach_the_socket_and_nonsense_there_does_no_harm() {
     }
 }
 
+/// The lines about one replica that Prometheus would get.
+fn scrape(metrics_address: &str, replica_address: &str) -> Vec<String> {
+    let mut stream = TcpStream::connect(metrics_address).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    let own = format!("group=\"main\",address=\"{replica_address}\"");
+    let text = std::io::read_to_string(stream).unwrap();
+    let lines = text.lines().filter(|line| line.contains(&own));
+    lines.map(|line| line.replace(&own, "").replace("{,", "{").replace("{}", "")).collect()
+}
+
 #[test]
-fn prometheus_gets_the_metrics_that_the_readme_lists() {
-    let builder = metrics_exporter_prometheus::PrometheusBuilder::new();
-    let prometheus = builder.install_recorder().unwrap();
-    let machines = Machines::new(1, 0);
-    let Program { replica, admin: _admin } = machines.start(0);
-    let own_lines = || {
-        let own = format!("address=\"{}\"", machines.addresses[0]);
-        Vec::from_iter(prometheus.render().lines().filter(|it| it.contains(&own)).map(String::from))
+fn prometheus_gets_the_metrics_that_the_readme_lists_even_from_a_replica_that_has_never_served() {
+    let machines = Machines::new(2, 0);
+    let Program { replica, admin } = machines.start(0);
+    let address = test_support::free_address();
+    admin.serve_metrics(&address).unwrap();
+    let error = admin.serve_metrics(&test_support::free_address()).unwrap_err();
+    assert!(error.to_string().contains("recorder"), "{error}");
+    let lines = || scrape(&address, &machines.addresses[0]);
+    let expect = |wanted: &[&str]| {
+        let is_missing = |line: &&&str| !lines().contains(&format!("little_raft_{line}"));
+        test_support::wait_until_eq(|| wanted.iter().find(is_missing), None);
     };
-    let has = |name: &str, end: &str| {
-        own_lines().iter().any(|line| line.starts_with(name) && line.ends_with(end))
-    };
-    wait_until(|| has("little_raft_phase", "phase=\"serving\"} 1") && has("little_raft_disk", ""));
-    wait_until(|| has("little_raft_is_leader", " 1") && has("little_raft_ready_voters", " 1"));
+    expect(&[
+        "phase{phase=\"waiting\"} 1",
+        "phase{phase=\"serving\"} 0",
+        "calls_total{kind=\"write\",result=\"busy\"} 0",
+        "term NaN",
+        "ready_voters NaN",
+    ]);
+    assert!(matches!(replica.submit(1).wait(), Err(Error::NotMember(_))));
+
+    let _other = machines.start(1);
+    test_support::insist(|| replica.transfer_leadership(replica.address()).wait());
+    for _ in 0..3 {
+        replica.submit(1).wait().unwrap();
+    }
     machines.run(0, &format!("backup {}", machines.path("backup")));
-    wait_until(|| has("little_raft_backup_age", ""));
-    let name_of = |line: &str| line.split(['{', '`']).next().unwrap().to_string();
-    let reported: std::collections::BTreeSet<_> =
-        own_lines().iter().map(|it| name_of(it)).collect();
+    expect(&[
+        "phase{phase=\"waiting\"} 0",
+        "phase{phase=\"serving\"} 1",
+        "is_leader 1",
+        "ready_voters 2",
+        "calls_total{kind=\"write\",result=\"ok\"} 3",
+        "calls_total{kind=\"write\",result=\"refused\"} 1",
+        "call_duration_seconds_count{kind=\"write\"} 3",
+        &format!("follower_lag_entries{{follower=\"{}\"}} 0", machines.addresses[1]),
+    ]);
+    let name_of = |line: &str| {
+        let name = line.split(['{', '`', ' ']).next().unwrap();
+        name.trim_end_matches("_bucket").trim_end_matches("_sum").trim_end_matches("_count").into()
+    };
     let rows = README.lines().filter_map(|line| line.strip_prefix("| `"));
-    assert_eq!(reported, rows.map(name_of).filter(|it| it.starts_with("little_raft")).collect());
+    let listed: BTreeSet<String> =
+        rows.filter(|it| it.starts_with("little_raft")).map(name_of).collect();
+    let known = || lines().iter().filter(|it| !it.ends_with("NaN")).map(|it| name_of(it)).collect();
+    test_support::wait_until_eq(known, listed);
 
     drop(replica);
-    wait_until(|| has("little_raft_phase", "\"serving\"} 0") && has("little_raft_is_leader", " 0"));
+    expect(&["phase{phase=\"stopped\"} 1", "is_leader 0", "commit_index NaN"]);
 }
 
 #[test]

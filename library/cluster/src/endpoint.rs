@@ -25,6 +25,7 @@ use crate::transport::memory::ChannelNetwork;
 use crate::transport::sender::{Dropped, PacketSender};
 use crate::transport::tcp::Multiplexer;
 use crate::transport::tcp::transport::Transport;
+use crate::util::subjects::{MEMBERS, NETWORK};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Role, Status, Storage, Term};
 use little_raft::{Progress, RejectionReason, Request};
@@ -388,7 +389,7 @@ impl Endpoint {
             // We may have the address of a replica that we replace. It gets messages until we have
             // its vote, and introductions for as long as our peers keep their old arguments.
             if !is_introduction && !self.is_waiting_for_vote() {
-                self.sender.mailbox.logger.warn_if_lasting(&format!(
+                self.sender.mailbox.logger.warn_if_lasting(NETWORK, &format!(
                     "ignores {}, which takes it for replica {to_id}: check its addresses, or remove \
                      that replica",
                     packet.from
@@ -420,7 +421,7 @@ impl Endpoint {
         let (EndpointHeader { from_id, term, .. }, message) = match self.admit(&packet) {
             Ok(parts) => parts?,
             Err(reason) => {
-                logger.warn(&format!("ignores {from}, which {reason}"));
+                logger.warn(NETWORK, &format!("ignores {from}, which {reason}"));
                 return None;
             }
         };
@@ -436,7 +437,7 @@ impl Endpoint {
             }
             Err(error) => {
                 let advice = "upgrade this replica's program";
-                logger.warn(&format!("cannot read what {from} sends ({error}): {advice}"));
+                logger.warn(NETWORK, &format!("cannot read what {from} sends ({error}): {advice}"));
                 self.unreadable_leader = Some((from_id, term));
                 None
             }
@@ -462,14 +463,16 @@ where
         let mailbox = self.sender.mailbox.clone();
         let Some(address) = self.addresses.address_of(to_id) else {
             let advice = "call `set_peer` on either side";
-            mailbox.logger.warn(&format!("has no address for replica {to_id}: {advice}"));
+            mailbox.logger.warn(NETWORK, &format!("has no address for replica {to_id}: {advice}"));
             return;
         };
         let size_of = |entry: &Entry<T>| encode(entry).map_or(0, |bytes| bytes.len());
         let group_id = self.group_id;
         self.sender.send_message(&address, message, size_of, |part| {
             pack(group_id, &part).map_err(|error| {
-                mailbox.logger.warn(&format!("cannot send a transition or a snapshot: {error}"));
+                mailbox
+                    .logger
+                    .warn(NETWORK, &format!("cannot send a transition or a snapshot: {error}"));
                 Dropped
             })
         });
@@ -504,7 +507,7 @@ where
         let is_out = latest.was_member && !is_member && is_final;
         if is_out && !latest.is_removed {
             let name = self.sender.mailbox.logger.name();
-            log::info!("{name} has been removed from the cluster, so you can stop it");
+            log::info!(target: MEMBERS, "{name} has been removed from the cluster, so you can stop it");
         }
         latest.is_removed = !is_member && (is_out || latest.is_removed);
         latest.status = Some(status);

@@ -7,6 +7,7 @@ use crate::api::error::{AddressError, Error, to_io};
 use crate::api::health::{Health, Note};
 use crate::api::pending::Pending;
 use crate::api::snapshot_writer::Encoder;
+use crate::api::statistics::CallKind;
 use crate::api::store::Store;
 use crate::backup::file::write_from;
 use crate::calls::Calls;
@@ -18,6 +19,7 @@ use crate::replica::bootstrap;
 use crate::replica::shared::Shared;
 use crate::replica::state_lock::Ticket;
 use crate::replica::subscription::Subscription;
+use crate::util::subjects::{BACKUPS, LEADER};
 use bytes::Bytes;
 use little_raft::{Index, ReplicaID, Status};
 use little_raft_codec::CodecError;
@@ -71,8 +73,9 @@ pub struct Handle<S: Store> {
 #[non_exhaustive]
 pub struct Stopped {
     /// Whether the next start begins with the state that the replica had. If not, that start
-    /// applies the latest commands again, so restart with the same build. The log says why nothing
-    /// was saved.
+    /// applies the latest commands again, so restart with the same build. A replica deliberately
+    /// saves nothing if it has diverged, is still verifying its state, or has not caught up. The log
+    /// says which.
     pub has_saved: bool,
 }
 
@@ -301,6 +304,8 @@ impl<S: Store> Handle<S> {
     /// [`Error::WrongAddress`] if no voter has this address, [`Error::NotReady`] unless the voter
     /// becomes ready in time, or [`Error::TransferFailed`].
     pub fn transfer_leadership(&self, address: &str) -> Pending<()> {
+        let name = self.shared.mailbox.logger.name();
+        log::info!(target: LEADER, "{name} was asked to make {address} the leader");
         self.shared.change(parse(address).map(Change::Transfer))
     }
 
@@ -363,6 +368,8 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// The call is always safe to repeat.
     pub fn keep_group(&self) -> Pending<()> {
+        let name = self.shared.mailbox.logger.name();
+        log::info!(target: BACKUPS, "{name} was asked to keep its group, in spite of any restore");
         self.shared.keep_group()
     }
 
@@ -394,7 +401,10 @@ impl<S: Store> Handle<S> {
                 let writer = view.wait().map_err(io::Error::other)?.map_err(to_io)?;
                 write_from(&path, writer, encoder, &meters)
             })?
-        })
+        })?;
+        let name = self.shared.mailbox.logger.name();
+        log::info!(target: BACKUPS, "{name} has written a backup to {}", file.as_ref().display());
+        Ok(())
     }
 
     /// Tells an operator how this replica and its group are doing. This method only uses local
@@ -501,8 +511,9 @@ impl<S: Store> Handle<S> {
     /// [subscription](Self::subscribe) to end instead.
     ///
     /// # Errors
-    /// If the replica stopped by itself, because its disk or its store failed or panicked. The same
-    /// error was logged when it happened. If it is [fenced](crate::error::FenceReason), the error
+    /// If the replica stopped by itself, because its disk or its store failed or panicked, or if it
+    /// was stopped and could not save its state in time. The same error was logged when it happened.
+    /// If it is [fenced](crate::error::FenceReason), the error
     /// [contains](io::Error::downcast) an [`Error::Fenced`].
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         self.shared.wait_until_stopped()
@@ -535,7 +546,7 @@ impl Shared {
         let deadline = self.config.deadline();
         let pending = admitted.and_then(|()| calls.writes.begin(command, deadline, priority));
         drop(calls);
-        let pending = pending.unwrap_or_else(Pending::failed);
+        let pending = self.count(CallKind::Write, deadline, pending);
         if let Some(command) = for_simulator {
             pending.show_to_simulator(&command);
         }
@@ -546,22 +557,23 @@ impl Shared {
     }
 
     fn read_barrier(&self) -> Pending<()> {
-        self.call(|calls, deadline| {
+        self.call_of_kind(CallKind::Read, |calls, deadline| {
             self.lifecycle().admit_store_call()?;
             calls.reads.begin(deadline)
         })
     }
 
     fn barrier_at(&self, Bookmark { group, index }: Bookmark) -> Pending<()> {
+        let deadline = self.config.deadline();
         let pending = self.update_calls(|calls, wakers| {
             self.lifecycle().admit_store_call()?;
             let own_group = self.status.read(|status| status.group_id);
             if index > 0 && own_group.ok_or(Error::NotCurrent)? != group {
                 return Err(Error::ForeignBookmark);
             }
-            calls.reads.begin_at(index, self.config.deadline(), wakers)
+            calls.reads.begin_at(index, deadline, wakers)
         });
-        pending.unwrap_or_else(Pending::failed)
+        self.count(CallKind::Read, deadline, pending)
     }
 
     fn snapshot(&self) -> Pending<()> {
@@ -614,9 +626,27 @@ impl Shared {
     fn call(
         &self, queue: impl FnOnce(&mut Calls, Instant) -> Result<Pending<()>, Error>,
     ) -> Pending<()> {
-        let pending = queue(&mut self.calls.lock(), self.config.deadline());
+        self.call_of_kind(CallKind::Operator, queue)
+    }
+
+    fn call_of_kind(
+        &self, kind: CallKind,
+        queue: impl FnOnce(&mut Calls, Instant) -> Result<Pending<()>, Error>,
+    ) -> Pending<()> {
+        let mut calls = self.calls.lock();
+        let deadline = self.config.deadline();
+        let pending = queue(&mut calls, deadline);
+        drop(calls);
         self.wake_for_calls();
-        pending.unwrap_or_else(Pending::failed)
+        self.count(kind, deadline, pending)
+    }
+
+    /// Adds a call to the statistics. Its deadline tells us when it began.
+    fn count(
+        &self, kind: CallKind, deadline: Instant, pending: Result<Pending<()>, Error>,
+    ) -> Pending<()> {
+        let began_at = deadline - self.config.call_timeout();
+        pending.unwrap_or_else(Pending::failed).counted(&self.counters, kind, began_at)
     }
 
     fn members(&self) -> BTreeMap<ReplicaID, String> {

@@ -65,6 +65,7 @@ pub mod health {
     pub use crate::api::health::{Health, LastCheck, MemberHealth, Note, Promotion, Update};
     pub use crate::api::health::{SnapshotProgress, SnapshotTask};
     pub use crate::api::phase::Phase;
+    pub use crate::api::statistics::{CallStatistics, Histogram, Statistics};
     pub use crate::replica::subscription::PendingUpdate;
     pub use little_raft::{LogId, Role, Status};
 }

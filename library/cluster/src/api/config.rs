@@ -143,9 +143,9 @@ impl Config {
     /// **all** of the seeds are running, have no data, and have this plan, with the same list and
     /// initial state.
     ///
-    /// You can leave this on for good. This setting only creates a second group if every initial
-    /// member has lost its whole directory, and none of them has heard from the old group since it
-    /// was started. With a sole initial member, that takes only one lost disk, so see
+    /// **In production, turn this off once the group exists.** Otherwise it creates a second, empty
+    /// group if every initial member has lost its whole directory, and none of them has heard from
+    /// the old group since it was started. With a sole initial member, that takes only one lost disk, so see
     /// [`FenceReason::Superseded`](crate::error::FenceReason::Superseded).
     #[must_use]
     pub fn bootstrapping(self) -> Config {

@@ -2,6 +2,7 @@
 
 use super::error::FenceReason;
 use super::phase::Phase;
+use super::statistics::Statistics;
 use little_raft::{Index, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -38,8 +39,16 @@ pub struct Health {
     pub commit: Index,
     /// The index up to which this replica has applied the log.
     pub applied: Index,
-    /// The voters and learners as the leader saw them a moment ago, in the order of their
-    /// addresses. Without a leader, their phase is [`Unknown`](Phase::Unknown).
+    /// The last entry in the replica's latest snapshot or checkpoint, or 0 if it has none.
+    pub snapshot_index: Index,
+    /// The index at which the replica's log begins. It has compacted the entries before that, although
+    /// it may keep some on disk for a member that is behind.
+    pub log_start: Index,
+    /// The size of the log's files, in bytes. `None` if the replica has none, or has only just started.
+    pub log_bytes: Option<u64>,
+    /// The voters and learners, in the order of their addresses. They include any change that has
+    /// returned `Ok` at this replica. The details about each are what the leader saw a moment ago.
+    /// Without a leader, their phase is [`Unknown`](Phase::Unknown).
     pub members: Vec<MemberHealth>,
     /// Whether any one voter may go down, because the [ready](MemberHealth::is_ready) voters would
     /// still be a quorum. This is false during a membership change, and with fewer than three
@@ -51,6 +60,12 @@ pub struct Health {
     pub write_time: Duration,
     /// The free space on the disk with the replica's directory, in bytes. `None` if we cannot tell.
     pub free_bytes: Option<u64>,
+    /// The replica warns while it has less free space than this, which is what its log and a backup or
+    /// a follower's snapshot may take. `None` if `free_bytes` is.
+    pub needed_bytes: Option<u64>,
+    /// What the replica has counted since its start. This is not serialized.
+    #[serde(skip)]
+    pub statistics: Statistics,
     /// What the program [has to say](crate::Handle::amend_health) about itself, as sentences.
     pub details: Vec<String>,
     /// The program's own metrics, by their names in Prometheus.

@@ -22,5 +22,6 @@ pub(crate) mod progress;
 pub(crate) mod scan;
 pub(crate) mod snapshot_writer;
 pub(crate) mod state;
+pub(crate) mod statistics;
 pub(crate) mod store;
 pub(crate) mod view_thread;

@@ -4,7 +4,9 @@
 //! thread, with a waker that unparks it, so neither way needs an async runtime.
 
 use super::error::Error;
+use super::statistics::{CallKind, Counters};
 use super::store::AnyOutcome;
+use little_raft_system as system;
 use little_raft_system::simulator::{Observation, observe};
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::block_on;
@@ -14,6 +16,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
 /// A call that is in progress. Either [`wait`](Self::wait) for its result, or `.await` it on any
 /// runtime. The call continues even if you drop this value.
@@ -34,12 +37,24 @@ struct Slot {
     waker: Option<Waker>,
     /// The number by which a simulator knows this call.
     call: Option<u64>,
+    count: Option<Count>,
+}
+
+/// Where a call is counted when it ends.
+struct Count {
+    counters: Arc<Counters>,
+    kind: CallKind,
+    began_at: Instant,
 }
 
 /// The callers whose results are ready. They are woken when this is dropped, so that it can be done
 /// for a whole batch at once, and without holding a lock that they will need next.
 #[derive(Default)]
-pub(crate) struct Wakers(Vec<Waker>);
+pub(crate) struct Wakers {
+    wakers: Vec<Waker>,
+    /// When their calls have ended. We only read the clock once for the batch.
+    now: Option<Instant>,
+}
 
 pub(crate) fn promise() -> (Promise, Pending<()>) {
     let slot = Arc::<Mutex<Slot>>::default();
@@ -55,13 +70,36 @@ impl Promise {
     pub(crate) fn resolve_with(self, result: Result<AnyOutcome, Error>, wakers: &mut Wakers) {
         let mut slot = self.slot.lock();
         slot.result = Some(result);
+        slot.count_if_done(&mut wakers.now);
         if let Some(waker) = slot.waker.take() {
             wakers.push(waker);
         }
     }
 }
 
+impl Slot {
+    fn count_if_done(&mut self, now: &mut Option<Instant>) {
+        if let Some(result) = &self.result
+            && let Some(Count { counters, kind, began_at }) = self.count.take()
+        {
+            let time = |_| now.get_or_insert_with(system::now).saturating_duration_since(began_at);
+            counters.count_call(kind, result.as_ref().map(time));
+        }
+    }
+}
+
 impl Pending<()> {
+    /// Has the call counted when it ends, or now if it has ended already.
+    pub(crate) fn counted(
+        self, counters: &Arc<Counters>, kind: CallKind, began_at: Instant,
+    ) -> Self {
+        let mut slot = self.slot.lock();
+        slot.count = Some(Count { counters: counters.clone(), kind, began_at });
+        slot.count_if_done(&mut None);
+        drop(slot);
+        self
+    }
+
     /// A call that was refused right away.
     pub(crate) fn failed(error: Error) -> Pending<()> {
         let (promise, pending) = promise();
@@ -71,7 +109,7 @@ impl Pending<()> {
 
     /// Lets the simulator follow this write.
     pub(crate) fn show_to_simulator(&self, command: &[u8]) {
-        let call = little_raft_system::random();
+        let call = system::random();
         observe(Observation::Submitted { call, command });
         self.slot.lock().call = Some(call);
     }
@@ -130,15 +168,13 @@ impl<V> fmt::Debug for Pending<V> {
 
 impl Wakers {
     pub(crate) fn push(&mut self, waker: Waker) {
-        let Wakers(wakers) = self;
-        wakers.push(waker);
+        self.wakers.push(waker);
     }
 }
 
 impl Drop for Wakers {
     fn drop(&mut self) {
-        let Wakers(wakers) = self;
-        for waker in wakers.drain(..) {
+        for waker in self.wakers.drain(..) {
             waker.wake();
         }
     }

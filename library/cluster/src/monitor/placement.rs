@@ -23,6 +23,7 @@ use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::api::phase::Phase;
 use crate::protocol::stats::PeerStats;
+use crate::util::subjects::LEADER;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
 use std::cmp::Reverse;
@@ -139,7 +140,7 @@ impl Reason {
             Reason::Priority => (log::Level::Info, "that replica has a higher priority"),
             Reason::Balance => (log::Level::Info, "that host leads fewer groups"),
         };
-        log::log!(level, "{name} hands over to {successor}, because {why}");
+        log::log!(target: LEADER, level, "{name} hands over to {successor}, because {why}");
     }
 }
 

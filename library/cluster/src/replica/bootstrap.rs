@@ -24,6 +24,7 @@ use crate::protocol::meta::MemberMeta;
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::replica_storage::{ReplicaStorage, cannot_store};
 use crate::util::stack::with_large_stack;
+use crate::util::subjects::SNAPSHOTS;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
@@ -169,6 +170,9 @@ fn unusable(shared: &Shared, error: &io::Error) -> Error {
 
 /// Logs why the initial state could not be written, and returns the caller's error.
 pub(super) fn snapshot_failed(shared: &Shared, error: &io::Error) -> Error {
-    shared.mailbox.logger.warn(&format!("cannot take a snapshot of its initial state: {error}"));
+    shared
+        .mailbox
+        .logger
+        .warn(SNAPSHOTS, &format!("cannot take a snapshot of its initial state: {error}"));
     Error::SnapshotFailed
 }

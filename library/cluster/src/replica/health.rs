@@ -8,7 +8,6 @@ use crate::api::error::{Error, NotMemberReason};
 use crate::api::health::{Health, MemberHealth, Promotion, SnapshotProgress, SnapshotTask};
 use crate::api::phase::Phase;
 use crate::consistency::replica::Standing;
-use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
 use crate::storage::space::SpaceEstimate;
 use little_raft::{Index, Status};
@@ -65,8 +64,7 @@ impl Shared {
         let progress = self.mailbox.meters.read();
         let leader = status.as_ref().and_then(|status| status.leader);
         let group_health = leader.and_then(|_| published.group_health.clone());
-        let group_health = group_health
-            .unwrap_or_else(|| group_health_without_leader(&published.members, status.as_ref()));
+        let group_health = group_health.unwrap_or_else(|| group_health_without_leader(&published));
         // The replica's own thread loads a backup, writes the initial snapshot, and usually
         // restores a `State`.
         let has_no_data = status.as_ref().is_some_and(|status| status.commit == 0);
@@ -94,8 +92,14 @@ impl Shared {
         let space = self.dir.as_ref().and_then(|dir| system::files().space(dir));
         // If we are stuck or have no data yet, the log mostly repeats the reason.
         let mut warnings = self.warnings(&published, phase != Phase::Stuck && !has_no_data);
-        if let Some(space) = space {
-            warnings.extend(space_warning(space, published.space_estimate, &progress));
+        let room = space.map(|it| (it.free, needed_space(it, published.space_estimate, &progress)));
+        if let Some((free, needed)) = room.filter(|(free, needed)| free < needed) {
+            warnings.push(format!(
+                "has {} MB of free space, but needs {} MB for its log and for a backup or a \
+                 follower's snapshot: enlarge its disk, or delete data",
+                free / 1_000_000,
+                needed.div_ceil(1_000_000)
+            ));
         }
         Health {
             address: self.mailbox.address.to_string(),
@@ -114,7 +118,12 @@ impl Shared {
             can_spare_a_voter: group_health.can_spare_a_voter && !published.has_lost_snapshot,
             progress,
             write_time: self.timers.latest_write().map_or(Duration::ZERO, |write| write.time),
-            free_bytes: space.map(|space| space.free),
+            free_bytes: room.map(|(free, _)| free),
+            needed_bytes: room.map(|(_, needed)| needed),
+            snapshot_index: published.snapshot_index,
+            log_start: self.log.lock().base().index + 1,
+            log_bytes: published.log_bytes,
+            statistics: self.counters.read(),
             ..Health::default()
         }
     }
@@ -213,25 +222,15 @@ impl Shared {
     }
 }
 
-fn space_warning(
-    space: Space, estimate: SpaceEstimate, progress: &[SnapshotProgress],
-) -> Option<String> {
+fn needed_space(space: Space, estimate: SpaceEstimate, progress: &[SnapshotProgress]) -> u64 {
     let is_sending = |it: &&SnapshotProgress| matches!(it.task, SnapshotTask::Sending(_));
-    let needed = estimate.needed(space, progress.iter().filter(|it| !is_sending(it)).count());
-    (space.free < needed).then(|| {
-        format!(
-            "has {} MB of free space, but needs {} MB for its log and for a backup or a follower's \
-             snapshot: enlarge its disk, or delete data",
-            space.free / 1_000_000,
-            needed.div_ceil(1_000_000)
-        )
-    })
+    estimate.needed(space, progress.iter().filter(|it| !is_sending(it)).count())
 }
 
-fn group_health_without_leader(addresses: &Addresses, status: Option<&Status>) -> GroupHealth {
+fn group_health_without_leader(published: &ReplicaStatus) -> GroupHealth {
     let mut members = Vec::new();
-    for (id, address) in addresses {
-        let is_voter = status.is_some_and(|status| status.membership.voters.contains(id));
+    for (id, address) in &published.members {
+        let is_voter = published.voters.contains(id);
         members.push(MemberHealth::unknown(*id, address.to_string(), is_voter));
     }
     members.sort_by(|a, b| a.address.cmp(&b.address));

@@ -25,10 +25,12 @@ use crate::transport::inbox::{PeerEventKind, Received};
 use crate::transport::sender::PacketSender;
 use crate::util::logger::LASTING;
 use crate::util::stack::with_large_stack;
+use crate::util::subjects::{BACKUPS, MEMBERS, WAITING};
 use little_raft::Status;
 use little_raft_system as system;
 use std::io;
 use std::mem::replace;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
 
 /// A member's metadata and its log. The caller stores the metadata, along with our new incarnation.
@@ -86,6 +88,7 @@ fn new_joiner(
 /// operator chooses to keep a superseded group.
 fn keep_instead_of_restoring(shared: &Shared, member_meta: &mut MemberMeta) {
     shared.mailbox.logger.warn(
+        BACKUPS,
         "already has data, and keeps it: switch `restoring` off if the restore is done, and only \
          erase the data if the backup has yet to replace it",
     );
@@ -280,8 +283,15 @@ impl Join<'_> {
 
     fn finish(&self, joined: Joined) -> Joined {
         let name = self.shared.mailbox.logger.name();
-        let action = if joined.has_bootstrapped { "bootstraps" } else { "joins" };
-        log::info!("{name} {action} the group, with the ID {}", joined.member_meta.id);
+        let id = joined.member_meta.id;
+        let has_backup = self.shared.config.bootstrap == Bootstrap::Restore
+            || self.shared.has_restored_backup.load(SeqCst);
+        if joined.has_bootstrapped && has_backup {
+            log::info!(target: BACKUPS, "{name} restores the group from a backup, with the ID {id}");
+        } else {
+            let action = if joined.has_bootstrapped { "bootstraps" } else { "joins" };
+            log::info!(target: MEMBERS, "{name} {action} the group, with the ID {id}");
+        }
         joined
     }
 
@@ -310,7 +320,7 @@ impl Join<'_> {
     /// Tells our callers and the log why we are waiting.
     fn publish(&self, reason: NotMemberReason, now: Instant) {
         let shared = self.shared;
-        shared.mailbox.logger.warn_of_waiting(&format!("is not a member yet: {reason}"));
+        shared.mailbox.logger.warn_if_lasting(WAITING, &format!("is not a member yet: {reason}"));
         shared.enter(ReplicaStage::NotMember(reason));
         let timeout = shared.config.shortest_election_timeout();
         shared.status.edit(|status| status.set_core(Status::default(), now, timeout));

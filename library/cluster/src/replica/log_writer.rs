@@ -48,6 +48,7 @@ use crate::protocol::snapshot::SnapshotData;
 use crate::storage::log::WalHandle;
 use crate::storage::replica_storage::AnyStorage;
 use crate::util::background::Background;
+use crate::util::subjects::STORAGE;
 use little_raft::{Body, LogId, LogUpdate, Message, ReplicaID, Snapshot, Status, Storage, Term};
 use little_raft_system::Limit;
 use little_raft_system::simulator::{Observation, observe};
@@ -305,6 +306,7 @@ impl LogWriter {
         let time = self.shared.timers.latest_write().map_or(Duration::ZERO, |write| write.time);
         self.slow_writes =
             if time < SLOW_WRITE_TIME { 0 } else { self.slow_writes.saturating_add(1) };
+        self.shared.counters.log_writes.add(time);
         if let Some(observer) = &mut *self.shared.write_observer.lock() {
             observer(time);
         }
@@ -322,6 +324,7 @@ impl LogWriter {
         let Some(log) = self.shared.log.lock().to_update() else { return Ok(()) };
         self.wal.with(|wal| wal.rewrite(log)).transpose()?;
         self.shared.mailbox.logger.warn(
+            STORAGE,
             "has found a file of its log missing or corrupt, and has written it again: check the \
              disk, and what else uses its directory",
         );

@@ -11,6 +11,7 @@ use crate::consistency::REST_FACTOR;
 use crate::storage::files::is_missing;
 use crate::storage::log::WalHandle;
 use crate::storage::snapshot_files::SnapshotFiles;
+use crate::util::subjects::STORAGE;
 use little_raft::{Index, LogId};
 use little_raft_system as system;
 use little_raft_system::sync::Latch;
@@ -171,10 +172,13 @@ impl Scrubber {
         let missing = self.store_files.as_ref()?.iter().find(|file| is_missing(file));
         if let Some(file) = missing {
             let file = file.display();
-            self.shared.mailbox.logger.warn(&format!(
-                "has lost {file}, and is saving its data in snapshots: restart this replica, \
+            self.shared.mailbox.logger.warn(
+                STORAGE,
+                &format!(
+                    "has lost {file}, and is saving its data in snapshots: restart this replica, \
                  unless it also warns that it could not start again"
-            ));
+                ),
+            );
         }
         Some(missing.is_none())
     }
@@ -224,6 +228,7 @@ impl Scrubber {
     fn set_needs_snapshot(&mut self, needs_snapshot: bool) {
         if needs_snapshot {
             self.shared.mailbox.logger.warn(
+                STORAGE,
                 "lacks an intact snapshot, and is writing a new snapshot: check the disk, and \
                  whether anything else uses its directory",
             );

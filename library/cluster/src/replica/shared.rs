@@ -11,6 +11,7 @@ use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason};
 use crate::api::health::Health;
 use crate::api::pending::Wakers;
+use crate::api::statistics::Counters;
 use crate::calls::Calls;
 use crate::consistency::replica::Standing;
 use crate::monitor::notes::Notes;
@@ -18,6 +19,7 @@ use crate::monitor::placement::HostLoad;
 use crate::snapshot::log_cache::LogCache;
 use crate::transport::mailbox::Mailbox;
 use crate::util::copiers::Copiers;
+use crate::util::subjects::{BACKUPS, CONSISTENCY, MEMBERS, REPLICA};
 use crate::util::ticker::{TICK, Timed, set_alarm};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -47,6 +49,7 @@ pub(crate) struct Shared {
     /// Our directory, unless we are in memory.
     pub(crate) dir: Option<PathBuf>,
     pub(crate) timers: IoTimers,
+    pub(crate) counters: Arc<Counters>,
     pub(crate) state: StateLock,
     pub(crate) copiers: Copiers,
     /// The calls that are waiting. They are only ever locked for a moment, so that a call returns
@@ -101,6 +104,7 @@ impl Shared {
             host,
             dir,
             timers: IoTimers::default(),
+            counters: Arc::default(),
             state: StateLock::new(store, status.clone(), max_reading_time),
             copiers: Copiers::default(),
             calls: Mutex::new(Calls::new(&config)),
@@ -127,7 +131,7 @@ impl Shared {
             FenceReason::Removed => log::Level::Warn,
             FenceReason::RolledBack | FenceReason::Superseded => log::Level::Error,
         };
-        log::log!(level, "{} is fenced: {reason}", self.mailbox.logger.name());
+        log::log!(target: MEMBERS, level, "{} is fenced: {reason}", self.mailbox.logger.name());
         self.enter(ReplicaStage::Fenced(reason));
     }
 
@@ -135,7 +139,7 @@ impl Shared {
     pub(super) fn set_standing(&self, standing: Standing) {
         if let Standing::Diverged { index } = standing {
             let name = self.mailbox.logger.name();
-            log::error!("{name} refuses calls: {}", Error::Diverged { index });
+            log::error!(target: CONSISTENCY, "{name} refuses calls: {}", Error::Diverged { index });
         }
         Action::Shows { is_trusted: standing == Standing::Good }.observe();
         self.update_lifecycle(|lifecycle| lifecycle.standing = standing);
@@ -149,9 +153,9 @@ impl Shared {
         }
         let name = self.mailbox.logger.name();
         if is_obsolete {
-            log::error!("{name} refuses calls: {}", Error::Obsolete);
+            log::error!(target: BACKUPS, "{name} refuses calls: {}", Error::Obsolete);
         } else {
-            log::info!("{name} accepts calls again, because its group was kept");
+            log::info!(target: BACKUPS, "{name} accepts calls again, because its group was kept");
         }
         self.update_lifecycle(|lifecycle| lifecycle.is_obsolete = is_obsolete);
         self.update_calls(|calls, wakers| self.release_reads(calls, wakers));
@@ -205,7 +209,7 @@ impl Shared {
             self.has_given_up.store(true, SeqCst);
             self.update_lifecycle(Lifecycle::stop);
             self.exit.set(Err(io::Error::new(io::ErrorKind::TimedOut, text.clone())));
-            log::error!("{text}");
+            log::error!(target: REPLICA, "{text}");
         }
         self.wait_until_stopped().map(|()| self.has_saved.load(SeqCst))
     }
@@ -236,7 +240,7 @@ impl Shared {
 
     /// Stops the replica with this error.
     pub(crate) fn fail(&self, error: io::Error) {
-        log::error!("{} stopped: {error}", self.mailbox.logger.name());
+        log::error!(target: REPLICA, "{} stopped: {error}", self.mailbox.logger.name());
         self.failure.lock().get_or_insert(error);
         self.mailbox.halt();
     }
@@ -309,6 +313,6 @@ impl Timed for Shared {
     }
 
     fn warn_stuck(&self) {
-        self.mailbox.logger.warn(self.apply_mode.stuck_warning());
+        self.mailbox.logger.warn(REPLICA, self.apply_mode.stuck_warning());
     }
 }

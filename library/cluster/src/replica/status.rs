@@ -11,10 +11,10 @@ use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
 use crate::storage::crash_marker::CommandPlace;
 use crate::storage::space::SpaceEstimate;
-use little_raft::{Index, Role, Status};
+use little_raft::{Index, ReplicaID, Role, Status};
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::block_on;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::mem::take;
 use std::sync::Arc;
@@ -29,6 +29,8 @@ pub(crate) struct ReplicaStatus {
     pub(crate) group_id: Option<u64>,
     /// The addresses of the latest membership.
     pub(crate) members: Addresses,
+    /// The voters among them. Unlike `core`, this outlasts a stop.
+    pub(super) voters: BTreeSet<ReplicaID>,
     /// The last entry that the store has applied or skipped.
     pub(super) applied: Index,
     /// The last entry that the store has applied rather than skipped.
@@ -43,6 +45,10 @@ pub(crate) struct ReplicaStatus {
     /// Whether a start would fail, because the snapshot is missing or corrupt.
     pub(super) has_lost_snapshot: bool,
     pub(super) space_estimate: SpaceEstimate,
+    /// The last entry in the latest snapshot or checkpoint.
+    pub(super) snapshot_index: Index,
+    /// The size of the log's files, once we have looked.
+    pub(super) log_bytes: Option<u64>,
     /// The command in which the previous run died.
     pub(super) fatal_command: Option<CommandPlace>,
     /// The core's status at the end of its latest iteration. `None` before the first one, and once

@@ -11,6 +11,7 @@
 use super::files::{Lock, list_dir, remove};
 use super::space::check_room;
 use crate::util::background::Background;
+use crate::util::subjects::STORAGE;
 use little_raft_system::files::File;
 use little_raft_system::sync::Mutex;
 use little_raft_system::{self as system, files};
@@ -48,7 +49,7 @@ impl LockedDir {
     fn delete(&self, file: &Path) {
         // If a copy was mounted over our directory, that copy may still need the file.
         if let Err(error) = self.lock.check_not_replaced(&self.path).and_then(|()| remove(file)) {
-            log::warn!("an unused file stays until the next start: {error}");
+            log::warn!(target: STORAGE, "an unused file stays until the next start: {error}");
         }
     }
 }

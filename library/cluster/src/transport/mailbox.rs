@@ -4,6 +4,7 @@ use super::inbox::{Inbox, PeerEventKind, Received};
 use crate::api::address::Address;
 use crate::api::progress::Meters;
 use crate::util::logger::Logger;
+use crate::util::subjects::NETWORK;
 use crossbeam_channel::{Receiver, Sender, bounded, never, select};
 use little_raft::ReplicaID;
 use little_raft_system as system;
@@ -77,7 +78,8 @@ impl Mailbox {
         if is_added {
             self.wake();
         } else {
-            self.logger.warn("is not keeping up, so packets are dropped and sent again later");
+            self.logger
+                .warn(NETWORK, "is not keeping up, so packets are dropped and sent again later");
         }
     }
 

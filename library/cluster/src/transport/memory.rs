@@ -6,6 +6,7 @@ use super::sender::{Attachment, Dropped, PacketSender};
 use crate::api::address::Address;
 use crate::protocol::meta::GroupID;
 use crate::protocol::packet::Packet;
+use crate::util::subjects::SNAPSHOTS;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -155,7 +156,7 @@ impl Attachment for ChannelAttachment {
         let Some(to) = to.as_id() else { return Ok(()) };
         let mut bytes = Vec::new();
         if let Err(error) = packet.read_piece(usize::MAX, &mut bytes) {
-            self.mailbox.logger.warn(&format!("cannot read its snapshot: {error}"));
+            self.mailbox.logger.warn(SNAPSHOTS, &format!("cannot read its snapshot: {error}"));
             return Err(Dropped);
         }
         let delivery =

@@ -5,6 +5,7 @@ use super::mailbox::Mailbox;
 use super::split::split_message;
 use crate::api::address::Address;
 use crate::protocol::packet::{BATCH_BYTES, MAX_PACKET_BYTES, Packet};
+use crate::util::subjects::NETWORK;
 use little_raft::{Body, Entry, LogId, Message, ReplicaID};
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -51,7 +52,7 @@ impl PacketSender {
     pub(crate) fn send_packet(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {
         if packet.remaining() > MAX_PACKET_BYTES {
             let text = format!("cannot send replica {to} a message over 1 GiB");
-            self.mailbox.logger.warn(&text);
+            self.mailbox.logger.warn(NETWORK, &text);
             return Err(Dropped);
         }
         self.attachment.send(to, packet)

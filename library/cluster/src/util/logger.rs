@@ -1,5 +1,6 @@
 //! Keeps a lasting problem from flooding the log, and a passing one from showing up in it.
 
+use super::subjects::NETWORK;
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::collections::BTreeMap;
@@ -53,22 +54,17 @@ impl Logger {
 
     /// Explains why we ignore something that is harmless.
     pub(crate) fn ignore(&self, what_and_why: fmt::Arguments<'_>) {
-        log::debug!("{} ignores {what_and_why}", self.name);
+        log::debug!(target: NETWORK, "{} ignores {what_and_why}", self.name);
     }
 
-    pub(crate) fn warn(&self, text: &str) {
-        self.warn_after(Duration::ZERO, module_path!(), text);
+    /// `subject` is one of [`subjects`](super::subjects).
+    pub(crate) fn warn(&self, subject: &str, text: &str) {
+        self.warn_after(Duration::ZERO, subject, text);
     }
 
     /// Only warns if the same problem is reported again a while later.
-    pub(crate) fn warn_if_lasting(&self, text: &str) {
-        self.warn_after(LASTING, module_path!(), text);
-    }
-
-    /// Says why a replica is not a member yet. [`NotMemberReason`](crate::error::NotMemberReason)
-    /// documents the target.
-    pub(crate) fn warn_of_waiting(&self, text: &str) {
-        self.warn_after(LASTING, "little_raft_cluster::waiting", text);
+    pub(crate) fn warn_if_lasting(&self, subject: &str, text: &str) {
+        self.warn_after(LASTING, subject, text);
     }
 
     fn warn_after(&self, patience: Duration, target: &str, text: &str) {

@@ -9,4 +9,5 @@ pub(crate) mod background;
 pub(crate) mod copiers;
 pub(crate) mod logger;
 pub(crate) mod stack;
+pub(crate) mod subjects;
 pub(crate) mod ticker;

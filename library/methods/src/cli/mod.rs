@@ -131,6 +131,10 @@ struct Options {
     /// The memory for idempotency keys. SQLite keeps them on disk instead [default: 64 MiB]
     #[arg(long, env = "RAFT_MAX_KEY_BYTES", value_name = "BYTES")]
     max_key_bytes: Option<usize>,
+    /// Serves metrics for Prometheus here, for example at 0.0.0.0:9000
+    #[cfg(feature = "prometheus")]
+    #[arg(long, env = "RAFT_METRICS", value_name = "ADDRESS")]
+    metrics: Option<String>,
     /// Uses mutual TLS, with these three PEM files
     #[cfg(feature = "tls")]
     #[arg(long, env = "RAFT_TLS", value_delimiter = ',', value_name = "CA,CERTIFICATE,KEY")]
@@ -271,6 +275,10 @@ fn run<S: Service>(
     let admin = Admin::open(host)?;
     if stops_on_signal {
         admin.stop_on_signal()?;
+    }
+    #[cfg(feature = "prometheus")]
+    if let Some(address) = &options.metrics {
+        admin.serve_metrics(address)?;
     }
     let dir = admin.host().dir().to_path_buf();
     let store = ServiceStore::open(state_dir(&dir, GROUP))?.with_max_key_bytes(max_key_bytes);

@@ -282,3 +282,53 @@ fn snapshot_to_a_small_disk() {
     fs::remove_file(filler).unwrap();
     assert_eq!(rows_at(&follower), 27);
 }
+
+#[test]
+fn health_and_the_log_show_each_change_as_soon_as_it_has_returned() {
+    keep_warnings();
+    let disks = Disks::new(3, 1).calm();
+    let replicas: [Handle<Text>; 3] = disks.bootstrap();
+    make_leader(&replicas[0]);
+    let newcomer: Handle<Text> = disks.start(4);
+    let has_vote = |caller: &Handle<Text>| {
+        let members = caller.health().members;
+        members.iter().find(|it| it.address == newcomer.address()).map(|it| it.is_voter)
+    };
+    let [leader, follower, _] = &replicas;
+    let addresses = [1, 2, 3, 4].map(|id| disks.address(id));
+    follower.add_learner(newcomer.address()).wait().unwrap();
+    assert_eq!(has_vote(follower), Some(false));
+    for caller in [leader, follower].repeat(3) {
+        insist(|| caller.change_members(&addresses, &[]).wait());
+        assert_eq!(has_vote(caller), Some(true));
+        insist(|| caller.change_members(&addresses[..3], &addresses[3..]).wait());
+        assert_eq!(has_vote(caller), Some(false));
+    }
+    leader.remove_member(newcomer.address()).wait().unwrap();
+    assert_eq!(has_vote(leader), None);
+    newcomer.wait_until_stopped().unwrap_err();
+    let remaining = newcomer.health().members.into_iter().filter(|it| it.is_voter);
+    assert_eq!(remaining.count(), 3);
+
+    leader.write_backup(disks.dir(1).join("backup")).unwrap();
+    let lines = |replica: &Handle<Text>, text: &str| {
+        warnings_with(&format!("replica {} of main {text}", replica.address()))
+    };
+    assert_eq!(lines(leader, "has the voters"), 1 + 1 + 12 + 1);
+    assert_eq!(lines(leader, "has written a backup"), 1);
+    assert!(lines(follower, &format!("follows {}", leader.address())) > 0);
+}
+
+#[test]
+fn health_has_the_indexes_of_the_latest_snapshot_and_of_the_start_of_the_log() {
+    let disks = Disks::new(1, 0).calm();
+    let [replica] = disks.bootstrap();
+    let snapshots = [0..5, 5..10].map(|numbers| {
+        write(&replica, numbers);
+        replica.snapshot().wait().unwrap();
+        assert_eq!(replica.health().snapshot_index, replica.applied_index());
+        replica.applied_index()
+    });
+    wait_until_eq(|| replica.health().log_start, snapshots[0] + 1);
+    assert_eq!(replica.health().statistics.writes.succeeded.count(), 10);
+}

@@ -695,6 +695,7 @@ fn a_snapshot_that_hangs_is_reported_along_with_the_growing_log_and_holds_up_no_
     }
     let progress = replica.health().progress[0];
     assert!(progress.age >= progress.idle && !progress.idle.is_zero());
-    replica.stop().unwrap();
+    // A rollout has to learn that nothing was saved.
+    assert!(replica.stop().unwrap_err().to_string().contains("could not save its state"));
     drop(gate);
 }

@@ -145,3 +145,13 @@ fn the_index_of_the_manual_has_all_pages() {
         assert!(index.contains(&format!("]({name})")) || name == "README.md", "{name} is missing");
     }
 }
+
+#[test]
+fn each_alert_names_a_section_of_the_runbook() {
+    let rules = read("library/admin/alerts/rules.yml");
+    for alert in rules.split("- alert: ").skip(1) {
+        let (_, anchor) = alert.split_once("runbook: docs/runbook.md#").expect(alert);
+        let anchor = anchor.lines().next().unwrap();
+        assert!(has_anchor(&root().join("docs/runbook.md"), anchor), "{anchor}");
+    }
+}

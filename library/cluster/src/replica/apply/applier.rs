@@ -29,6 +29,7 @@ use crate::storage::files::is_missing;
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::storage::space::bytes_at;
 use crate::util::copiers::Panic;
+use crate::util::subjects::{CONSISTENCY, REPLICA, SNAPSHOTS};
 use crossbeam_channel::Sender;
 use little_raft::{Index, LogId, Membership, Snapshot};
 use little_raft_system as system;
@@ -112,6 +113,13 @@ struct Scans {
     /// When we check the stored digest again without being asked.
     next_at: Option<Instant>,
     costs: CopyCosts,
+}
+
+/// How a clean stop has gone, unless it has failed.
+pub(crate) enum Saving {
+    Done,
+    /// We must not save this state, for the given reason.
+    Skipped(&'static str),
 }
 
 impl Applier {
@@ -290,7 +298,7 @@ impl Applier {
     ///
     /// # Errors
     /// Why the state could not be saved.
-    pub(crate) fn save(&mut self, has_snapshot: bool) -> io::Result<()> {
+    pub(crate) fn save(&mut self, has_snapshot: bool) -> io::Result<Saving> {
         let purpose = SnapshotPurpose::Stop;
         Action::BeginsSnapshot { index: self.applied.index, purpose }.observe();
         // The core may have paused within an entry, and a snapshot cannot.
@@ -303,20 +311,21 @@ impl Applier {
             }
         }
         if self.shared.status.stage() != ReplicaStage::Current {
-            return Err(io::Error::other("it has not applied all of its log"));
+            return Ok(Saving::Skipped("it has not applied all of its log"));
         }
         let is_durable =
             self.make_durable().ok_or_else(|| io::Error::other("its store has failed"))?;
         if is_durable || (has_snapshot && self.shared.state.inspect(|it| it.files()).is_empty()) {
-            return Ok(());
+            return Ok(Saving::Done);
         }
-        Encoder::try_both(|encoder| self.write_last_snapshot(encoder))
+        Encoder::try_both(|encoder| self.write_last_snapshot(encoder)).map(|()| Saving::Done)
     }
 
     fn write_last_snapshot(&mut self, encoder: Encoder) -> io::Result<()> {
         let files = self.files.clone().expect("only a replica with a directory saves its state");
         let deadline = self.shared.saving_deadline();
-        let too_late = || io::Error::other("the snapshot takes longer than `Config::stop_timeout`");
+        let text = "the snapshot takes longer than `Config::stop_timeout`";
+        let too_late = || io::Error::new(io::ErrorKind::TimedOut, text);
         if !self.join_jobs(deadline) {
             return Err(too_late());
         }
@@ -350,7 +359,7 @@ impl Applier {
             self.shared
                 .mailbox
                 .logger
-                .warn("stops without waiting any longer for a snapshot or a scan");
+                .warn(REPLICA, "stops without waiting any longer for a snapshot or a scan");
         }
         have_ended
     }
@@ -743,7 +752,7 @@ impl Applier {
             Some(Error::Stopped) if self.shared.mailbox.should_halt() => {}
             Some(Error::Outdated(_)) => {
                 let name = self.shared.mailbox.logger.name();
-                log::error!("{name} has stopped applying the log after index {index}: {error}");
+                log::error!(target: REPLICA, "{name} has stopped applying the log after index {index}: {error}");
             }
             _ => {
                 let text = format!("cannot {action} after index {index}: {error}");
@@ -782,7 +791,9 @@ fn outcome_of_scan(shared: &Shared, result: io::Result<Option<u64>>) -> DigestOu
     match result {
         Ok(digest) => return digest.map_or(DigestOutcome::NoDigest, DigestOutcome::Computed),
         Err(_) if shared.mailbox.should_halt() => {}
-        Err(error) => shared.mailbox.logger.warn(&format!("cannot compute its digest: {error}")),
+        Err(error) => {
+            shared.mailbox.logger.warn(CONSISTENCY, &format!("cannot compute its digest: {error}"))
+        }
     }
     DigestOutcome::Skipped
 }
@@ -798,11 +809,14 @@ pub(crate) fn write_snapshot(
         None => write_to_memory(writer, encoder, meter)?,
     };
     if let Some(loss) = loss {
-        shared.mailbox.logger.warn(&format!(
-            "takes a snapshot, although {loss}. A replica that loads this snapshot may differ \
+        shared.mailbox.logger.warn(
+            SNAPSHOTS,
+            &format!(
+                "takes a snapshot, although {loss}. A replica that loads this snapshot may differ \
              from the others: correct the type, or add the field to `UNCHECKED_FIELDS` if the \
              difference is harmless"
-        ));
+            ),
+        );
     }
     shared.copiers.on_copied(data.size);
     Ok(snapshot_at(last, data))

@@ -25,6 +25,7 @@ use crate::replica::lifecycle::ReplicaStage;
 use crate::replica::shared::Shared;
 use crate::snapshot::sender::Supply;
 use crate::storage::deleter::Deleter;
+use crate::util::subjects::SNAPSHOTS;
 use little_raft::{Index, LogId, Snapshot};
 use little_raft_system as system;
 use little_raft_system::Limit;
@@ -62,6 +63,9 @@ const MAX_DOUBLINGS: u32 = 6;
 pub(crate) struct SnapshotPolicy {
     shared: Arc<Shared>,
     deleter: Deleter,
+    /// When we began our latest snapshot, and the latest one for a follower.
+    began_at: Instant,
+    began_for_follower_at: Instant,
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
@@ -138,6 +142,8 @@ impl SnapshotPolicy {
         SnapshotPolicy {
             shared,
             deleter,
+            began_at: system::now(),
+            began_for_follower_at: system::now(),
             latest: LogId::default(),
             latest_size: 0,
             to_repeat: None,
@@ -206,6 +212,7 @@ impl SnapshotPolicy {
     fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
         self.record_success(snapshot);
         self.latest = snapshot.last();
+        self.shared.status.edit(|status| status.snapshot_index = self.latest.index);
         self.to_repeat = Some(snapshot.clone());
         self.earlier_bytes = self.uncompacted_bytes - self.log_bytes;
         self.uncompacted_bytes = self.log_bytes;
@@ -229,8 +236,9 @@ impl SnapshotPolicy {
     }
 
     fn record_failure(&self, text: String) {
-        log::error!("{} {text}", self.shared.mailbox.logger.name());
+        log::error!(target: SNAPSHOTS, "{} {text}", self.shared.mailbox.logger.name());
         self.shared.status.edit(|status| status.snapshot_error = Some(text));
+        self.shared.counters.snapshots_failed.add(1);
         Action::ReportsFailedSnapshot.observe();
     }
 
@@ -270,6 +278,7 @@ impl SnapshotPolicy {
         }
         self.log_bytes = 0;
         self.is_taking = true;
+        self.began_at = now;
         Some(self.encoder)
     }
 
@@ -373,7 +382,11 @@ impl SnapshotPolicy {
     pub(crate) fn on_taken(&mut self, taken: Taken) -> Option<Snapshot<SnapshotData>> {
         self.is_taking = false;
         let pause = self.shared.config.longest_election_timeout() * RETRY_IN_ELECTIONS;
-        self.paused_until = Some(system::now() + pause);
+        let now = system::now();
+        self.paused_until = Some(now + pause);
+        if let Taken::Done(_) = taken {
+            self.shared.counters.snapshots_taken.add(now - self.began_at);
+        }
         match taken {
             Taken::Done(snapshot) if snapshot.last() > self.latest => {
                 self.set_latest(&snapshot);
@@ -427,6 +440,7 @@ impl SnapshotPolicy {
             return None;
         }
         self.for_follower = ForFollower::Taking;
+        self.began_for_follower_at = now;
         Some(self.encoder)
     }
 
@@ -437,6 +451,7 @@ impl SnapshotPolicy {
         match taken {
             Taken::Done(snapshot) => {
                 self.failures = 0;
+                self.shared.counters.snapshots_taken.add(now - self.began_for_follower_at);
                 self.record_success(&snapshot);
                 return Some(snapshot);
             }

@@ -10,6 +10,7 @@ use crate::protocol::snapshot::Fetch;
 use crate::replica::confirmations::Unconfirmed;
 use crate::replica::message_bus::{Delivery, Source};
 use crate::snapshot::receiver::Arrival;
+use crate::util::subjects::SNAPSHOTS;
 use little_raft::{Body, LogId, ReplicaID, Status, Term};
 use little_raft_system as system;
 use little_raft_system::simulator::Action;
@@ -242,7 +243,10 @@ impl Driver {
             }
             Ok(Arrival::Incomplete) => {}
             Ok(Arrival::Corrupt) => {
-                self.shared.mailbox.logger.warn("has received a corrupt snapshot, and asks again");
+                self.shared
+                    .mailbox
+                    .logger
+                    .warn(SNAPSHOTS, "has received a corrupt snapshot, and asks again");
             }
             Err(error) => self.shared.fail(error),
         }

@@ -9,6 +9,7 @@ use crate::protocol::packet::{BATCH_BYTES, encode_sized, encoded_size};
 use crate::storage::deleter::Deleter;
 use crate::storage::files::{Lock, corrupt, explain, is_missing, lock_dir, lock_for_reading};
 use crate::storage::files::{numbered_files, open_patiently, sync_dir};
+use crate::util::subjects::STORAGE;
 use little_raft::{Entry, Index, LogId, LogUpdate, Snapshot, Storage};
 use little_raft_system::files;
 use little_raft_system::files::Access;
@@ -111,6 +112,11 @@ impl<T, D> Wal<T, D> {
     /// The deleter for this directory, which stops when the log is dropped.
     pub(crate) fn deleter(&self) -> Deleter {
         self.deleter.clone()
+    }
+
+    /// The size of the segments' files, in bytes.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.length).sum()
     }
 
     /// From now on, a segment is full at this many bytes.
@@ -218,7 +224,7 @@ impl<T, D> Wal<T, D> {
         for number in numbered_files(&self.dir, "segment")? {
             if self.segments.front().is_some_and(|oldest| number < oldest.first_record) {
                 let path = Segment::path(&self.dir, number);
-                log::warn!(
+                log::warn!(target: STORAGE,
                     "{} is damaged, or was left over by a stop or a crash. This log segment is no \
                      longer needed, and is being deleted",
                     path.display()

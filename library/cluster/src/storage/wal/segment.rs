@@ -3,6 +3,7 @@
 use super::record::write_record;
 use super::record::{Record, RecordOwner, SECTOR, latest_record, read_record, record_length};
 use crate::storage::files::{corrupt, explain, open_patiently};
+use crate::util::subjects::STORAGE;
 use little_raft::Index;
 use little_raft_system::files;
 use little_raft_system::files::{Access, File, Metadata};
@@ -135,7 +136,7 @@ impl Segment {
         }
         if latest == number || bytes.len() % SECTOR != 0 {
             let path = self.path.display();
-            log::warn!("{path} has a torn write at byte {end}: discarding it");
+            log::warn!(target: STORAGE, "{path} has a torn write at byte {end}: discarding it");
         }
         self.end = end as u64;
         Ok(records)

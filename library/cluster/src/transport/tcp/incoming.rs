@@ -10,6 +10,7 @@ use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
 use crate::protocol::packet::MAX_PACKET_BYTES;
 use crate::transport::inbox::{PeerEventKind, Received};
+use crate::util::subjects::NETWORK;
 use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::streams::{Port, Stream};
@@ -90,7 +91,7 @@ fn listen(port: &dyn Port, acceptor: &Acceptor, should_close: &AtomicBool) {
         if let Err(error) = added {
             // We have probably run out of file descriptors or threads. The peer will dial again.
             let text = format!("cannot accept a connection at the moment: {error}");
-            acceptor.peers.logger.warn(&text);
+            acceptor.peers.logger.warn(NETWORK, &text);
             thread::sleep(ACCEPT_RETRY_DELAY);
         }
     }
@@ -113,7 +114,7 @@ impl Acceptor {
                 && error.kind() == ErrorKind::InvalidData
             {
                 let from = sender.map(|ip| format!(" from {ip}")).unwrap_or_default();
-                peers.logger.warn(&format!("closed a connection{from}: {error}"));
+                peers.logger.warn(NETWORK, &format!("closed a connection{from}: {error}"));
             }
         })?;
         Ok(())
@@ -325,7 +326,7 @@ impl Reader<'_> {
                         group.mailbox.tell(from, PeerEventKind::Down);
                         let text =
                             format!("cannot reach {from}, whose process is not running that group");
-                        group.mailbox.logger.warn_if_lasting(&text);
+                        group.mailbox.logger.warn_if_lasting(NETWORK, &text);
                     }
                 }
                 _ => return Err(invalid("the peer sent a second handshake")),

@@ -41,6 +41,7 @@ use super::sender::{Attachment, Dropped, PacketSender};
 use crate::api::address::{Address, check_group_name};
 use crate::protocol::packet::Packet;
 use crate::util::logger::Logger;
+use crate::util::subjects::NETWORK;
 use incoming::{Acceptor, Listener};
 use link::{Group, Link};
 use little_raft::ReplicaID;
@@ -106,7 +107,7 @@ impl Multiplexer {
         let listener =
             socket.map(|socket| Listener::start(socket, incoming.clone())).transpose()?;
         if let Some(listener) = &listener {
-            log::info!("{} is listening at {}", peers.logger.name(), listener.address);
+            log::info!(target: NETWORK, "{} is listening at {}", peers.logger.name(), listener.address);
         }
         Ok(Multiplexer { sockets: Arc::new(Sockets { incoming, peers, listener }) })
     }
@@ -157,7 +158,7 @@ fn listen(transport: &Transport, own: &Address) -> io::Result<Option<Box<dyn str
         match system::network().listen(address) {
             Ok(socket) => return Ok(Some(socket)),
             Err(error) if is_up_to_dns(address, &error) && system::now() < deadline => {
-                logger.warn_if_lasting(&format!(
+                logger.warn_if_lasting(NETWORK, &format!(
                     "waits until {address} resolves to this machine ({error}): if it never will, \
                      correct the name, or listen at another address"
                 ));
@@ -191,7 +192,7 @@ impl Attachment for TcpAttachment {
         ensure_dialer(peers, to, &link);
         if !link.send(&self.group, packet) {
             let text = format!("has a full queue for {to}, so packets are dropped and sent again");
-            self.group.mailbox.logger.warn(&text);
+            self.group.mailbox.logger.warn(NETWORK, &text);
             return Err(Dropped);
         }
         Ok(())

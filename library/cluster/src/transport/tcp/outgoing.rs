@@ -7,6 +7,7 @@ use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
 use crate::transport::inbox::PeerEventKind;
 use crate::util::logger::LASTING;
+use crate::util::subjects::{NETWORK, SNAPSHOTS};
 use little_raft_system as system;
 use little_raft_system::streams::Stream;
 use little_raft_system::thread;
@@ -36,9 +37,10 @@ pub(super) fn ensure_dialer(peers: &Arc<Peers>, to: &Address, link: &Arc<Link>) 
     }
     let dialer = Dialer { to: to.clone(), peers: peers.clone(), link: link.clone() };
     if let Err(error) = thread::spawn(&format!("raft to {to}"), move || dialer.run()) {
-        peers
-            .logger
-            .warn(&format!("cannot start a thread to reach {to}, and will try again: {error}"));
+        peers.logger.warn(
+            NETWORK,
+            &format!("cannot start a thread to reach {to}, and will try again: {error}"),
+        );
     }
 }
 
@@ -101,13 +103,13 @@ impl Dialer {
         }
         // Forgetting a peer closes its link, which ends this thread.
         if system::now() - outage.needed_at > TIMEOUT && peers.forget_if_unused(to) {
-            log::info!(
+            log::info!(target: NETWORK,
                 "{} has stopped dialing {to}, which it no longer needs",
                 peers.logger.name()
             );
         } else if !outage.is_logged {
             outage.is_logged = true;
-            peers.logger.warn(&format!("cannot reach {to}: {error}"));
+            peers.logger.warn(NETWORK, &format!("cannot reach {to}: {error}"));
         }
     }
 
@@ -151,9 +153,10 @@ impl Dialer {
             && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
         {
             let to = &self.to;
-            self.peers.logger.warn(&format!(
-                "has no sign that {to} is receiving its packets, and is reconnecting"
-            ));
+            self.peers.logger.warn(
+                NETWORK,
+                &format!("has no sign that {to} is receiving its packets, and is reconnecting"),
+            );
         }
         Ok(())
     }
@@ -282,7 +285,7 @@ impl Writer<'_> {
         loop {
             let Sending { group, packet, has_begun } = &mut sending;
             if let Err(error) = packet.read_piece(room, &mut self.piece) {
-                group.mailbox.logger.warn(&format!("cannot read its snapshot: {error}"));
+                group.mailbox.logger.warn(SNAPSHOTS, &format!("cannot read its snapshot: {error}"));
                 return Ok(None);
             }
             let is_first = !replace(has_begun, true);

@@ -8,6 +8,7 @@
 use super::certificates::{Content, Credentials, Paths, Rule, explain};
 use super::frame::invalid;
 use crate::util::logger::Logger;
+use crate::util::subjects::NETWORK;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread;
@@ -158,7 +159,8 @@ impl Reloader {
                 self.warn_of_expiry(&lifetime);
             }
             if let Err(error) = self.reload(&current) {
-                self.logger.warn_if_lasting(&format!("was not reloaded, because we {error}"));
+                self.logger
+                    .warn_if_lasting(NETWORK, &format!("was not reloaded, because we {error}"));
             }
             drop(current);
             thread::sleep(RELOAD_INTERVAL);
@@ -172,7 +174,7 @@ impl Reloader {
             self.content = content;
             self.days_left = None;
             let trusted = self.content.authorities.len();
-            log::info!("{} was loaded again (trusted CAs: {trusted})", self.logger.name());
+            log::info!(target: NETWORK, "{} was loaded again (trusted CAs: {trusted})", self.logger.name());
         }
         Ok(())
     }
@@ -180,7 +182,9 @@ impl Reloader {
     fn warn_of_expiry(&mut self, lifetime: &Range<SystemTime>) {
         const ADVICE: &str = "replace the file. No restart is needed";
         let Ok(left) = lifetime.end.duration_since(SystemTime::now()) else {
-            return self.logger.warn(&format!("has expired, so new connections fail: {ADVICE}"));
+            return self
+                .logger
+                .warn(NETWORK, &format!("has expired, so new connections fail: {ADVICE}"));
         };
         // Tools usually renew a certificate after two thirds of its life, and we give them time.
         let length = lifetime.end.duration_since(lifetime.start).unwrap_or_default();
@@ -188,7 +192,7 @@ impl Reloader {
         if left < (length / 4).min(30 * DAY) && self.days_left != Some(days) {
             self.days_left = Some(days);
             let time = if days == 1 { "a day".into() } else { format!("{days} days") };
-            self.logger.warn(&format!("expires in less than {time}: {ADVICE}"));
+            self.logger.warn(NETWORK, &format!("expires in less than {time}: {ADVICE}"));
         }
     }
 }

@@ -1,0 +1,121 @@
+# Alerts for any program with the metrics of little_raft_admin, and for kv. List this file under
+# `rule_files` in prometheus.yml. Each cluster needs a job of its own, which may have any name.
+#
+# `runbook` is a path in Little Raft's repository. `promtool test rules tests.yml` checks the rules.
+
+groups:
+  - name: little_raft
+    rules:
+      # We remember the groups for a day, so that this also fires if all of their processes are dead.
+      - alert: RaftGroupUnavailable
+        expr: |
+          max by (job, group) (max_over_time(little_raft_phase{phase="serving"}[1d])) == 1
+          unless max by (job, group) (little_raft_phase{phase="serving"}) == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: No replica of {{ $labels.group }} is serving.
+          runbook: docs/runbook.md#what-is-going-on
+
+      - alert: RaftMetricsAbsent
+        expr: absent(little_raft_phase)
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Prometheus gets no metrics from any replica.
+          runbook: docs/runbook.md#what-is-going-on
+
+      - alert: RaftReplicaDown
+        expr: up == 0 and on (job) count by (job) (count_over_time(little_raft_is_leader[1d]))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The process at {{ $labels.instance }} does not answer.
+          runbook: docs/runbook.md#restart-a-replica
+
+      - alert: RaftReplicaNotServing
+        expr: little_raft_phase{phase="serving"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The replica of {{ $labels.group }} at {{ $labels.address }} is not serving.
+          runbook: docs/runbook.md#what-is-going-on
+
+      - alert: RaftReplicaDiverged
+        expr: little_raft_phase{phase="diverged"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: The data of {{ $labels.group }} at {{ $labels.address }} differs from that of a quorum.
+          runbook: docs/runbook.md#a-replica-has-diverged
+
+      - alert: RaftCannotSpareAVoter
+        expr: |
+          max by (job, group) (little_raft_can_spare_a_voter) == 0
+          and max by (job, group) (little_raft_voters) >= 3
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: One more failure would stop {{ $labels.group }}.
+          runbook: docs/runbook.md#replace-a-replica
+
+      - alert: RaftReplicaWarns
+        expr: little_raft_warnings > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The status of {{ $labels.group }} at {{ $labels.address }} has a warning.
+          runbook: docs/runbook.md#what-is-going-on
+
+      - alert: RaftDiskAlmostFull
+        expr: little_raft_disk_headroom_bytes < 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The disk at {{ $labels.address }} has no room for a backup or a follower's snapshot.
+          runbook: docs/runbook.md#a-disk-fills-up
+
+      - alert: RaftSlowDisk
+        expr: |
+          rate(little_raft_log_fsync_duration_seconds_sum[2m])
+          / rate(little_raft_log_fsync_duration_seconds_count[2m]) > 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The fsyncs at {{ $labels.address }} take over 100 ms.
+          runbook: docs/runbook.md#move-the-leadership
+
+      - alert: RaftCallsFailing
+        expr: |
+          sum by (job, group) (rate(little_raft_calls_total{result=~"unknown|timeout|busy"}[2m]))
+          / sum by (job, group) (rate(little_raft_calls_total[2m])) > 0.05
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 5 % of the calls to {{ $labels.group }} time out or find it busy.
+          runbook: docs/runbook.md#calls-fail
+
+      # A rolling upgrade causes one or two for each member.
+      - alert: RaftFrequentElections
+        expr: max by (job, group) (increase(little_raft_leader_changes_total[10m])) > 10
+        labels: { severity: warning }
+        annotations:
+          summary: The leader of {{ $labels.group }} has changed over ten times in ten minutes.
+          runbook: docs/runbook.md#calls-fail
+
+      - alert: RaftBackupTooOld
+        expr: min by (job, group) (little_raft_backup_age_seconds) > 25 * 3600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The last backup of {{ $labels.group }} is over 25 hours old.
+          runbook: docs/runbook.md#back-up
+
+      - alert: RaftNoBackup
+        expr: |
+          count by (job, group) (little_raft_is_leader)
+          unless count by (job, group) (little_raft_backup_age_seconds)
+        for: 25h
+        labels: { severity: warning }
+        annotations:
+          summary: No replica of {{ $labels.group }} knows of any backup.
+          runbook: docs/runbook.md#back-up

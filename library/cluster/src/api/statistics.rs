@@ -1,0 +1,204 @@
+//! Counts what a replica has done since its start, for metrics.
+//!
+//! Every call passes through here, so we only add to a few atomic numbers. Whoever exports the metrics
+//! copies those now and then.
+
+use super::error::Error;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// What a replica has counted since its start; see [`Health`](crate::health::Health).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Statistics {
+    /// The writes that were submitted here, and have ended.
+    pub writes: CallStatistics,
+    /// The linearizable reads, and those at a bookmark. Stale reads do not count.
+    pub reads: CallStatistics,
+    /// An operator's calls, such as changes of members, checks and snapshots.
+    pub operator_calls: CallStatistics,
+    /// How long the writes to the log have taken, each with its fsync.
+    pub log_writes: Histogram,
+    /// How many leaders the replica has followed or been, apart from its first. Each term counts once.
+    pub leader_changes: u64,
+    /// How long the replica's own snapshots and checkpoints have taken, and those for followers.
+    pub snapshots_taken: Histogram,
+    /// How many of those have failed instead.
+    pub snapshots_failed: u64,
+    /// How many snapshots the replica has received from a leader.
+    pub snapshots_received: u64,
+}
+
+/// How the calls of one kind have ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CallStatistics {
+    /// How long the successful calls have taken.
+    pub succeeded: Histogram,
+    /// How many have ended with [`Error::OutcomeUnknown`].
+    pub unknown: u64,
+    /// How many have ended with [`Error::Timeout`].
+    pub timed_out: u64,
+    /// How many have ended with [`Error::Busy`].
+    pub busy: u64,
+    /// How many have ended with any other error.
+    pub refused: u64,
+}
+
+/// Durations, sorted into buckets by [`BOUNDS`](Self::BOUNDS).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Histogram {
+    /// How many durations each bucket has, and their sum in microseconds.
+    buckets: [(u64, u64); BUCKETS],
+}
+
+const BUCKETS: usize = Histogram::BOUNDS.len() + 1;
+
+impl Histogram {
+    /// The upper bounds of the buckets, in seconds. A last bucket takes the rest. They include the
+    /// thresholds of etcd's alerts.
+    pub const BOUNDS: [f64; 16] = [
+        0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+        60.0,
+    ];
+
+    /// How many durations there are.
+    pub fn count(&self) -> u64 {
+        self.buckets.iter().map(|(count, _)| count).sum()
+    }
+
+    /// The durations that `earlier` lacks. For each bucket that has any, this yields their mean in
+    /// seconds, and their number.
+    pub fn since(&self, earlier: &Histogram) -> impl Iterator<Item = (f64, u64)> {
+        let pairs = self.buckets.into_iter().zip(earlier.buckets).enumerate();
+        pairs.filter_map(|(bucket, ((count, micros), (old_count, old_micros)))| {
+            let count = count.checked_sub(old_count).filter(|count| *count > 0)?;
+            let mean = micros.saturating_sub(old_micros) as f64 / 1e6 / count as f64;
+            // We may have copied the bucket between the updates of its two numbers.
+            let lower = bucket.checked_sub(1).map_or(0.0, |it| Self::BOUNDS[it].next_up());
+            let upper = Self::BOUNDS.get(bucket).copied().unwrap_or(f64::MAX);
+            Some((mean.clamp(lower, upper), count))
+        })
+    }
+}
+
+/// The numbers behind [`Statistics`].
+#[derive(Default)]
+pub(crate) struct Counters {
+    pub(crate) writes: CallCounters,
+    pub(crate) reads: CallCounters,
+    pub(crate) operator_calls: CallCounters,
+    pub(crate) log_writes: Durations,
+    pub(crate) leader_changes: Counter,
+    pub(crate) snapshots_taken: Durations,
+    pub(crate) snapshots_failed: Counter,
+    pub(crate) snapshots_received: Counter,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum CallKind {
+    Write,
+    Read,
+    Operator,
+}
+
+#[derive(Default)]
+pub(crate) struct CallCounters {
+    succeeded: Durations,
+    unknown: Counter,
+    timed_out: Counter,
+    busy: Counter,
+    refused: Counter,
+}
+
+#[derive(Default)]
+pub(crate) struct Durations {
+    buckets: [(Counter, Counter); BUCKETS],
+}
+
+#[derive(Default)]
+pub(crate) struct Counter(AtomicU64);
+
+impl Counters {
+    pub(crate) fn count_call(&self, kind: CallKind, result: Result<Duration, &Error>) {
+        let calls = match kind {
+            CallKind::Write => &self.writes,
+            CallKind::Read => &self.reads,
+            CallKind::Operator => &self.operator_calls,
+        };
+        match result {
+            Ok(time) => calls.succeeded.add(time),
+            Err(Error::OutcomeUnknown) => calls.unknown.add(1),
+            Err(Error::Timeout) => calls.timed_out.add(1),
+            Err(Error::Busy) => calls.busy.add(1),
+            Err(_) => calls.refused.add(1),
+        }
+    }
+
+    pub(crate) fn read(&self) -> Statistics {
+        Statistics {
+            writes: self.writes.read(),
+            reads: self.reads.read(),
+            operator_calls: self.operator_calls.read(),
+            log_writes: self.log_writes.read(),
+            leader_changes: self.leader_changes.read(),
+            snapshots_taken: self.snapshots_taken.read(),
+            snapshots_failed: self.snapshots_failed.read(),
+            snapshots_received: self.snapshots_received.read(),
+        }
+    }
+}
+
+impl CallCounters {
+    fn read(&self) -> CallStatistics {
+        CallStatistics {
+            succeeded: self.succeeded.read(),
+            unknown: self.unknown.read(),
+            timed_out: self.timed_out.read(),
+            busy: self.busy.read(),
+            refused: self.refused.read(),
+        }
+    }
+}
+
+impl Durations {
+    pub(crate) fn add(&self, time: Duration) {
+        let seconds = time.as_secs_f64();
+        let (count, micros) = &self.buckets[Histogram::BOUNDS.partition_point(|it| *it < seconds)];
+        micros.add(time.as_micros() as u64);
+        count.add(1);
+    }
+
+    fn read(&self) -> Histogram {
+        let buckets = self.buckets.each_ref().map(|(count, micros)| (count.read(), micros.read()));
+        Histogram { buckets }
+    }
+}
+
+impl Counter {
+    pub(crate) fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Relaxed);
+    }
+
+    fn read(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_histogram_yields_what_is_new_in_each_bucket() {
+        let durations = Durations::default();
+        durations.add(Duration::from_millis(7));
+        let earlier = durations.read();
+        for milliseconds in [6, 10, 11, 100_000] {
+            durations.add(Duration::from_millis(milliseconds));
+        }
+        let new = Vec::from_iter(durations.read().since(&earlier));
+        assert_eq!(new, [(0.008, 2), (0.011, 1), (100.0, 1)]);
+    }
+}
