@@ -329,7 +329,10 @@ impl Database {
 
     /// Serves this node's data again, although it has diverged.
     pub(crate) async fn keep_state(&self) -> Result<(), Failure> {
-        Ok(self.replica.call(Handle::keep_state).await?)
+        self.replica.call(Handle::keep_state).await.map_err(|error| match error {
+            Error::Invalid(reason) => Failure::Refused(reason),
+            error => error.into(),
+        })
     }
 
     /// Subscribes to changes of the store from now on.

@@ -30,7 +30,7 @@ const MAX_UNREACHABLE: Duration = Duration::from_secs(60);
 const MAX_IDLE: Duration = Duration::from_secs(600);
 /// A replica that has just started does not know yet whether another member is healthy. This is time
 /// enough for a few elections.
-const TIME_TO_HEAR_PEERS: Duration = Duration::from_secs(5);
+const TIME_TO_VERIFY: Duration = Duration::from_secs(5);
 const NOT_COMPARED: &str = "this replica is still comparing its data: try again in a moment";
 const NOTHING_TO_DO: &str = "this replica has not diverged, so nothing was done";
 
@@ -306,12 +306,9 @@ impl Client<'_> {
 
     pub(crate) fn keep_state(&self) -> StoreResult<Report> {
         let began = Instant::now();
-        let is_settled = |it: &Health| match it.phase {
-            Phase::Diverged => healthy_peer(it).is_some(),
-            phase => phase == Phase::Serving,
-        };
+        let is_settled = |it: &Health| matches!(it.phase, Phase::Diverged | Phase::Serving);
         let mut healths = self.running_healths()?;
-        while !healths.values().all(is_settled) && began.elapsed() < TIME_TO_HEAR_PEERS {
+        while !healths.values().all(is_settled) && began.elapsed() < TIME_TO_VERIFY {
             thread::sleep(POLL_INTERVAL);
             healths = self.running_healths()?;
         }
@@ -322,12 +319,9 @@ impl Client<'_> {
         if healths.is_empty() {
             return Ok(Report::done(NOTHING_TO_DO.into()));
         }
-        for (group, health) in &healths {
-            if let Some(MemberHealth { address, .. }) = healthy_peer(health) {
-                let advice = "run `replace-data` here to fetch its data";
-                return Err(format!("{group}: {address} is healthy, so {advice}").into());
-            }
-            self.act(group, &Action::KeepState, None)?;
+        for group in healths.keys() {
+            self.act(group, &Action::KeepState, None)
+                .map_err(|error| format!("{group}: {error}"))?;
         }
         Ok(Report::done(
             "this replica keeps its state: run `replace-data` at the other replicas".into(),

@@ -74,7 +74,7 @@ pub mod health {
 pub mod store {
     pub use crate::api::command::Encode;
     pub use crate::api::scan::Scan;
-    pub use crate::api::store::outdated;
+    pub use crate::api::store::{differs, outdated};
     pub use crate::api::view_thread::Freeze;
     pub use crate::storage::files::{create_dir, sync_dir};
     pub use crate::storage::space::check_room;

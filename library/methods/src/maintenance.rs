@@ -44,6 +44,15 @@ struct Note {
     /// A digest of the node's [`Program`].
     program: u64,
     engine: Option<String>,
+    /// A hash of the name of each method that writes, or `None` if they would not fit into a note.
+    commands: Option<Vec<u32>>,
+}
+
+/// A note may have 4 KiB, and a hash takes up to five bytes.
+const MAX_COMMANDS_IN_NOTE: usize = 700;
+
+fn hash_of(method: &str) -> u32 {
+    crc32fast::hash(method.as_bytes())
 }
 
 pub(crate) struct Maintenance<S: Service> {
@@ -79,6 +88,8 @@ impl<S: Service> Maintenance<S> {
             wall_clock: 0,
             program: little_raft_codec::digest(&program).expect("a program is only names"),
             engine: S::Kind::engine().map(String::from),
+            commands: (S::COMMANDS.len() <= MAX_COMMANDS_IN_NOTE)
+                .then(|| S::COMMANDS.iter().map(|method| hash_of(method)).collect()),
         };
         let for_stamps = shared.clone();
         handle.stamp_entries(move || {
@@ -141,6 +152,8 @@ impl<S: Service> Maintenance<S> {
             self.shared.clock.lock().observe(quorum, state, now);
         }
         let members = self.members(&status, &notes, now);
+        let lacking = self.lacking_methods(&header, &notes);
+        *self.shared.lacking.lock() = lacking;
         if !has_state {
             return self.publish_warnings(Vec::new());
         }
@@ -224,6 +237,25 @@ impl<S: Service> Maintenance<S> {
         members
     }
 
+    /// Finds the enabled methods that a serving voter lacks, as it does during a rollback.
+    fn lacking_methods(
+        &self, header: &Header, notes: &BTreeMap<ReplicaID, Note>,
+    ) -> BTreeMap<String, String> {
+        let mut lacking = BTreeMap::new();
+        let Some(enabled) = &header.enabled else { return lacking };
+        if notes.values().all(|note| note.program == self.own.program) {
+            return lacking;
+        }
+        let members = self.handle.health().members;
+        for voter in members.iter().filter(|member| member.is_voter && member.is_ready()) {
+            let Some(Note { commands: Some(hashes), .. }) = notes.get(&voter.id) else { continue };
+            for method in enabled.commands.iter().filter(|it| !hashes.contains(&hash_of(it))) {
+                lacking.insert(method.clone(), voter.address.clone());
+            }
+        }
+        lacking
+    }
+
     fn is_tick_due(&self, now: Instant) -> bool {
         let due = self.shared.summary.lock().next_tick;
         let stamp = self.shared.clock.lock().stamp(now);
@@ -249,6 +281,10 @@ impl<S: Service> Maintenance<S> {
                  are right, run `reset-time`"
                     .into(),
             );
+        }
+        for (method, voter) in &*self.shared.lacking.lock() {
+            warnings
+                .push(format!("refuses calls of `{method}`, because {voter} lacks that method"));
         }
         let is_waiting = header.enabled.as_deref() != Some(&self.program);
         for (id, address) in self.handle.members() {

@@ -5,6 +5,7 @@ use crate::context::{at_version, describe_panic, migrating_to, take_failure};
 use crate::service::Service;
 use crate::state::Kind;
 use little_raft_cluster::StoreResult;
+use std::io;
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -16,18 +17,35 @@ pub(crate) type MigrationResult = Result<(), String>;
 /// # Errors
 /// A description of what went wrong, for the operator. The state may be left half migrated.
 pub(crate) fn migrate<S: Service>(state: &mut S, versions: RangeInclusive<u32>) -> MigrationResult {
+    migrate_and_blame(state, versions).map_err(|failure| failure.text)
+}
+
+pub(crate) struct MigrationFailure {
+    pub(crate) text: String,
+    /// The kind of error, if the machine is to blame rather than the data.
+    pub(crate) of_machine: Option<io::ErrorKind>,
+}
+
+/// Like [`migrate`], but also says whether the machine has failed. A migration tells us that with an
+/// `io::Error`, or with [`or_stop`](crate::OrStop::or_stop).
+pub(crate) fn migrate_and_blame<S: Service>(
+    state: &mut S, versions: RangeInclusive<u32>,
+) -> Result<(), MigrationFailure> {
     let Some(step) = S::MIGRATE else { return Ok(()) };
     let target = *versions.end();
     for version in versions {
         let run = || migrating_to(target, || at_version(version, || step(state, version)));
         let result = catch_unwind(AssertUnwindSafe(run));
-        let error = match (take_failure(), result) {
-            (Some(failure), _) => failure,
+        let (error, of_machine) = match (take_failure(), result) {
+            (Some(failure), _) => (failure, Some(io::ErrorKind::Other)),
             (None, Ok(Ok(()))) => continue,
-            (None, Ok(Err(error))) => error.to_string(),
-            (None, Err(panic)) => describe_panic(&*panic),
+            (None, Ok(Err(error))) => {
+                (error.to_string(), error.downcast_ref().map(io::Error::kind))
+            }
+            (None, Err(panic)) => (describe_panic(&*panic), None),
         };
-        return Err(format!("the migration to version {version} failed: {error}"));
+        let text = format!("the migration to version {version} failed: {error}");
+        return Err(MigrationFailure { text, of_machine });
     }
     Ok(())
 }

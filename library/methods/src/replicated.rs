@@ -334,6 +334,12 @@ impl<S: Service> Caller<S> {
         }
         let node = self.replica.node();
         let shared = node.shared.clone();
+        if let Some(voter) = shared.lacking.lock().get(method) {
+            return Err(CallError::NotDone(format!(
+                "`{method}` cannot be called at the moment, because {voter} runs a release without \
+                 it, and would become outdated: finish the rollback, or upgrade that node"
+            )));
+        }
         Ok(node.write(Handle::submit, move || {
             let key = key.as_ref().map(|(text, lifetime)| Key {
                 text,

@@ -10,6 +10,7 @@ use event_listener::Event;
 use little_raft_cluster::Error;
 use little_raft_system as system;
 use little_raft_system::sync::{Condvar, Mutex};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -26,6 +27,8 @@ pub(crate) struct Shared {
     pub(crate) queued_queries: Count,
     /// What the maintenance thread has found wrong at its latest look.
     pub(crate) warnings: Mutex<Vec<String>>,
+    /// The methods that we must not call, each with the address of a voter that lacks it.
+    pub(crate) lacking: Mutex<BTreeMap<String, String>>,
     pub(crate) clock: Mutex<Clock>,
     pub(crate) views: Mutex<Views>,
     /// Why the state must no longer be used. A read can find that out too, but only the maintenance
@@ -82,6 +85,7 @@ impl Shared {
             blocked_queries: Count::default(),
             queued_queries: Count::default(),
             warnings: Mutex::default(),
+            lacking: Mutex::default(),
             clock: Mutex::default(),
             views: Mutex::default(),
             failure: OnceLock::new(),

@@ -122,6 +122,15 @@ pub(crate) fn is_conflict(error: &rusqlite::Error) -> bool {
     })
 }
 
+/// The kind of an error that comes from a full or failing disk.
+pub(crate) fn disk_failure(error: &rusqlite::Error) -> Option<std::io::ErrorKind> {
+    match error.sqlite_error_code()? {
+        ErrorCode::DiskFull => Some(std::io::ErrorKind::StorageFull),
+        ErrorCode::SystemIoFailure | ErrorCode::CannotOpen => Some(std::io::ErrorKind::Other),
+        _ => None,
+    }
+}
+
 /// Whether another node might not get this error from the same statement.
 pub(crate) fn is_of_machine(error: &rusqlite::Error) -> bool {
     let failure = match error {

@@ -55,6 +55,8 @@ pub(crate) struct Sandbox {
     /// Most schemas have neither of these, which saves each call two statements.
     pub(crate) has_virtual_tables: Cell<bool>,
     pub(crate) may_have_deferred_keys: Cell<bool>,
+    /// Set if the latest error that we have explained came from a full or failing disk.
+    pub(crate) disk_failure: Cell<Option<std::io::ErrorKind>>,
     /// The database file, if there is one, so that we can fsync it. Closing it would release
     /// SQLite's POSIX locks too. So all our connections share it, and it must come after
     /// `connection`.
@@ -89,6 +91,7 @@ impl Sandbox {
             has_extension_tables: Cell::new(false),
             has_virtual_tables: Cell::new(true),
             may_have_deferred_keys: Cell::new(true),
+            disk_failure: Cell::new(None),
             file: None,
         };
         sandbox.enforce_foreign_keys(true)?;
@@ -163,6 +166,7 @@ impl Sandbox {
 
     /// Converts an error of the data. If we caused it, this says why.
     pub(crate) fn explain(&self, error: &rusqlite::Error) -> Error {
+        self.disk_failure.set(crate::error::disk_failure(error));
         self.take_refusal().map_or_else(|| Error::of_data(error), Error::refused)
     }
 

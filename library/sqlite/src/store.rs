@@ -5,6 +5,7 @@
 //! another order, which changes the order in which they fire, and it would lose the rowids.
 
 use crate::database::{Database, Place, Program};
+use crate::error::disk_failure;
 use crate::error::is_of_machine;
 use crate::extensions::{Extend, Extensions};
 use crate::functions::Inputs;
@@ -228,7 +229,15 @@ impl Database {
             version == migration_target().unwrap_or(self.program.migrations.len() as u32);
         let step =
             Step::Migrate { version, sql, rust_steps: self.rust_steps.clone(), is_final, inputs };
-        step.run(&self.sandbox).map_err(|error| format!("migration {version}: {error}"))?;
+        self.sandbox.disk_failure.take();
+        step.run(&self.sandbox).map_err(|error| -> Box<dyn std::error::Error + Send + Sync> {
+            let text = format!("migration {version}: {error}");
+            // Only an `io::Error` tells the node that its data is not to blame.
+            match error.downcast_ref().map_or(self.sandbox.disk_failure.take(), disk_failure) {
+                Some(kind) => io::Error::new(kind, text).into(),
+                None => text.into(),
+            }
+        })?;
         self.draws = self.sandbox.inputs().draws;
         self.steps.get_mut().push(step);
         Ok(())

@@ -59,8 +59,8 @@ pub enum Error {
     /// The replica has stopped. [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped)
     /// says why.
     Stopped,
-    /// The command or the note is too large, or cannot be serialized and read back. The text says
-    /// which. Sending it again won't help.
+    /// The command or the note is too large, or cannot be serialized and read back, or an operator's
+    /// decision would do harm. The text says which. Sending it again won't help.
     Invalid(String),
     /// The snapshot could not be taken or written. The reason was logged.
     SnapshotFailed,
@@ -197,6 +197,10 @@ impl Error {
     }
 }
 
+/// How the reason of [`Error::Outdated`] begins if another release would not help.
+pub(crate) const DATA_DIFFERS: &str =
+    "this replica's data differs from the other replicas', so replace it with `replace-data`";
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
@@ -224,6 +228,9 @@ impl fmt::Display for Error {
             Error::ForeignBookmark => {
                 "the bookmark comes from another group, or from before a restore, so its writes \
                  may be missing here: drop the bookmark, and read without one"
+            }
+            Error::Outdated(reason) if reason.to_string().starts_with(DATA_DIFFERS) => {
+                return reason.fmt(f);
             }
             Error::Outdated(reason) => {
                 return write!(

@@ -321,6 +321,24 @@ pub fn outdated(reason: impl Display) -> StoreError {
     Box::new(Error::Outdated(reason.to_string().into()))
 }
 
+/// The error for [`Store::apply`] if a command fails here although you know that it has succeeded at
+/// another replica, so that this replica's data must differ. As with [`outdated`], the replica refuses
+/// calls and still votes. It asks the operator to [replace its data](crate::Handle::replace_data).
+pub fn differs(reason: impl Display) -> StoreError {
+    Box::new(DataDiffers(reason.to_string()))
+}
+
+#[derive(Debug)]
+pub(crate) struct DataDiffers(String);
+
+impl Display for DataDiffers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::error::Error for DataDiffers {}
+
 /// Says how far a [`Store`] has applied the log, and whose log that is. Keep the position as bytes
 /// or with serde, and leave it out of your snapshots and digests, because each replica has its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

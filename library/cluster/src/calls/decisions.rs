@@ -6,7 +6,7 @@ use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
 use std::time::Instant;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decision {
     ReplaceData,
     KeepState,
@@ -35,12 +35,18 @@ impl Decisions {
         Ok(pending)
     }
 
-    pub(crate) fn take(&mut self) -> Vec<DecisionCall> {
-        std::mem::take(&mut self.waiting)
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Takes the calls, but leaves those for [`Decision::KeepState`] unless `may_keep`.
+    pub(crate) fn take(&mut self, may_keep: bool) -> Vec<DecisionCall> {
+        let is_due = |call: &mut DecisionCall| may_keep || call.decision != Decision::KeepState;
+        self.waiting.extract_if(.., is_due).collect()
     }
 
     pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
-        for call in self.take() {
+        for call in self.take(true) {
             call.promise.resolve(Err(error.clone()), wakers);
         }
     }

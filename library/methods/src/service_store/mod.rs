@@ -21,14 +21,14 @@ use crate::context::{Context, as_query, describe_panic, failed_in};
 use crate::error::CallError;
 use crate::header::{Header, Program, Trial, check_version};
 use crate::keys::{Ending, Key};
-use crate::migration::{migrate, migrate_on_trial};
+use crate::migration::{MigrationFailure, migrate_and_blame, migrate_on_trial};
 use crate::records::Own;
 use crate::service::{NoResult, Reply, Service};
 use crate::shared::{Shared, Summary};
 use crate::state::{Kind, Shrinking};
 use crate::state_dir::StateDir;
 use crate::timers::Timers;
-use little_raft_cluster::store::{Scan, outdated};
+use little_raft_cluster::store::{Scan, differs, outdated};
 use little_raft_cluster::{Batch, Error, Position, SnapshotWriter, Store, StoreResult, Term};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
@@ -175,7 +175,7 @@ impl<S: Service> ServiceStore<S> {
     pub(crate) fn migrate(&mut self) -> StoreResult<u32> {
         let inner = self.inner.get_mut();
         let before = inner.own.header.version;
-        inner.migrate_to(S::VERSION)?;
+        inner.migrate_to(S::VERSION)?.map_err(|failure| failure.text)?;
         Ok(before)
     }
 
@@ -515,13 +515,16 @@ impl<S: Service> Inner<S> {
         program.check_timers::<S>()?;
         if program.version > self.own.header.version {
             log::info!("migrating to version {}, while all writes wait", program.version);
-            self.migrate_to(program.version).map_err(|error| {
-                format!(
-                    "{error}. It has succeeded on another node, so either this machine is faulty, \
-                     or the migration is not deterministic. Nothing is lost: remove the cause, and \
-                     restart this node"
-                )
-            })?;
+            self.migrate_to(program.version)?.map_err(
+                |MigrationFailure { text, of_machine }| {
+                    let text = format!("{text}. It has succeeded on another node");
+                    let advice = "Nothing is lost: remove the cause, and restart this node";
+                    match of_machine {
+                        Some(kind) => io::Error::new(kind, format!("{text}. {advice}")).into(),
+                        None => differs(text),
+                    }
+                },
+            )?;
             log::info!("the cluster version is {} from now on", program.version);
         }
         let header = &mut self.own.header;
@@ -533,14 +536,16 @@ impl<S: Service> Inner<S> {
     }
 
     /// After an error, the state may be half migrated, and must be dropped.
-    fn migrate_to(&mut self, version: u32) -> StoreResult<()> {
+    fn migrate_to(&mut self, version: u32) -> StoreResult<Result<(), MigrationFailure>> {
         let versions = self.own.header.version + 1..=version;
-        self.run_migration(|state| Ok(migrate(state, versions)?))?;
+        if let Err(failure) = self.run_migration(|state| Ok(migrate_and_blame(state, versions)))? {
+            return Ok(Err(failure));
+        }
         let header = &mut self.own.header;
         header.version = version;
         header.trial = None;
         header.migration_error = None;
-        Ok(())
+        Ok(Ok(()))
     }
 
     fn run_trial_if_due(&mut self) -> StoreResult<()> {

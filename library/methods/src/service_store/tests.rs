@@ -297,7 +297,7 @@ fn a_failure_can_be_reset_before_a_new_leader_knows_the_time() {
 }
 
 #[test]
-fn a_migration_that_fails_here_after_a_good_trial_elsewhere_stops_this_node() {
+fn a_migration_that_fails_here_after_a_good_trial_elsewhere_says_so() {
     let mut log = Log::<Diary>::new();
     log.call("write", String::from("unfit")).unwrap();
     let error = log.step(Step::Enable(Program::of::<Diary>())).err().unwrap();

@@ -61,6 +61,11 @@ bank!(Plain, [SCHEMA], fee: 0, refusal: "no", {});
 bank!(Greedy, [SCHEMA], fee: 1, refusal: "no", {});
 bank!(Tidy, [SCHEMA, NOTES], fee: 0, refusal: "the amount must be positive", {});
 bank!(Strict, [SCHEMA, EVEN], fee: 0, refusal: "no", {});
+bank!(Generous, [SCHEMA], fee: 0, refusal: "no", {
+    pub fn bonus(&mut self) -> Result<usize> {
+        self.db.execute("UPDATE account SET balance = balance + 5", [])
+    }
+});
 taxing_bank!(Taxing, [SCHEMA]);
 taxing_bank!(Retiring, [SCHEMA, NOTES], retired);
 
@@ -84,6 +89,8 @@ fn a_bad_release_stops_at_its_first_node_which_then_gets_the_data_of_the_others(
     drop(bad);
     let repaired = cluster.start::<Plain>(0);
     wait_for_phase(&repaired, Phase::Diverged);
+    let kept = repaired.handle().keep_state().wait();
+    assert!(matches!(&kept, Err(Error::Invalid(text)) if text.contains("is healthy")), "{kept:?}");
     repaired.handle().replace_data().wait().unwrap();
     assert_eq!(wait_for("the data", || repaired.client().balance().wait().ok()), Ok(20));
 }
@@ -109,6 +116,57 @@ fn a_migration_that_fails_on_diverged_data_costs_no_vote() {
     assert!(matches!(diverged.handle().keep_state().wait(), Err(Error::Outdated(_))));
     diverged.handle().replace_data().wait().unwrap();
     assert_eq!(wait_for("the data", || diverged.client().balance().wait().ok()), Ok(20));
+}
+
+/// No check has run, just as if a restart had made the nodes forget a dispute.
+#[test]
+fn a_migration_that_fails_only_here_asks_for_new_data_even_if_no_check_has_found_a_difference() {
+    let mut cluster = Cluster::new(2);
+    cluster.config.consistency_check_interval = None;
+    let (right, wrong) = (cluster.start::<Plain>(0), cluster.start::<Plain>(1));
+    right.client().deposit(10).wait().unwrap().unwrap();
+    let wrong: Replicated<Greedy> = cluster.upgrade(wrong);
+    wrong.client().deposit(10).wait().unwrap().unwrap();
+    let right: Replicated<Strict> = cluster.upgrade(right);
+    drop(wrong);
+    // The trial has to run on the right data.
+    cluster.config.leader_priority = -1;
+    let mut wrong = cluster.start::<Strict>(1);
+    wait_for("the migration", || {
+        let _ = right.handle().transfer_leadership(right.handle().address()).wait();
+        right.migrate().wait().ok()
+    });
+    for _ in 0..2 {
+        wait_for_phase(&wrong, Phase::Outdated);
+        let reason = wrong.handle().health().reason;
+        assert!(reason.contains("`replace-data`") && !reason.contains("upgrade it"), "{reason}");
+        wait_for("a quorum", || right.client().deposit(0).wait().ok()).unwrap_err();
+        drop(wrong);
+        wrong = cluster.start::<Strict>(1);
+    }
+    wait_for_phase(&wrong, Phase::Outdated);
+    wrong.handle().replace_data().wait().unwrap();
+    assert_eq!(wait_for("the data", || wrong.client().balance().wait().ok()), Ok(20));
+}
+
+#[test]
+fn a_new_method_is_refused_during_a_rollback_unless_the_old_node_is_down_or_outdated() {
+    let cluster = Cluster::new(3);
+    let [first, _second, new] = cluster.start_all::<Generous, 3>();
+    new.client().deposit(10).wait().unwrap().unwrap();
+    let old: Replicated<Plain> = cluster.upgrade(first);
+    let address = old.handle().address().to_string();
+    wait_for_warning(&new, "refuses calls of `bonus`");
+    let result = new.client().bonus().wait();
+    assert!(matches!(&result, Err(CallError::NotDone(it)) if it.contains(&address)), "{result:?}");
+    new.client().deposit(10).wait().unwrap().unwrap();
+    assert_eq!(old.client().balance().wait(), Ok(Ok(20)));
+
+    drop(old);
+    wait_for("the call", || new.client().bonus().wait().ok()).unwrap();
+    let old = cluster.start::<Plain>(0);
+    wait_for_phase(&old, Phase::Outdated);
+    wait_for("another call", || new.client().bonus().wait().ok()).unwrap();
 }
 
 #[test]

@@ -7,7 +7,7 @@ use little_raft_methods::macros::{Durable, Shrinking};
 use little_raft_sqlite::macros;
 use std::env;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
@@ -153,4 +153,15 @@ fn a_backup_has_room_unless_the_node_warns() {
         release(&filler, MIB);
     }
     backup().unwrap();
+}
+
+#[test]
+fn a_migration_that_fills_the_disk_does_not_blame_the_data() {
+    if !is_on_small_disk("a_migration_that_fills_the_disk", 8) {
+        return;
+    }
+    let mut replica =
+        Replica::new(&["CREATE TABLE t (a)", "INSERT INTO t VALUES (zeroblob(40e6))"]);
+    let error = macros::migrate(&mut replica.sql.db, 2).unwrap_err();
+    assert_eq!(error.downcast::<io::Error>().unwrap().kind(), io::ErrorKind::StorageFull);
 }

@@ -10,11 +10,11 @@ use super::copy_costs::CopyCosts;
 use super::mode::ApplyMode;
 use super::snapshot_policy::Taken;
 use crate::api::dyn_store::DynStore;
-use crate::api::error::{Error, to_io};
+use crate::api::error::{DATA_DIFFERS, Error, to_io};
 use crate::api::health::SnapshotTask;
 use crate::api::progress::Meters;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
-use crate::api::store::{AnyOutcome, Owner, Position, outdated};
+use crate::api::store::{AnyOutcome, DataDiffers, Owner, Position, outdated};
 use crate::consistency::REST_FACTOR;
 use crate::consistency::replica::Purpose;
 use crate::protocol::check::{DigestOutcome, Hashing};
@@ -73,6 +73,8 @@ pub(crate) enum Event {
     Measured(usize),
     /// We have written or loaded a snapshot in which a `State` loses something.
     Lossy,
+    /// The store has found by itself that its data differs from the other replicas'.
+    Differs,
     /// The store has restored the snapshot that ends at this index.
     Restored(Index),
 }
@@ -263,13 +265,15 @@ impl Applier {
             // we only stop applying the log, until the operator has the data replaced.
             let is_in_doubt = shared.is_in_doubt.load(SeqCst) && !shared.mailbox.should_halt();
             let give_up = |cause: &dyn Display| {
-                let advice =
-                    "its data differs from the other replicas', so run `replace-data` here";
-                Err(to_io(outdated(format!(
-                    "{advice}. With its current data, the store fails: {cause}"
-                ))))
+                let text =
+                    format!("{DATA_DIFFERS}. With its current data, the store fails: {cause}");
+                Err(to_io(outdated(text)))
             };
             let result = match result {
+                Ok(Err(error)) if error.get_ref().is_some_and(|it| it.is::<DataDiffers>()) => {
+                    let _ = self.events.send(Event::Differs);
+                    give_up(&error)
+                }
                 // Other data would not help against a full disk.
                 Ok(Err(error)) if is_in_doubt && error.kind() != ErrorKind::StorageFull => {
                     give_up(&error)
