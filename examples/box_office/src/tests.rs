@@ -144,3 +144,15 @@ fn a_persistent_map_can_take_the_place_of_a_plain_one() -> Result<()> {
     assert_eq!(cluster.read(|stadium| stadium.sold.len())?, 2);
     Ok(())
 }
+
+/// `docs/scaling.md` warns of this difference.
+#[test]
+fn imbl_replaces_an_equal_key_where_std_keeps_it() {
+    let [old, new] = ["ann", "ann"].map(std::sync::Arc::<str>::from);
+    let mut in_std = std::collections::BTreeMap::from([(old.clone(), 1)]);
+    let mut in_imbl = imbl::OrdMap::unit(old.clone(), 1);
+    in_std.insert(new.clone(), 2);
+    in_imbl.insert(new.clone(), 2);
+    assert!(std::sync::Arc::ptr_eq(in_std.keys().next().unwrap(), &old));
+    assert!(std::sync::Arc::ptr_eq(in_imbl.keys().next().unwrap(), &new));
+}

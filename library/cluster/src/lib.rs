@@ -1,4 +1,106 @@
-#![doc = include_str!("../README.md")]
+//! Replicates a value or a database of yours with [Little Raft](little_raft). You write the rules, and
+//! this package brings the network, the disk, and the waiting for results. It needs no async runtime.
+//!
+//! # What it does
+//!
+//! Your value and its copies form a *group*, with one log and one leader. Each process of your *cluster*
+//! is a [`Host`], and runs one *replica* of the group. You call any replica through its [`Handle`], which
+//! forwards your *command* to the leader. Once a quorum has the command on disk, every replica applies it,
+//! and you get the outcome. You only ever name replicas by their addresses.
+//!
+//! # How to use it
+//!
+//! 1. Implement [`State`] for a value that fits into memory, or [`Store`] for an embedded database.
+//! 2. In each process, open a [`Host`], and [start](Host::start) a replica with a [`Config`].
+//! 3. [Submit](Handle::submit) commands, and [read](Handle::read) the state. Each call returns a
+//!    [`Pending`], which you can wait for or `.await`.
+//!
+//! Run this program three times, with the ports 7001, 7002 and 7003:
+//!
+//! ```no_run
+//! use little_raft_cluster::{Config, Host, State};
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Clone, Default, Serialize, Deserialize)]
+//! struct Sum { value: i64 }
+//!
+//! impl State for Sum {
+//!     type Command = i64;
+//!     type Outcome = i64;
+//!
+//!     fn apply(&mut self, amount: i64) -> i64 {
+//!         self.value += amount;
+//!         self.value
+//!     }
+//! }
+//!
+//! let port = std::env::args().nth(1).ok_or("name a port")?;
+//! let host = Host::open(format!("data/{port}"), "example", &format!("127.0.0.1:{port}"))?;
+//! let seeds = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
+//! let replica = host.start("main", Config::new(seeds).bootstrapping(), Sum::default())?;
+//! for line in std::io::stdin().lines() {
+//!     println!("{:?}", replica.submit(line?.parse()?).wait());
+//! }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! `Ok` means that the command was applied exactly once. After [`Error::OutcomeUnknown`], it may have been
+//! applied or may still be, but never twice. After any other [`Error`], it is safe to retry.
+//!
+//! In the repository, `docs/guide.md` builds a whole service, `docs/sizing.md` says what machine it needs,
+//! and `docs/runbook.md` how to operate it.
+//!
+//! # How to test it
+//!
+//! A [`TestCluster`](testing::TestCluster) needs no ports or directories:
+//!
+//! ```
+//! # use little_raft_cluster::State;
+//! # #[derive(Clone, serde::Serialize, serde::Deserialize)]
+//! # struct Sum { value: i64 }
+//! # impl State for Sum {
+//! #     type Command = i64;
+//! #     type Outcome = i64;
+//! #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+//! # }
+//! use little_raft_cluster::testing::TestCluster;
+//!
+//! let mut cluster = TestCluster::of(Sum { value: 0 }, 3);
+//! assert_eq!(cluster.submit(40)?, 40);
+//! cluster.crash(cluster.wait_for_leader()?);
+//! assert_eq!(cluster.submit(2)?, 42);
+//! assert_eq!(cluster.read(|sum| sum.value)?, 42);
+//! # Ok::<(), little_raft_cluster::Error>(())
+//! ```
+//!
+//! # Where to find what
+//!
+//! | You want to | Use |
+//! | --- | --- |
+//! | create a group, or ask to be added to one | [`Config::bootstrapping`], [`Handle::bootstrap`], [`Config::joining`] |
+//! | change the members, or say who should lead | [`Handle::add_voter`], [`Handle::remove_member`], [`Handle::transfer_leadership`], [`Config::leader_priority`] |
+//! | hear of changes, or read your own write at another replica | [`Handle::subscribe`]; [`Handle::bookmark`], [`Handle::read_at`] |
+//! | know whether a replica serves, and why not | [`Handle::health`], [`Handle::probe_voters`] |
+//! | stop cleanly, so that an upgrade keeps what has happened | [`Handle::stop`] |
+//! | make a backup, and a new group from it | [`Handle::write_backup`]; [`backup::restore`], [`Config::restoring`] |
+//! | repair a replica that has diverged | [`Handle::replace_data`], [`Handle::keep_state`] |
+//! | look into a stopped host, or save a group whose quorum is lost | [`backup::inspect`], [`backup::recover`] |
+//! | test that a new release reads the old one's data | [`backup::read_exactly`] |
+//! | run several groups in each process, or delete one | [`Host::start`] for each; [`Host::erase`] on every host |
+//! | use mutual TLS, or share a port with your own traffic | [`transport::Transport`] |
+//! | tell the other members something, outside the log | [`Handle::publish_note`], [`Handle::notes`] |
+//! | have an operator's commands, probes and metrics | the package `little_raft_admin` |
+//!
+//! # If you implement the two traits yourself
+//!
+//! You can take single parts: a network from [`endpoint::TcpNetwork`], a log on disk from
+//! [`storage::DiskStorage`], and a cluster for tests from [`testing::ReplicaCluster`]. `docs/traits.md` in
+//! the repository builds a service from those.
+//!
+//! # Features
+//!
+//! * `testing` has the module [`testing`], and is meant for your `[dev-dependencies]`.
+//! * `tls` has mutual TLS between the replicas, and needs a C compiler.
 
 // The modules are in layers, and each only imports from the layers below it. `docs/design.md` in
 // the repository explains them, and follows a write through them. "The core" is the package

@@ -2,6 +2,8 @@
 // Markdown, the first definition of a link wins.
 //! [methods]: little_raft_methods
 //! [upgrading]: little_raft_methods#upgrades
+//! [runbook]: https://docs.rs/little_raft_admin
+//! [sizing]: #disk-space
 //!
 #![doc = include_str!("../README.md")]
 

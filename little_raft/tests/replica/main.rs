@@ -1,7 +1,7 @@
 //! Tests what `Replica` promises to its user, on real threads.
 //!
-//! No test sleeps for a fixed time. Each waits for a condition, with a deadline that even a busy
-//! machine can meet.
+//! A test only sleeps to play a slow method. Otherwise it waits for a condition, with a deadline that
+//! even a busy machine can meet.
 
 #[path = "../common/mod.rs"]
 mod common;

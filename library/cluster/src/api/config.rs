@@ -45,8 +45,8 @@ pub struct Config {
     /// only leads if it has to. Default: 0.
     pub leader_priority: i32,
     /// The replica takes a snapshot when the log has grown by about this many bytes, or the size of
-    /// the previous snapshot if that is more. The log then takes two to three times as much memory, and
-    /// about five times as much disk space. After a burst, it shrinks back by itself.
+    /// the previous snapshot if that is more. After a burst, the log shrinks back by itself.
+    /// `docs/sizing.md` in the repository says how much memory and disk space that takes.
     ///
     /// For a store that keeps its
     /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 1 MiB.

@@ -1,5 +1,5 @@
-//! Applies the log to the user's store. Only this module treats a `State` and a `Store`
-//! differently.
+//! Applies the log to the user's store. Most of what differs between a `State` and a `Store` is in
+//! this module.
 //!
 //! The `worker` takes committed entries from the core, and passes them to the `applier`, which
 //! calls the store with a `batch` of them. `mode` says on which thread that happens,
