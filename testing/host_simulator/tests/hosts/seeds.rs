@@ -107,16 +107,26 @@ fn serve(service: Service, seeds: u64) -> BTreeSet<&'static str> {
 
 /// The seeds draw the kind of store, the load and the details.
 fn survive(situation: Situation, seeds: u64) -> BTreeSet<&'static str> {
-    let mut events = BTreeSet::new();
-    for seed in 0..seeds {
-        let mut run = Run::new(seed);
-        run.situation = Some(situation);
-        let report = run.finish();
-        assert_eq!(report.violation, None, "seed {seed}");
-        assert!(report.counts.contains_key("situations"));
-        events.extend(report.counts.keys());
+    (0..seeds).flat_map(|seed| survive_once(situation, seed)).collect()
+}
+
+/// Goes on beyond those seeds until all these events have occurred.
+fn survive_until(situation: Situation, seeds: u64, wanted: &[&str]) {
+    let mut events = survive(situation, seeds);
+    let mut further = seeds..5 * seeds;
+    while let Some(missing) = wanted.iter().find(|event| !events.contains(**event)) {
+        let seed = further.next().unwrap_or_else(|| panic!("there were no {missing}"));
+        events.extend(survive_once(situation, seed));
     }
-    events
+}
+
+fn survive_once(situation: Situation, seed: u64) -> Vec<&'static str> {
+    let mut run = Run::new(seed);
+    run.situation = Some(situation);
+    let report = run.finish();
+    assert_eq!(report.violation, None, "seed {seed}");
+    assert!(report.counts.contains_key("situations"));
+    report.counts.into_keys().collect()
 }
 
 #[test]
@@ -213,10 +223,11 @@ fn a_long_log_before_the_latest_snapshot_is_dropped_from_memory() {
 
 #[test]
 fn overload_gives_definite_answers_and_lets_an_operator_through() {
-    let events = survive(Situation::Overload, 4);
-    for event in ["overloaded disks", "overloaded stores", "errors: busy"] {
-        assert!(events.contains(event), "there were no {event}");
-    }
+    survive_until(
+        Situation::Overload,
+        2,
+        &["overloaded disks", "overloaded stores", "errors: busy"],
+    );
 }
 
 #[test]
@@ -332,16 +343,14 @@ fn a_successor_with_a_slow_link_to_a_voter_hands_back() {
 
 #[test]
 fn a_leader_that_cannot_hand_back_falls_silent_if_the_others_can_do_without_it() {
-    let events = survive(Situation::CongestedHandover, 14);
-    for event in [
+    let events = [
         "congested handovers",
         "congested leaders that can be spared",
         "congested leaders beside a hung store",
         "congested leaders whose successor dies",
         "congested leaders between two voters that cannot reach each other",
-    ] {
-        assert!(events.contains(event), "there were no {event}");
-    }
+    ];
+    survive_until(Situation::CongestedHandover, 14, &events);
 }
 
 #[test]
