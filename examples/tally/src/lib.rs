@@ -19,6 +19,8 @@ pub enum Answer {
     Session(u64),
     Sum(i64),
     SessionExpired,
+    /// The client has sent a later request since, so nobody waits for this answer.
+    TooLate,
 }
 
 /// What all replicas agree on.
@@ -52,6 +54,9 @@ impl Data {
                 let Some(latest) = self.sessions.get_mut(&session) else {
                     return Answer::SessionExpired;
                 };
+                if sequence < latest.sequence {
+                    return Answer::TooLate;
+                }
                 if sequence > latest.sequence {
                     self.sum = self.sum.saturating_add(amount);
                     *latest = Session { sequence, sum: self.sum };

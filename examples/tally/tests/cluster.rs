@@ -41,9 +41,11 @@ fn a_leader_that_is_cut_off_answers_no_read() {
     let late_read = cluster.with(old_leader, Counter::read);
     cluster.call(|counter| counter.submit(add(1, 42)));
 
-    assert!(late_read.recv().is_err());
+    assert_eq!(cluster.wait_for_answer(&late_read), None);
     assert_eq!(cluster.with(old_leader, |counter| counter.data.sum), 0);
     assert_eq!(cluster.call(Counter::read), Answer::Sum(42));
+    cluster.heal();
+    cluster.wait_for_all("the sum", |counter| counter.data.sum == 42);
 }
 
 #[test]

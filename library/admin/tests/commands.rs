@@ -549,7 +549,7 @@ fn prometheus_gets_the_metrics_that_the_readme_lists_even_from_a_replica_that_ha
     test_support::wait_until_eq(known, listed);
 
     drop(replica);
-    expect(&["phase{phase=\"stopped\"} 1", "is_leader 0", "commit_index NaN"]);
+    expect(&["phase{phase=\"serving\"} 0", "is_leader 0", "commit_index NaN"]);
 }
 
 #[test]

@@ -43,8 +43,9 @@ use std::{fmt, io};
 
 /// Tells our packets from those of a program that uses `State`.
 const MAGIC: u8 = 0xff;
-/// How often a replica without a leader introduces itself. Arbitrary, but about one election.
-const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a replica introduces itself. That is twice as often as it takes for a missing address to
+/// cause a warning.
+const INTRODUCTION_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a [`Control`] looks whether its change is complete. The value is arbitrary.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -361,9 +362,14 @@ impl Endpoint {
     }
 
     /// Tells the configured peers where we are. Joiners and learners never speak first, so a leader
-    /// that was not given their address would never reach them otherwise.
-    fn introduce(&self) {
+    /// that was not given their address would never reach them otherwise. Once we have a leader, we
+    /// only tell the members, any of which may restart, forget us, and become the next leader.
+    fn introduce(&self, status: &Status) {
+        let members = status.membership.members();
         for (to_id, address) in self.addresses.configured() {
+            if status.leader.is_some() && !members.contains(&to_id) {
+                continue;
+            }
             let header = EndpointHeader { magic: MAGIC, from_id: self.id(), to_id, term: 0 };
             let Ok(bytes) = postcard::to_stdvec(&header) else { continue };
             // If it is dropped, the next introduction will do.
@@ -463,7 +469,9 @@ where
         let mailbox = self.sender.mailbox.clone();
         let Some(address) = self.addresses.address_of(to_id) else {
             let advice = "call `set_peer` on either side";
-            mailbox.logger.warn(NETWORK, &format!("has no address for replica {to_id}: {advice}"));
+            mailbox
+                .logger
+                .warn_if_lasting(NETWORK, &format!("has no address for replica {to_id}: {advice}"));
             return;
         };
         let size_of = |entry: &Entry<T>| encode(entry).map_or(0, |bytes| bytes.len());
@@ -494,9 +502,9 @@ where
 
     fn register_status(&mut self, status: Status) {
         let now = system::now();
-        if status.leader.is_none() && now >= self.next_introduction {
+        if now >= self.next_introduction {
             self.next_introduction = now + INTRODUCTION_INTERVAL;
-            self.introduce();
+            self.introduce(&status);
         }
         let is_member = status.membership.members().contains(&self.id());
         let mut latest = self.status.latest.lock();
@@ -507,7 +515,11 @@ where
         let is_out = latest.was_member && !is_member && is_final;
         if is_out && !latest.is_removed {
             let name = self.sender.mailbox.logger.name();
-            log::info!(target: MEMBERS, "{name} has been removed from the cluster, so you can stop it");
+            let id = self.id();
+            log::info!(
+                target: MEMBERS,
+                "{name} has been removed from the cluster with its ID {id}, so you can stop it"
+            );
         }
         latest.is_removed = !is_member && (is_out || latest.is_removed);
         latest.status = Some(status);
@@ -552,7 +564,8 @@ pub enum ControlError {
 /// What a [`Control`] has to do next for a request.
 enum Step {
     Request(Request),
-    WaitFor(ReplicaID),
+    /// This stands in the way, and may pass by itself.
+    Wait(ControlError),
     Done,
 }
 
@@ -562,8 +575,8 @@ impl Control {
     ///
     /// Start a new replica with [`joining`](little_raft::Replica::joining) first. We add it as a
     /// learner, and only give it a vote once it has answered during this call, and has the entries
-    /// that were committed before (thesis §4.2.1). We do not check those that are voters already, so
-    /// you can replace a voter while another is down.
+    /// that were committed before (thesis §4.2.1). Of the new voters as a whole, only a quorum has
+    /// to answer, so you can replace one voter while another is down.
     ///
     /// # Errors
     /// [`RejectionReason::NotLeader`] unless this replica leads. After `timeout`, the error says what
@@ -574,6 +587,7 @@ impl Control {
     ) -> Result<(), ControlError> {
         let voters = BTreeSet::from_iter(voters.iter().copied());
         let learners = &BTreeSet::from_iter(learners.iter().copied()) - &voters;
+        let own_id = self.mailbox.id();
         let before = self.status().unwrap_or_default();
         self.request_until_done(timeout, |status| {
             let Status { membership, is_changing, .. } = status;
@@ -586,14 +600,17 @@ impl Control {
                 let voters = membership.voters.clone();
                 return Step::Request(Request::ChangeMembers { voters, learners });
             }
-            let mut new_voters = voters.difference(&membership.voters);
-            match new_voters.find(|id| !has_caught_up(**id, &before, status)) {
-                Some(id) => Step::WaitFor(*id),
-                None => {
-                    let (voters, learners) = (voters.clone(), learners.clone());
-                    Step::Request(Request::ChangeMembers { voters, learners })
-                }
+            let mut promoted = voters.difference(&membership.voters);
+            if let Some(id) = promoted.find(|id| !has_caught_up(**id, &before, status)) {
+                return Step::Wait(ControlError::NotCaughtUp(*id));
             }
+            // The core would still count on a voter that has died within the last election timeout.
+            let is_up = |id: &&ReplicaID| **id == own_id || has_answered(**id, &before, status);
+            if 2 * voters.iter().filter(is_up).count() <= voters.len() {
+                return Step::Wait(ControlError::Rejected(RejectionReason::NoQuorum));
+            }
+            let (voters, learners) = (voters.clone(), learners.clone());
+            Step::Request(Request::ChangeMembers { voters, learners })
         })
     }
 
@@ -615,7 +632,7 @@ impl Control {
     fn request_until_done(
         &self, timeout: Duration, next: impl Fn(&Status) -> Step,
     ) -> Result<(), ControlError> {
-        use ControlError::{NotCaughtUp, Rejected};
+        use ControlError::Rejected;
         use RejectionReason::{ChangeInProgress, InvalidTransferee, NotLeader};
         let began = system::now();
         let id = self.mailbox.id();
@@ -627,8 +644,8 @@ impl Control {
             let request = match next(&status) {
                 Step::Done => return Ok(()),
                 Step::Request(request) => Some(request),
-                Step::WaitFor(learner) => {
-                    obstacle = NotCaughtUp(learner);
+                Step::Wait(reason) => {
+                    obstacle = reason;
                     None
                 }
             };
@@ -686,15 +703,19 @@ impl Control {
     }
 }
 
-/// Whether a peer has answered between these two statuses of its leader, and has the entries that
-/// were committed at the first.
+fn progress_of(id: ReplicaID, status: &Status) -> Progress {
+    let Role::Leader { peers, .. } = &status.role else { return Progress::default() };
+    peers.get(&id).cloned().unwrap_or_default()
+}
+
+/// Whether a peer has answered between these two statuses of its leader.
+fn has_answered(id: ReplicaID, before: &Status, now: &Status) -> bool {
+    progress_of(id, now).acked_at > progress_of(id, before).acked_at
+}
+
+/// Whether it also has the entries that were committed at the first.
 fn has_caught_up(id: ReplicaID, before: &Status, now: &Status) -> bool {
-    let progress_in = |status: &Status| match &status.role {
-        Role::Leader { peers, .. } => peers.get(&id).cloned().unwrap_or_default(),
-        _ => Progress::default(),
-    };
-    let Progress { matched, acked_at, .. } = progress_in(now);
-    acked_at > progress_in(before).acked_at && matched >= before.commit.max(1)
+    has_answered(id, before, now) && progress_of(id, now).matched >= before.commit.max(1)
 }
 
 impl fmt::Display for ControlError {

@@ -25,7 +25,7 @@ fn survive(count: usize, snapshot_delta: usize, seed: u64) {
             0 => cluster.isolate(id),
             1 => cluster.network().cut(id, id % count + 1),
             _ => {
-                stopped.extend(cluster.crash(id));
+                stopped.push(cluster.crash(id));
                 cluster.restart(id);
             }
         }

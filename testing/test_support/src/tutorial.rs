@@ -8,7 +8,7 @@ const PREAMBLE: &str = r#"
 trap 'kill $(jobs -p)' EXIT
 curl() {
     local url=${!#}
-    command curl -s --noproxy '*' --retry 60 --retry-delay 1 --retry-connrefused "${url%%/*}" &&
+    command curl -s --noproxy '*' --retry 60 --retry-delay 1 --retry-connrefused "${url%%/*}" >/dev/null &&
         command curl -s --noproxy '*' --max-time 60 "$@"
 }
 "#;

@@ -287,7 +287,10 @@ impl Join<'_> {
         let has_backup = self.shared.config.bootstrap == Bootstrap::Restore
             || self.shared.has_restored_backup.load(SeqCst);
         if joined.has_bootstrapped && has_backup {
-            log::info!(target: BACKUPS, "{name} restores the group from a backup, with the ID {id}");
+            log::info!(
+                target: BACKUPS,
+                "{name} restores the group from a backup, with the ID {id}"
+            );
         } else {
             let action = if joined.has_bootstrapped { "bootstraps" } else { "joins" };
             log::info!(target: MEMBERS, "{name} {action} the group, with the ID {id}");

@@ -10,7 +10,7 @@ use little_raft::{Replica, ReplicaID, Role, StateMachine, StateMachineTransition
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -95,7 +95,8 @@ where
     }
 
     /// Like [`start`](Self::start), but `configure` gets each replica before it starts. It can call
-    /// [`Replica::with_snapshots`], or replace our storage with [`Replica::with_storage`].
+    /// [`Replica::with_snapshots`], or replace our storage with [`Replica::with_storage`]. It runs again
+    /// at each restart, when the previous storage has been dropped.
     pub fn start_with(
         voters: usize, noop: T, new_machine: impl Fn(ReplicaID) -> S + 'static,
         configure: impl Fn(ReplicaID, TestReplica<S, T, D>) -> TestReplica<S, T, D> + 'static,
@@ -121,7 +122,9 @@ where
     /// Starts a replica with a new state machine and its old storage, and crashes it first if it is
     /// running. A replica with a new ID starts as one that is [joining](Replica::joining).
     pub fn restart(&mut self, id: ReplicaID) {
-        self.crash(id);
+        if self.running.contains_key(&id) {
+            self.crash(id);
+        }
         let endpoint = self.network.endpoint(id);
         let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
         let link = Link::new(endpoint, self.network.clone(), self.inboxes.clone());
@@ -160,9 +163,15 @@ where
                 self.restart(*id);
             }
         }
-        self.wait_for("the change of members", || {
-            self.control(self.leader()?).change_members(voters, learners, ELECTION.1).ok()
+        let mut refusal = None;
+        let has_changed = self.try_for(|| {
+            let result = self.control(self.leader()?).change_members(voters, learners, ELECTION.1);
+            result.map_err(|error| refusal = Some(error)).ok()
         });
+        if has_changed.is_none() {
+            let reason = refusal.map_or("there is no leader".into(), |error| error.to_string());
+            self.give_up(&format!("the change of members ({reason})"));
+        }
     }
 }
 
@@ -178,13 +187,13 @@ impl<S, T: StateMachineTransition, D> ReplicaCluster<S, T, D> {
     }
 
     /// Lets you look at a replica's state machine, or queue transitions and reads there, and then
-    /// wakes the replica. The replica has to wait meanwhile, so do not wait for it in `use_it`.
+    /// wakes the replica. The replica has to wait meanwhile, so do not use the cluster in `use_it`.
     #[track_caller]
     pub fn with<R>(&self, id: ReplicaID, use_it: impl FnOnce(&mut S) -> R) -> R {
         let replica = self.replica(id);
-        let Ok(mut machine) = replica.machine.lock() else {
-            // The replica's thread is about to tell us why.
-            return self.wait_for("a state machine that has panicked", || None);
+        // If the lock is poisoned, the replica's thread is about to tell us why.
+        let Some(mut machine) = self.try_for(|| replica.machine.try_lock().ok()) else {
+            self.give_up(&format!("the state machine of replica {id}"));
         };
         let result = use_it(&mut machine);
         drop(machine);
@@ -208,6 +217,16 @@ impl<S, T: StateMachineTransition, D> ReplicaCluster<S, T, D> {
                 attempt = None;
             }
             result.ok()
+        })
+    }
+
+    /// Waits for the answer on a channel from your state machine, or returns `None` if that drops the
+    /// sender. Unlike `recv`, this does not hang if the replica has panicked.
+    #[track_caller]
+    pub fn wait_for_answer<R>(&self, answer: &Receiver<R>) -> Option<R> {
+        self.wait_for("an answer", || match answer.recv_timeout(HEARTBEAT) {
+            Err(RecvTimeoutError::Timeout) => None,
+            result => Some(result.ok()),
         })
     }
 
@@ -237,12 +256,15 @@ impl<S, T: StateMachineTransition, D> ReplicaCluster<S, T, D> {
         self.wait_for("a leader", || self.leader())
     }
 
-    /// Waits until `condition` holds for the state machines of all running replicas. `what` names it
-    /// in the message of a timeout.
+    /// Waits until `condition` holds for the state machines of all running replicas, except for those
+    /// that know that they were removed. `what` names it in the message of a timeout. As for
+    /// [`with`](Self::with), do not use the cluster in `condition`.
     #[track_caller]
     pub fn wait_for_all(&self, what: &str, mut condition: impl FnMut(&S) -> bool) {
-        let mut holds_at = |id: &ReplicaID| self.with(*id, |machine| condition(machine));
-        self.wait_until(what, || self.running.keys().all(&mut holds_at));
+        assert!(!self.running.is_empty(), "no replica is running");
+        let mut holds_at =
+            |id| self.control(id).is_removed() || self.with(id, |machine| condition(machine));
+        self.wait_until(what, || self.ids().into_iter().all(&mut holds_at));
     }
 
     /// Waits until `condition` holds.
@@ -253,32 +275,31 @@ impl<S, T: StateMachineTransition, D> ReplicaCluster<S, T, D> {
 
     /// Waits until `look` returns something.
     #[track_caller]
-    pub fn wait_for<V>(&self, what: &str, mut look: impl FnMut() -> Option<V>) -> V {
-        let began = Instant::now();
-        loop {
-            self.check_replicas();
-            if let Some(value) = look() {
-                return value;
-            }
-            let timeout = self.timeout;
-            assert!(began.elapsed() < timeout, "waited {timeout:?} for {what}{}", self.describe());
-            thread::sleep(POLL_INTERVAL);
+    pub fn wait_for<V>(&self, what: &str, look: impl FnMut() -> Option<V>) -> V {
+        match self.try_for(look) {
+            Some(value) => value,
+            None => self.give_up(what),
         }
     }
 
-    /// Stops a replica between two iterations of its loop, leaving only its storage. If it was
-    /// running, you get its state machine for a last look.
+    /// Stops a replica between two iterations of its loop, leaving only its storage, and gives you its
+    /// state machine for a last look.
     #[track_caller]
-    pub fn crash(&mut self, id: ReplicaID) -> Option<S> {
-        let Running { machine, control, thread, .. } = self.running.remove(&id)?;
-        control.halt();
-        let _ = thread.join();
+    pub fn crash(&mut self, id: ReplicaID) -> S {
+        let replica = self.replica(id);
+        replica.control.halt();
+        self.wait_until(&format!("replica {id} to stop"), || replica.thread.is_finished());
         self.check_replicas();
-        Arc::into_inner(machine)?.into_inner().ok()
+        let Running { machine, thread, .. } = self.running.remove(&id).expect("it was running");
+        let _ = thread.join();
+        let machine = Arc::into_inner(machine).expect("its thread has ended");
+        machine.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Cuts the links between a replica and all others that have run so far.
+    #[track_caller]
     pub fn isolate(&self, id: ReplicaID) {
+        assert!(self.storages.contains_key(&id), "there is no replica {id}");
         for other in self.storages.keys().filter(|other| **other != id) {
             self.network.cut(id, *other);
             self.network.cut(*other, id);
@@ -301,6 +322,25 @@ impl<S, T: StateMachineTransition, D> ReplicaCluster<S, T, D> {
         replica
     }
 
+    /// Returns `None` after the timeout.
+    #[track_caller]
+    fn try_for<V>(&self, mut look: impl FnMut() -> Option<V>) -> Option<V> {
+        let began = Instant::now();
+        loop {
+            self.check_replicas();
+            let value = look();
+            if value.is_some() || began.elapsed() >= self.timeout {
+                return value;
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    #[track_caller]
+    fn give_up(&self, what: &str) -> ! {
+        panic!("waited {:?} for {what}{}", self.timeout, self.describe())
+    }
+
     #[track_caller]
     fn check_replicas(&self) {
         if let Some(failure) = self.failure.get() {
@@ -318,6 +358,9 @@ impl<S, T: StateMachineTransition, D> ReplicaCluster<S, T, D> {
                 "\nreplica {id} {}",
                 status.as_ref().map_or("is down".into(), describe)
             );
+            if self.running.get(id).is_some_and(|replica| replica.machine.try_lock().is_err()) {
+                text += "; its state machine is in use, by one of its methods or by the test";
+            }
             let is_cut_off = |other: &&ReplicaID| !self.network.is_connected(*id, **other);
             let unreachable = Vec::from_iter(self.storages.keys().filter(is_cut_off));
             if !unreachable.is_empty() {

@@ -61,10 +61,14 @@ fn a_message_for_another_replica_is_reported() {
 fn a_missing_address_is_reported_once() {
     keep_warnings();
     let mut peer = Peer::new(1);
-    for _ in 0..3 {
-        peer.send(4711, 0, Vec::new());
-    }
-    assert_eq!(warnings_with("has no address for replica 4711"), 1);
+    let mut send_three = || {
+        (0..3).for_each(|_| peer.send(4711, 0, Vec::new()));
+        warnings_with("has no address for replica 4711")
+    };
+    // The replica may be about to introduce itself.
+    assert_eq!(send_three(), 0);
+    wait_until("the warning", || send_three() > 0);
+    assert_eq!(send_three(), 1);
 }
 
 #[test]

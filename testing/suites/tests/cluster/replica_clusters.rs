@@ -1,7 +1,7 @@
 //! The test cluster for the two traits, and what a `Control` does with the members.
 
 use crate::support::{DEADLINE, keep_warnings, wait_until_eq, warnings_with};
-use little_raft::RejectionReason::InvalidTransferee;
+use little_raft::RejectionReason::{InvalidTransferee, NoQuorum, NotLeader};
 use little_raft::{
     LogUpdate, ReplicaID, StateMachine, StateMachineTransition, Storage, TransitionState,
 };
@@ -108,11 +108,34 @@ fn a_panic_or_an_error_in_a_replica_fails_the_test() {
 }
 
 #[test]
+fn a_state_machine_that_is_never_free_fails_the_test_instead_of_hanging_it() {
+    let mut cluster = start(1);
+    cluster.set_timeout(SHORT);
+    let text = panic_of(|| cluster.with(1, |_| cluster.with(1, |_| ())));
+    assert!(text.contains("its state machine is in use"), "{text}");
+    // The replica has found its lock poisoned, or is about to.
+    let _ = catch_unwind(AssertUnwindSafe(|| drop(cluster)));
+}
+
+#[test]
+fn a_voter_is_not_removed_if_the_quorum_would_need_one_that_has_just_died() {
+    let mut cluster = start(3);
+    add(&cluster, 1);
+    let leader = cluster.wait_for_leader();
+    let dead = leader % 3 + 1;
+    cluster.crash(dead);
+    add(&cluster, 2);
+    let result = cluster.control(leader).change_members(&[leader, dead], &[], SHORT);
+    assert!(matches!(result, Err(Rejected(NoQuorum | NotLeader))), "{result:?}");
+    add(&cluster, 3);
+}
+
+#[test]
 fn a_restarted_replica_has_its_log_and_a_new_state_machine() {
     let mut cluster = start(1);
     add(&cluster, 7);
     cluster.with(1, |sum| sum.added.insert(8));
-    assert!(cluster.crash(1).unwrap().added.contains(&8));
+    assert!(cluster.crash(1).added.contains(&8));
     cluster.restart(1);
     cluster.wait_for_all("the log", |sum| sum.added == [0, 7].into());
 }

@@ -756,7 +756,10 @@ impl Applier {
             Some(Error::Stopped) if self.shared.mailbox.should_halt() => {}
             Some(Error::Outdated(_)) => {
                 let name = self.shared.mailbox.logger.name();
-                log::error!(target: REPLICA, "{name} has stopped applying the log after index {index}: {error}");
+                log::error!(
+                    target: REPLICA,
+                    "{name} has stopped applying the log after index {index}: {error}"
+                );
             }
             _ => {
                 let text = format!("cannot {action} after index {index}: {error}");

@@ -224,7 +224,8 @@ impl<T, D> Wal<T, D> {
         for number in numbered_files(&self.dir, "segment")? {
             if self.segments.front().is_some_and(|oldest| number < oldest.first_record) {
                 let path = Segment::path(&self.dir, number);
-                log::warn!(target: STORAGE,
+                log::warn!(
+                    target: STORAGE,
                     "{} is damaged, or was left over by a stop or a crash. This log segment is no \
                      longer needed, and is being deleted",
                     path.display()

@@ -107,7 +107,10 @@ impl Multiplexer {
         let listener =
             socket.map(|socket| Listener::start(socket, incoming.clone())).transpose()?;
         if let Some(listener) = &listener {
-            log::info!(target: NETWORK, "{} is listening at {}", peers.logger.name(), listener.address);
+            log::info!(
+                target: NETWORK,
+                "{} is listening at {}", peers.logger.name(), listener.address
+            );
         }
         Ok(Multiplexer { sockets: Arc::new(Sockets { incoming, peers, listener }) })
     }

@@ -103,7 +103,8 @@ impl Dialer {
         }
         // Forgetting a peer closes its link, which ends this thread.
         if system::now() - outage.needed_at > TIMEOUT && peers.forget_if_unused(to) {
-            log::info!(target: NETWORK,
+            log::info!(
+                target: NETWORK,
                 "{} has stopped dialing {to}, which it no longer needs",
                 peers.logger.name()
             );

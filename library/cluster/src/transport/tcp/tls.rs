@@ -174,7 +174,10 @@ impl Reloader {
             self.content = content;
             self.days_left = None;
             let trusted = self.content.authorities.len();
-            log::info!(target: NETWORK, "{} was loaded again (trusted CAs: {trusted})", self.logger.name());
+            log::info!(
+                target: NETWORK,
+                "{} was loaded again (trusted CAs: {trusted})", self.logger.name()
+            );
         }
         Ok(())
     }
