@@ -39,14 +39,18 @@ impl Decisions {
         !self.waiting.is_empty()
     }
 
-    /// Takes the calls, but leaves those for [`Decision::KeepState`] unless `may_keep`.
-    pub(crate) fn take(&mut self, may_keep: bool) -> Vec<DecisionCall> {
-        let is_due = |call: &mut DecisionCall| may_keep || call.decision != Decision::KeepState;
-        self.waiting.extract_if(.., is_due).collect()
+    /// Takes the calls, but leaves those for [`Decision::KeepState`] whose deadline is after
+    /// `latest_deadline`.
+    pub(crate) fn take(&mut self, latest_deadline: Option<Instant>) -> Vec<DecisionCall> {
+        let has_to_wait = |call: &DecisionCall| {
+            call.decision == Decision::KeepState
+                && latest_deadline.is_some_and(|at| call.deadline > at)
+        };
+        self.waiting.extract_if(.., |call| !has_to_wait(call)).collect()
     }
 
     pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
-        for call in self.take(true) {
+        for call in self.take(None) {
             call.promise.resolve(Err(error.clone()), wakers);
         }
     }

@@ -1,6 +1,8 @@
 //! Good and bad releases, and rows that differ.
 
-use crate::support::{Cluster, wait_for, wait_for_phase, wait_for_warning, wait_until_enabled};
+use crate::support::{
+    Cluster, make_leader, wait_for, wait_for_phase, wait_for_warning, wait_until_enabled,
+};
 use little_raft_cluster::health::{MemberHealth, Phase};
 use little_raft_methods::{CallError, Error, Replicated, replicated};
 use little_raft_sqlite::{Database, Result, macros, rusqlite};
@@ -89,10 +91,18 @@ fn a_bad_release_stops_at_its_first_node_which_then_gets_the_data_of_the_others(
     drop(bad);
     let repaired = cluster.start::<Plain>(0);
     wait_for_phase(&repaired, Phase::Diverged);
-    let kept = repaired.handle().keep_state().wait();
-    assert!(matches!(&kept, Err(Error::Invalid(text)) if text.contains("is healthy")), "{kept:?}");
     repaired.handle().replace_data().wait().unwrap();
     assert_eq!(wait_for("the data", || repaired.client().balance().wait().ok()), Ok(20));
+}
+
+#[test]
+fn a_state_is_not_kept_while_another_node_is_healthy_even_during_an_election() {
+    let cluster = Cluster::new(3);
+    let (bad, [leader, _healthy]) = diverge_first_node(&cluster);
+    make_leader(&leader);
+    drop(leader);
+    let kept = bad.handle().keep_state().wait();
+    assert!(matches!(&kept, Err(Error::Invalid(text)) if text.contains("is healthy")), "{kept:?}");
 }
 
 #[test]
