@@ -116,8 +116,9 @@ fn run_once(
         has_used_default: false,
         failure: None,
     };
-    for source in statements(sql)? {
-        migration.run_source(&source).map_err(|error| format!("{}: {error}", source.place(sql)))?;
+    let sources = statements(sql)?;
+    for source in &sources {
+        migration.run_source(source).map_err(|error| format!("{}: {error}", source.place(sql)))?;
     }
     // A tool's connection takes these with it when it closes.
     while let Some(object) = schema::first_temporary_object(&sandbox.connection)? {
@@ -125,8 +126,13 @@ fn run_once(
     }
     // A migration can change the meaning of an expression. For example, in an old schema `"done"`
     // is a string until a column gets that name. A later write would then find the index corrupt,
-    // on every node.
-    for index in schema::computed_indexes(&sandbox.connection)? {
+    // on every node. A migration that only drops things cannot do that, and the disk may be too full
+    // for a rebuild.
+    let is_drop = |source: &Source<'_>| source.tokens.first().is_some_and(|it| it.is("drop"));
+    let only_drops = !sources.is_empty() && sources.iter().all(is_drop);
+    let to_rebuild =
+        if only_drops { Vec::new() } else { schema::computed_indexes(&sandbox.connection)? };
+    for index in to_rebuild {
         let rebuilt = migration.execute(&format!("REINDEX main.{index}"), []);
         rebuilt.map_err(|error| format!("the index {index} cannot be rebuilt: {error}"))?;
     }

@@ -67,7 +67,9 @@ pub fn shrink(database: &mut Database) -> StoreResult<()> {
     if wal::backfill(sandbox)? {
         free_pages(sandbox)?;
         // This is what cuts the file short.
-        wal::backfill(sandbox)?;
+        if wal::backfill(sandbox)? {
+            wal::truncate(&sandbox.connection)?;
+        }
     }
     Ok(sandbox.connection.execute_batch("BEGIN IMMEDIATE")?)
 }

@@ -14,6 +14,7 @@ use rusqlite::config::DbConfig;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
+use std::time::Duration;
 
 /// We backfill once the log has this many pages, as SQLite would.
 const MAX_PAGES: i64 = 1000;
@@ -101,4 +102,13 @@ pub(crate) fn backfill(sandbox: &Sandbox) -> StoreResult<bool> {
     file.sync_data()?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
     Ok(!is_busy && moved == in_log)
+}
+
+/// Empties the log's file after a complete backfill, unless another program is reading. A large
+/// deletion blows the log up, and SQLite would keep 64 MiB of that.
+pub(crate) fn truncate(connection: &Connection) -> rusqlite::Result<()> {
+    let patience: u64 = connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
+    connection.busy_timeout(Duration::ZERO)?;
+    connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))?;
+    connection.busy_timeout(Duration::from_millis(patience))
 }

@@ -75,7 +75,7 @@ fn size_of(file: &Path) -> u64 {
 /// to move the newer row.
 #[test]
 fn freeing_space_needs_no_space_in_proportion_to_what_is_freed() {
-    if !is_on_small_disk("freeing_space_needs_no_space", 200) {
+    if !is_on_small_disk("freeing_space_needs_no_space", 300) {
         return;
     }
     const SCHEMA: &str = "CREATE TABLE junk (a); CREATE TABLE kept (a)";
@@ -86,6 +86,7 @@ fn freeing_space_needs_no_space_in_proportion_to_what_is_freed() {
         ("", "DELETE FROM junk WHERE rowid > 0"),
         ("", "DROP TABLE junk"),
         ("CREATE INDEX i ON junk (a)", "DROP INDEX i"),
+        ("CREATE INDEX i ON junk (a); CREATE INDEX stays ON junk (a) WHERE 1", "DROP INDEX i"),
     ] {
         let schema = format!("{SCHEMA}; {index}").leak();
         let mut replica = Replica::new(vec![&*schema, deletion].leak());
@@ -99,6 +100,7 @@ fn freeing_space_needs_no_space_in_proportion_to_what_is_freed() {
         macros::migrate(&mut replica.sql.db, 2).unwrap();
         shrink(&mut replica);
         assert!(size_of(&file) < before - 30 * MIB, "{deletion}");
+        assert_eq!(size_of(&file.with_extension("sqlite-wal")), 0);
         assert_eq!(replica.sql.query("SELECT length(a) FROM kept").unwrap(), "20000");
     }
 }
