@@ -54,10 +54,12 @@ impl Scan {
 
     /// Hashes a snapshot. That works if equal data always gives the same bytes, as sorted rows do.
     pub fn of_snapshot(snapshot: SnapshotWriter) -> Scan {
-        Scan::new(|is_cancelled| {
+        let run = |is_cancelled: &dyn Fn() -> bool, _| {
             let (size, checksum) = snapshot.checksum(is_cancelled)?;
-            Ok((size << u32::BITS) | u64::from(checksum))
-        })
+            let hash = (size << u32::BITS) | u64::from(checksum);
+            Ok(StateDigest { encoded_bytes: size.try_into().ok(), ..hash.into() })
+        };
+        Scan { run: Box::new(run) }
     }
 
     /// Hashes a copy of your data, whatever the order of its maps and sets. The copy is encoded and

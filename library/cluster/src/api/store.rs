@@ -168,7 +168,8 @@ pub trait Store: Send + Sync + 'static {
     /// asks up to ten times a second while the store changes, and commands wait meanwhile.
     ///
     /// With `None`, we go by the size of the [`files`](Self::files) or, if there are none, of the
-    /// latest snapshot. So implement this if your files are compressed, or have many free pages.
+    /// latest snapshot or [`Scan::of_snapshot`]. So implement this if you have neither files nor such a
+    /// scan, or if your files are compressed or have many free pages.
     fn snapshot_space(&self) -> Option<u64> {
         None
     }
