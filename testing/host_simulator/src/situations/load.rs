@@ -44,7 +44,7 @@ pub(crate) fn slow_follower() {
     if chance(0.6) {
         count("slow followers that were off");
         switch_off(3);
-        write_at_rate(&[1], RATE, seconds(8));
+        write_at_rate(&[1], RATE, seconds(dice::one_of([1, 8])));
         switch_on(3);
     }
     // Each checkpoint of a durable store takes three more fsyncs, and its disk does one at a time.

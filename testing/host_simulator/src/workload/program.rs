@@ -301,5 +301,9 @@ fn check_excused(error: &io::Error, earlier_errors: usize) {
     trace!("fails: {error}");
     // None of our faults damages the files of a live machine.
     let is_excused = scheduler::errors() > earlier_errors && error.kind() != ErrorKind::InvalidData;
-    check!(is_excused, HEALTHY, "{error}");
+    // At a stop, a snapshot must leave the reserve alone.
+    let low_until = os::disk::with(machine(), |disk| disk.low_until);
+    let was_low = !low_until.is_zero() && now() < low_until + scenario().config.stop_timeout;
+    let is_refused = was_low && error.kind() == ErrorKind::StorageFull;
+    check!(is_excused || is_refused, HEALTHY, "{error}");
 }
