@@ -646,7 +646,7 @@ impl Shared {
     fn count(
         &self, kind: CallKind, deadline: Instant, pending: Result<Pending<()>, Error>,
     ) -> Pending<()> {
-        let began_at = deadline - self.config.call_timeout();
+        let began_at = deadline - self.config.capped_call_timeout();
         pending.unwrap_or_else(Pending::failed).counted(&self.counters, kind, began_at)
     }
 

@@ -266,12 +266,12 @@ impl Config {
         self.stop_timeout.min(CENTURY)
     }
 
-    pub(crate) fn call_timeout(&self) -> Duration {
+    pub(crate) fn capped_call_timeout(&self) -> Duration {
         self.call_timeout.min(CENTURY)
     }
 
     /// The deadline for a call that starts now.
     pub(crate) fn deadline(&self) -> Instant {
-        system::now() + self.call_timeout()
+        system::now() + self.capped_call_timeout()
     }
 }

@@ -100,7 +100,7 @@ impl Writes {
             stream: None,
             applied_term: 0,
             max_bytes: config.max_pending_bytes,
-            call_timeout: config.call_timeout(),
+            call_timeout: config.capped_call_timeout(),
             retry_interval: config.retry_interval(),
         }
     }
