@@ -10,6 +10,7 @@ use little_raft::ReplicaID;
 use little_raft_system as system;
 use little_raft_system::simulator::simulator;
 use little_raft_system::sync::Mutex;
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -20,6 +21,8 @@ pub(crate) struct Mailbox {
     pub(crate) address: Address,
     pub(crate) logger: Logger,
     pub(crate) meters: Meters,
+    /// The address of each member that the group has had since our start, and whether it still is one.
+    members: Mutex<BTreeMap<Address, bool>>,
     inbox: Mutex<Inbox>,
     should_halt: AtomicBool,
     /// The two ends of the channel that the core calls `recv_msg`.
@@ -35,6 +38,7 @@ impl Mailbox {
             address,
             logger: Logger::new(name),
             meters: Meters::default(),
+            members: Mutex::default(),
             inbox: Mutex::default(),
             should_halt: AtomicBool::new(false),
             notify_msg,
@@ -49,6 +53,18 @@ impl Mailbox {
     /// Gives a replica that returns to its seat its new ID. That ends the current core.
     pub(crate) fn set_id(&self, id: ReplicaID) {
         self.id.store(id, Ordering::Relaxed);
+    }
+
+    /// Tells the network where the group's members are now.
+    pub(crate) fn set_members(&self, addresses: impl Iterator<Item = Address>) {
+        let mut members = self.members.lock();
+        members.values_mut().for_each(|is_member| *is_member = false);
+        members.extend(addresses.map(|address| (address, true)));
+    }
+
+    /// Whether the group still has a member at this address. `None` if we have never seen one there.
+    pub(crate) fn is_still_member(&self, address: &Address) -> Option<bool> {
+        self.members.lock().get(address).copied()
     }
 
     /// Makes the core run an iteration of its loop, and ask for messages, hints and requests.

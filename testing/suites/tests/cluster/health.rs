@@ -332,3 +332,26 @@ fn health_has_the_indexes_of_the_latest_snapshot_and_of_the_start_of_the_log() {
     wait_until_eq(|| replica.health().log_start, snapshots[0] + 1);
     assert_eq!(replica.health().statistics.writes.succeeded.count(), 10);
 }
+
+#[test]
+fn replicas_warn_of_a_member_that_is_down_and_not_of_one_that_was_removed() {
+    keep_warnings();
+    let disks = Disks::new(5, 0).calm();
+    let [one, two, three, follower, leader]: [Handle<Text>; 5] = disks.bootstrap();
+    make_leader(&leader);
+    for removed in [follower, leader] {
+        insist(|| one.remove_member(removed.address()).wait());
+        removed.wait_until_stopped().unwrap_err();
+    }
+    for address in [4, 5].map(|id| disks.address(id)) {
+        for replica in [&one, &two, &three] {
+            wait_for_warning(&format!("{} has stopped dialing {address}", replica.address()));
+        }
+        assert_eq!(warnings_with(&format!("cannot reach {address}")), 0);
+    }
+
+    // A follower has nothing to send to another follower, and warns all the same.
+    make_leader(&one);
+    drop(three);
+    wait_for_warning(&format!("{} cannot reach {}", two.address(), disks.address(3)));
+}

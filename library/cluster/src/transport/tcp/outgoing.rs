@@ -108,7 +108,7 @@ impl Dialer {
                 "{} has stopped dialing {to}, which it no longer needs",
                 peers.logger.name()
             );
-        } else if !outage.is_logged {
+        } else if !outage.is_logged && !peers.was_removed(to) {
             outage.is_logged = true;
             peers.logger.warn(NETWORK, &format!("cannot reach {to}: {error}"));
         }

@@ -127,6 +127,14 @@ impl Peers {
         true
     }
 
+    /// Whether a peer was removed from each of our groups that had it. Such a peer is meant to stop.
+    pub(super) fn was_removed(&self, address: &Address) -> bool {
+        let groups = self.groups.read();
+        let answers = groups.values().filter_map(|group| group.mailbox.is_still_member(address));
+        let answers = Vec::from_iter(answers);
+        !answers.is_empty() && !answers.contains(&true)
+    }
+
     /// Forgets a peer and returns true, unless it is connected to us. A connected peer is clearly
     /// alive, and perhaps its name just does not resolve yet.
     pub(super) fn forget_if_unused(&self, address: &Address) -> bool {
