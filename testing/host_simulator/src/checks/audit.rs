@@ -27,6 +27,7 @@ use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 thread_local! {
     static LAST_MACHINE: Cell<MachineID> = const { Cell::new(STRANGER) };
@@ -241,6 +242,8 @@ impl Audit {
         // As a sole initial member, it would start an empty group if it did not miss its data.
         let mut config = scenario().config.clone().bootstrapping();
         config.seeds = vec![address];
+        // We stop the replica as soon as it has loaded, and a stop that runs out of time is an error.
+        config.stop_timeout = Duration::from_secs(600);
         let handle = host.start(&group_name(self.group), config, open()?)?;
         let client = Client::new(handle, self.group, self.is_new);
         let result = client.read_stale(0);

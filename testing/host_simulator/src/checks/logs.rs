@@ -26,6 +26,9 @@ pub(crate) struct Logs {
     group: GroupID,
     /// Every entry that any replica has ever had.
     entries: BTreeMap<LogId, Entry>,
+    /// The memberships of entries whose write has begun. A power cut may keep such an entry before its
+    /// iteration has ended, and so before it is in `entries`.
+    pub(crate) written_memberships: BTreeMap<LogId, Arc<Membership>>,
     /// By index.
     committed: Vec<LogId>,
     /// For each round on which a quorum has agreed, the index of its result, and the digest.
@@ -169,7 +172,9 @@ impl Logs {
     pub(crate) fn possible_memberships(&self) -> Vec<Arc<Membership>> {
         let later = self.entries.range(self.last_committed()..);
         let later = later.filter_map(|(_, entry)| entry.membership.clone());
-        later.chain(self.membership().or(self.initial_members.clone())).collect()
+        let written = self.written_memberships.range(self.last_committed()..);
+        let written = written.map(|(_, membership)| membership.clone());
+        later.chain(written).chain(self.membership().or(self.initial_members.clone())).collect()
     }
 
     /// The members of each committed membership that has this replica.

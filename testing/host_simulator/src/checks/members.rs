@@ -145,11 +145,15 @@ impl Call {
             Change::Add(machine) => has_newcomer(*machine),
             Change::AddLearner(machine) => has_newcomer(*machine) && !is_promotion,
             Change::Remove(machine) => {
-                let others = |ids: &BTreeSet<ReplicaID>| -> BTreeSet<ReplicaID> {
-                    let is_other = |id: &ReplicaID| machine_of(self.group, *id) != Some(*machine);
-                    ids.iter().copied().filter(is_other).collect()
+                // A learner that has never loaded its log may have been on any machine.
+                let is_right = |id: &ReplicaID| match machine_of(self.group, *id) {
+                    Some(its_machine) => (its_machine != *machine) == after.learners.contains(id),
+                    None => true,
                 };
-                after.voters == others(&before.voters) && after.learners == others(&before.learners)
+                let is_other = |id: &ReplicaID| machine_of(self.group, *id) != Some(*machine);
+                after.voters == before.voters.iter().copied().filter(is_other).collect()
+                    && after.learners.is_subset(&before.learners)
+                    && before.learners.iter().all(is_right)
             }
             Change::Set { voters, learners } => self.is_set(after, voters, learners),
             Change::Transfer(_) => false,

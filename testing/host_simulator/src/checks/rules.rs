@@ -109,8 +109,9 @@ struct Replica {
     /// What it has done in its current iteration.
     unchecked: Vec<Deed>,
     snapshot: LogId,
-    /// The snapshots that its core has got from a leader.
-    delivered: BTreeSet<LogId>,
+    /// The snapshots that its core has got from a leader, with their checksums. The core may ignore
+    /// one, and later store its own at the same entry.
+    delivered: BTreeSet<(LogId, u32)>,
     /// Where its core's log ended at the latest update.
     last: LogId,
     /// What its disk has, and what it will have after the current write.
@@ -217,7 +218,7 @@ fn end_after(update: &Update, last: LogId) -> LogId {
 impl Replica {
     fn on_delivery(&mut self, message: &Message) {
         if let Body::InstallSnapshot { snapshot, .. } = &message.body {
-            self.delivered.insert(snapshot.last());
+            self.delivered.insert((snapshot.last(), snapshot.data.checksum));
         }
         if let Body::AppendResponse { last, commit, sent_at, .. } = message.body {
             let peer = self.peers.entry(message.from_id).or_default();
@@ -281,6 +282,11 @@ impl Evidence {
         let last = end_after(update, self.own().written.last);
         self.log_ends.insert(update.base);
         self.log_ends.extend(ids_in(update));
+        for (id, entry) in ids_in(update).zip(&update.entries) {
+            if let Some(membership) = entry.membership.clone() {
+                logs::with(self.group, |logs| logs.written_memberships.insert(id, membership));
+            }
+        }
         self.own().writing = Persisted { term, voted_for, last, ..Persisted::default() };
         if let Some(snapshot) = &update.snapshot {
             let previous = self.own().snapshot;
@@ -389,8 +395,8 @@ impl Evidence {
 
     fn check_update(&mut self, logs: &Logs, raft: &Raft, update: &Update) {
         if let Some(snapshot) = &update.snapshot {
-            let is_installed =
-                snapshot.last() == update.base && self.own().delivered.contains(&snapshot.last());
+            let is_installed = snapshot.last() == update.base
+                && self.own().delivered.contains(&(update.base, snapshot.data.checksum));
             let rule = if is_installed { INSTALLED } else { STORED };
             check_base(logs, update.base, &update.membership, rule);
             if self.check_content(logs, snapshot, rule) {
