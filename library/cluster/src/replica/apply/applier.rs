@@ -85,8 +85,6 @@ pub(crate) struct Applier {
     files: Option<SnapshotFiles>,
     owner: Owner,
     events: Sender<Event>,
-    /// Once we are saving the state at a stop, the time at which we give up.
-    saving_until: Option<Instant>,
     /// The last entry that we have applied or skipped.
     applied: LogId,
     /// The last entry that readers may have seen before our start. We have caught up once we have
@@ -138,7 +136,6 @@ impl Applier {
             files,
             owner,
             events,
-            saving_until: None,
             applied: LogId::default(),
             last_at_start,
             commands_begun: 0,
@@ -260,11 +257,10 @@ impl Applier {
     ) -> io::Result<R> {
         let shared = self.shared.clone();
         // A reader's closure may call `Handle::stop`, which waits for our threads. To avoid a
-        // deadlock, we stop waiting for readers when we are told to halt, or else when the time for
-        // saving is up.
-        let saving_until = self.saving_until;
+        // deadlock, we stop waiting for readers when the time for saving is up. If we gave up any
+        // earlier, a slow read or a large clone would cost us the snapshot at the stop.
         let should_give_up =
-            || shared.mailbox.should_halt() && saving_until.is_none_or(|end| system::now() > end);
+            || shared.mailbox.should_halt() && system::now() > shared.saving_deadline();
         shared.state.modify(should_give_up, |store| {
             let result = catch_unwind(AssertUnwindSafe(|| change(self, store)));
             // Code may well fail on a state that differs from the others. The group may need our vote, so
@@ -310,7 +306,6 @@ impl Applier {
     /// Why the state could not be saved.
     pub(crate) fn save(&mut self, has_snapshot: bool) -> io::Result<Saving> {
         let purpose = SnapshotPurpose::Stop;
-        self.saving_until = Some(self.shared.saving_deadline());
         Action::BeginsSnapshot { index: self.applied.index, purpose }.observe();
         // The core may have paused within an entry, and a snapshot cannot.
         if self.commands_begun > 0 {
@@ -321,11 +316,15 @@ impl Applier {
                 self.apply_entry(QueuedEntry::new(id, &entry.transitions));
             }
         }
-        if self.shared.status.stage() != ReplicaStage::Current {
-            return Ok(Saving::Skipped("it has not applied all of its log"));
-        }
         // If the store itself has failed, that error comes first.
         let too_late = || io::Error::new(ErrorKind::TimedOut, "a read has not returned in time");
+        match self.shared.status.stage() {
+            ReplicaStage::Current => {}
+            ReplicaStage::Broken if system::now() > self.shared.saving_deadline() => {
+                return Err(too_late());
+            }
+            _ => return Ok(Saving::Skipped("it has not applied all of its log")),
+        }
         let is_durable = self.make_durable().ok_or_else(too_late)?;
         if is_durable || (has_snapshot && self.shared.state.inspect(|it| it.files()).is_empty()) {
             return Ok(Saving::Done);
