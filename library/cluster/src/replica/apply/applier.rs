@@ -585,7 +585,7 @@ impl Applier {
         move |store| {
             let began = system::now();
             let mut writer = store.snapshot()?;
-            scans.lock().costs.clone_time = system::now() - began;
+            scans.lock().costs.on_clone(system::now() - began);
             writer.inherits_loss = inherits_loss;
             Ok(writer)
         }

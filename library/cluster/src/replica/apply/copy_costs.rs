@@ -10,15 +10,23 @@ use std::time::Duration;
 const CHEAP_CLONE: Duration = Duration::from_millis(2);
 /// To save the copy, we accept a pause that is this many times as long.
 const MAX_SLOWDOWN: u32 = 3;
+/// The same, if the copy would be a second one. Beyond this, a clone most likely shares its data.
+const MAX_SLOWDOWN_BESIDE_COPY: u32 = 10;
 
 /// How long the state has last taken to be cloned, and to be hashed in one pass.
 #[derive(Clone, Copy, Default)]
 pub(super) struct CopyCosts {
-    pub(super) clone_time: Duration,
+    clone_time: Duration,
     hash_time: Option<Duration>,
 }
 
 impl CopyCosts {
+    /// The state was cloned for a snapshot. If it has grown much, we no longer know its hash's time.
+    pub(super) fn on_clone(&mut self, time: Duration) {
+        self.hash_time.take_if(|_| time > 2 * self.clone_time);
+        self.clone_time = time;
+    }
+
     /// A scan has taken this `time`, and has had the state locked during the `pause` at its start.
     pub(super) fn on_scan(&mut self, was_in_place: bool, pause: Duration, time: Duration) {
         if was_in_place {
@@ -28,10 +36,11 @@ impl CopyCosts {
         }
     }
 
-    /// `has_copy` says that a snapshot or a backup is being written. We make no second large copy.
+    /// `has_copy` says that a snapshot or a backup is being written. We avoid a second large copy.
     pub(super) fn should_hash_in_place(self, has_copy: bool) -> bool {
-        let is_quick = self.hash_time.is_some_and(|time| time <= self.clone_time * MAX_SLOWDOWN);
-        self.clone_time >= CHEAP_CLONE && (is_quick || has_copy)
+        let slowdown = if has_copy { MAX_SLOWDOWN_BESIDE_COPY } else { MAX_SLOWDOWN };
+        let is_quick = self.hash_time.map_or(has_copy, |time| time <= self.clone_time * slowdown);
+        self.clone_time >= CHEAP_CLONE && is_quick
     }
 }
 
@@ -48,7 +57,15 @@ mod tests {
     fn a_state_is_only_cloned_if_that_is_cheap_or_shortens_the_pause() {
         assert!(costs(50, 40).should_hash_in_place(false));
         assert!(!costs(10, 300).should_hash_in_place(false));
-        assert!(costs(10, 300).should_hash_in_place(true));
-        assert!(!costs(0, 300).should_hash_in_place(true));
+        assert!(costs(50, 300).should_hash_in_place(true));
+        assert!(!costs(10, 300).should_hash_in_place(true));
+        assert!(!costs(0, 0).should_hash_in_place(true));
+    }
+
+    #[test]
+    fn a_state_that_has_grown_is_measured_again() {
+        let mut costs = costs(1, 2);
+        costs.on_clone(Duration::from_millis(10));
+        assert!(!costs.should_hash_in_place(false));
     }
 }
