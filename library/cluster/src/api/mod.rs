@@ -16,6 +16,7 @@ pub(crate) mod config;
 pub(crate) mod dyn_store;
 pub(crate) mod error;
 pub(crate) mod health;
+pub(crate) mod loss_mark;
 pub(crate) mod pending;
 pub(crate) mod phase;
 pub(crate) mod progress;

@@ -1,25 +1,17 @@
 //! A frozen view of a store, on its way into a snapshot or a backup.
 
 use super::error::{StoreResult, to_io};
+use super::loss_mark::{DigestChange, LossMark};
 use super::state::State;
 use super::view_thread::{Freeze, ViewThread};
 use little_raft_codec::structure::hash_in_any_order;
 use little_raft_codec::{Encoded, encode_and_drop, encode_state};
-use little_raft_codec::{decode_exactly, digest_in_any_order, encode};
+use little_raft_codec::{decode, decode_exactly, digest_in_any_order, digest_of_state, encode};
 use std::fmt;
 use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 
 /// Stores read and write a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
-
-/// The first byte of a `State`'s snapshot if the state comes back changed, or descends from one that
-/// did. The module `consistency` explains why that matters. No encoded value begins like this.
-pub(crate) const LOSSY_MARK: u8 = 0;
-
-/// Returns the encoded value in a `State`'s snapshot.
-pub(crate) fn strip_lossy_mark(snapshot: &[u8]) -> &[u8] {
-    snapshot.strip_prefix(&[LOSSY_MARK]).unwrap_or(snapshot)
-}
 
 /// What [`Store::snapshot`](crate::Store::snapshot) returns: a view of the data that no longer
 /// changes, and the code that writes it.
@@ -35,7 +27,7 @@ pub struct SnapshotWriter {
     data: Data,
     pub(crate) size_hint: u64,
     pub(crate) version: Option<u32>,
-    /// Whether a `State` descends from a snapshot with the [`LOSSY_MARK`].
+    /// Whether a `State` descends from a snapshot with a [`LossMark`].
     pub(crate) inherits_loss: bool,
 }
 
@@ -180,6 +172,10 @@ fn write_buffered(write: WriteView, to: &mut dyn Write) -> io::Result<()> {
     to.flush()
 }
 
+fn digest_for_check(state: &impl State) -> io::Result<u64> {
+    Ok(digest_of_state(state).map_err(io::Error::other)?.in_any_order)
+}
+
 /// A [`State`] whose type we no longer know.
 trait Value: Send {
     fn write(
@@ -197,7 +193,7 @@ impl<S: State> Value for S {
         self: Box<S>, mut to: &mut dyn Medium, encoder: Encoder, inherits_loss: bool,
     ) -> io::Result<Option<Loss>> {
         if inherits_loss {
-            to.write_all(&[LOSSY_MARK])?;
+            to.write_all(&LossMark::Inherited.to_bytes())?;
         }
         if encoder == Encoder::Streaming {
             // If it is the medium that has failed, `Metered` reports that error instead of ours.
@@ -205,9 +201,12 @@ impl<S: State> Value for S {
             return encode_and_drop(*self, &mut to).map(|()| None).map_err(unsupported);
         }
         let Encoded { bytes, is_lossy } = encode_state(&*self).map_err(io::Error::other)?;
+        let stored = (is_lossy && !inherits_loss).then(|| digest_for_check(&*self)).transpose()?;
         drop(self);
-        if is_lossy && !inherits_loss {
-            to.write_all(&[LOSSY_MARK])?;
+        if let Some(stored) = stored {
+            let copy: S = decode(&bytes, S::UNCHECKED_FIELDS).map_err(io::Error::other)?;
+            let change = DigestChange { stored, loaded: digest_for_check(&copy)? };
+            to.write_all(&LossMark::First(change).to_bytes())?;
         }
         to.write_all(&bytes)?;
         Ok(decode_exactly::<S>(&bytes, S::UNCHECKED_FIELDS).err())

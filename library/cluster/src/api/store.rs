@@ -2,8 +2,9 @@
 
 use super::command::Encode;
 use super::error::{Error, StoreError, StoreResult};
+use super::loss_mark::LossMark;
 use super::scan::Scan;
-use super::snapshot_writer::{SnapshotWriter, strip_lossy_mark};
+use super::snapshot_writer::SnapshotWriter;
 use super::state::State;
 use bytes::Bytes;
 use little_raft::{LogId, ReplicaID, Term};
@@ -301,8 +302,8 @@ impl<S: State> Store for S {
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
-        *self =
-            decode(strip_lossy_mark(&bytes), <S as State>::UNCHECKED_FIELDS).map_err(outdated)?;
+        let (_, encoded) = LossMark::split(&bytes);
+        *self = decode(encoded, <S as State>::UNCHECKED_FIELDS).map_err(outdated)?;
         Ok(())
     }
 

@@ -2,8 +2,9 @@
 
 use crate::api::dyn_store::DynStore;
 use crate::api::health::SnapshotTask;
+use crate::api::loss_mark::LossMark;
 use crate::api::progress::Meters;
-use crate::api::snapshot_writer::{Encoder, SnapshotWriter, strip_lossy_mark};
+use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
 use crate::api::store::{Position, Store};
 use crate::protocol::packet::encode_sized;
@@ -203,7 +204,8 @@ type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::CodecError>;
 
 fn read_state<S: State>(path: &Path, decode: Decode<S>) -> io::Result<S> {
     let bytes = read_bytes(path)?;
-    let decoded = with_large_stack(|| decode(strip_lossy_mark(&bytes), S::UNCHECKED_FIELDS))?;
+    let (_, encoded) = LossMark::split(&bytes);
+    let decoded = with_large_stack(|| decode(encoded, S::UNCHECKED_FIELDS))?;
     decoded.map_err(|reason| unreadable(&reason, path))
 }
 

@@ -25,6 +25,8 @@
 //! notice the loss when we write the snapshot, and mark it, along with all snapshots that descend from
 //! it. A replica that has loaded a marked snapshot skips the rounds that hash the state as it is. It
 //! gets the leader to hold rounds in which every replica hashes a copy that it has encoded and decoded.
+//! The first loss may come with the snapshot at a stop, which is too late for such a round. So that
+//! snapshot also says how the loss changes the digest, and the next start can still be checked.
 //!
 //! We know nothing about builds or rollouts. A replica saves its state when it stops, so a new build
 //! has no old commands to apply by its own rules, and members can run different builds for good.

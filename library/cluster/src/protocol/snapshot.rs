@@ -10,10 +10,9 @@
 //!   snapshot is a *checkpoint*, and only says that the store is durable up to there.
 
 use crate::api::health::SnapshotTask;
+use crate::api::loss_mark::LossMark;
 use crate::api::progress::{Meter, Metered, Meters};
-use crate::api::snapshot_writer::{
-    BUFFER_BYTES, Encoder, LOSSY_MARK, Loss, Medium, SnapshotWriter,
-};
+use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotWriter};
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
 use little_raft_system::files::File;
@@ -118,11 +117,12 @@ impl SnapshotData {
         self.location.is_some()
     }
 
-    /// Whether the snapshot of a `State` has the [`LOSSY_MARK`].
-    pub(crate) fn is_marked_as_lossy(&self) -> io::Result<bool> {
-        let mut first = [0];
-        self.reader(0).read_exact(&mut first)?;
-        Ok(first == [LOSSY_MARK])
+    /// The mark at the start of a `State`'s snapshot, if there is one.
+    pub(crate) fn loss_mark(&self) -> io::Result<Option<LossMark>> {
+        let mut start = Vec::new();
+        self.reader(0).take(LossMark::MAX_BYTES).read_to_end(&mut start)?;
+        let (mark, _) = LossMark::split(&start);
+        Ok(mark)
     }
 
     /// Whether some reader has failed, perhaps on another thread.

@@ -7,6 +7,8 @@ use little_raft_cluster::{Error, Handle, State};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::thread;
+use std::time::Duration;
 
 fn padding() -> String {
     "x".repeat(1_100_000)
@@ -101,6 +103,56 @@ fn what_a_state_loses_in_its_snapshot_raises_no_alarm_at_a_start_without_a_quoru
     drop(replicas);
     let third = disks.start::<Till>(3);
     wait_until_eq(|| third.read_stale(|till| till.refund.to_string()), Ok("0.00".into()));
+}
+
+/// A build that reads the sales of a [`Till`] as twice what they are.
+#[derive(Clone, Default, Serialize)]
+#[serde(transparent)]
+struct MisreadTill(Till);
+
+impl<'de> Deserialize<'de> for MisreadTill {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<MisreadTill, D::Error> {
+        let till = Till::<1>::deserialize(from)?;
+        Ok(MisreadTill(Till { sales: 2 * till.sales, ..till }))
+    }
+}
+
+impl State for MisreadTill {
+    type Command = ();
+    type Outcome = ();
+
+    fn apply(&mut self, (): ()) {}
+}
+
+#[test]
+fn a_build_that_misreads_a_state_is_noticed_at_its_start_although_the_snapshot_loses_something() {
+    let disks = disks(3, 0);
+    let replicas = disks.bootstrap::<Till, 3>();
+    sell_and_compare(&replicas[0]);
+    // The third replica has the result of the round once it has applied a later entry.
+    replicas[2].probe_voters().wait().unwrap();
+    drop(replicas);
+    wait_until_diverged(&disks.start::<MisreadTill>(3));
+    let third = disks.start::<Till>(3);
+    wait_until_eq(|| third.read_stale(|till| till.sales), Ok(1));
+}
+
+#[test]
+fn a_stop_saves_the_state_although_a_write_is_waiting_for_a_slow_read() {
+    let disks = disks(1, 0);
+    let [replica] = disks.bootstrap::<Till, 1>();
+    let stopped = thread::scope(|scope| {
+        let slow_read = replica.read(|_| {
+            let _write = replica.submit(());
+            wait_until_eq(|| replica.health().phase, Phase::Stuck);
+            let stop = scope.spawn(|| replica.stop());
+            // A stop that gave up on us at once would have done so by then.
+            thread::sleep(Duration::from_millis(500));
+            stop
+        });
+        slow_read.wait().unwrap().join().unwrap()
+    });
+    assert!(stopped.unwrap().has_saved);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use super::snapshot_policy::Taken;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{DATA_DIFFERS, Error, to_io};
 use crate::api::health::SnapshotTask;
+use crate::api::loss_mark::{DigestChange, LossMark};
 use crate::api::progress::Meters;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::store::{AnyOutcome, DataDiffers, Owner, Position, outdated};
@@ -97,8 +98,8 @@ pub(crate) struct Applier {
     commit_time: Duration,
     /// The outcomes of the commands that we have applied since we last answered our calls.
     outcomes: Vec<(StreamID, AnyOutcome)>,
-    /// Whether our `State` was loaded from a snapshot that is marked as lossy.
-    is_lossy: bool,
+    /// The index and the mark of the snapshot from which our `State` was loaded, if that had a mark.
+    loss: Option<(Index, LossMark)>,
     snapshot_job: Option<Job>,
     follower_job: Option<Job>,
     digest_job: Option<Job>,
@@ -142,7 +143,7 @@ impl Applier {
             crash_marker,
             commit_time: Duration::ZERO,
             outcomes: Vec::new(),
-            is_lossy: false,
+            loss: None,
             snapshot_job: None,
             follower_job: None,
             digest_job: None,
@@ -459,8 +460,8 @@ impl Applier {
 
     /// Our state now descends from this snapshot.
     fn note_loss_in(&mut self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
-        self.is_lossy = is_lossy(&self.shared, snapshot)?;
-        if self.is_lossy {
+        self.loss = loss_mark(&self.shared, snapshot)?.map(|mark| (snapshot.last().index, mark));
+        if self.loss.is_some() {
             self.send(Event::Lossy);
         }
         Ok(())
@@ -529,7 +530,7 @@ impl Applier {
                             Err(error) => return Ok(failure(shared, error)),
                         };
                         // This only prepares for the next start, which reads the mark again.
-                        if is_lossy(shared, &snapshot).unwrap_or(false) {
+                        if matches!(loss_mark(shared, &snapshot), Ok(Some(_))) {
                             let _ = events.send(Event::Lossy);
                         }
                         Ok(Taken::Done(snapshot))
@@ -580,7 +581,7 @@ impl Applier {
     fn freeze_for_snapshot(
         &self,
     ) -> impl FnOnce(&dyn DynStore) -> io::Result<SnapshotWriter> + Send + use<> {
-        let inherits_loss = self.is_lossy;
+        let inherits_loss = self.loss.is_some();
         let scans = self.scans.clone();
         move |store| {
             let began = system::now();
@@ -593,7 +594,9 @@ impl Applier {
 
     /// Computes the digest for the consistency check. We must be between two entries.
     pub(crate) fn compute_digest(&mut self, purpose: Purpose, hashing: Hashing) {
-        let is_comparable = !self.is_lossy || hashing == Hashing::AfterRoundTrip;
+        let is_comparable = self.loss.is_none()
+            || hashing == Hashing::AfterRoundTrip
+            || self.change_by_loading().is_some();
         // A store never goes back behind a digest that it has reported, so after a crash, a new build
         // only applies the commands since the last round.
         let is_ready = is_comparable
@@ -623,6 +626,14 @@ impl Applier {
         }
     }
 
+    /// What loading has done to the digest of our `State`, as long as we have applied nothing since.
+    fn change_by_loading(&self) -> Option<DigestChange> {
+        match self.loss? {
+            (index, LossMark::First(change)) if index == self.applied.index => Some(change),
+            _ => None,
+        }
+    }
+
     /// Hashes all data in the background. Without a `purpose`, that only checks the `stored` digest.
     fn scan(&mut self, stored: Option<u64>, purpose: Option<Purpose>, hashing: Hashing) {
         join(self.digest_job.take());
@@ -634,6 +645,7 @@ impl Applier {
         let scans = self.scans.clone();
         let shared = self.shared.clone();
         let events = self.events.clone();
+        let change = self.change_by_loading().filter(|_| hashing == Hashing::Direct);
         let frozen_at = Arc::new(Latch::default());
         let slot = frozen_at.clone();
         self.digest_job = self.in_background(
@@ -652,7 +664,8 @@ impl Applier {
                     shared.copiers.on_copied(bytes as u64);
                     let _ = events.send(Event::Measured(bytes));
                 }
-                Ok(Some(digest.in_any_order))
+                let digest = digest.in_any_order;
+                Ok(Some(change.map_or(digest, |change| change.undo(digest))))
             },
             move |result| {
                 let time = system::now() - began;
@@ -791,8 +804,9 @@ fn join(job: Option<Job>) {
     }
 }
 
-fn is_lossy(shared: &Shared, snapshot: &Snapshot<SnapshotData>) -> io::Result<bool> {
-    Ok(shared.apply_mode == ApplyMode::Inline && snapshot.data.is_marked_as_lossy()?)
+fn loss_mark(shared: &Shared, snapshot: &Snapshot<SnapshotData>) -> io::Result<Option<LossMark>> {
+    let is_state = shared.apply_mode == ApplyMode::Inline;
+    if is_state { snapshot.data.loss_mark() } else { Ok(None) }
 }
 
 /// Describes a snapshot's error. A snapshot that was cancelled because we are stopping only counts
