@@ -115,7 +115,7 @@ impl<S: Store> Handle<S> {
 
     /// Like [`submit`](Self::submit), for the few commands that have to get through while the group
     /// is overloaded, such as an operator's. The command still waits its turn, but only fails with
-    /// [`Error::Busy`] beyond [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
+    /// [`Error::Busy`] beyond twice [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
     ///
     /// # Errors
     /// As for `submit`.

@@ -39,7 +39,7 @@ pub enum Situation {
     SlowDisks,
     /// Every fsync takes about 30 ms. Beside a stream of writes, reads wait for none of them.
     CloudDisks,
-    /// A follower's fsyncs take up to 300 ms. Under a steady load, it gets within 5 s of the leader.
+    /// A follower's fsyncs take up to 300 ms. Under a steady load, it gets within 4 s of the leader.
     SlowFollower,
     /// All machines crash with more uncommitted entries than may wait to be applied, and recover.
     LongUncommittedLog,
@@ -48,6 +48,9 @@ pub enum Situation {
     /// Three times as many writes arrive as the group can take. Few have an unknown outcome, and it
     /// stays more than half as fast.
     Overload,
+    /// Each fsync takes up to an eighth of the calls' timeout. Of a load that the disks can carry, at
+    /// most one write in ten gets `Busy`.
+    LongRoundTrips,
     /// The leader fails under load, and no write is refused as `Busy`.
     ElectionUnderLoad,
     /// A member that was off is removed, and deleting its segments takes seconds. Neither a write
@@ -311,6 +314,7 @@ fn draw_situation(is_recorded: bool) -> Option<Situation> {
         ManyReaders,
         SlowFollower,
         Overload,
+        LongRoundTrips,
     ];
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
@@ -563,8 +567,19 @@ impl Scenario {
                 self.slow_code = 0.0;
                 self.locks_per_preemption = 1_000_000;
             }
-            Situation::SlowFollower | Situation::Overload | Situation::ElectionUnderLoad => {
-                self.spares = usize::from(situation == Situation::Overload);
+            Situation::Overload => {
+                self.spares = 1;
+                self.scale_down_limits();
+                self.state_bytes = 700;
+                self.command_bytes = one_of([0, self.command_bytes]);
+            }
+            Situation::LongRoundTrips => {
+                self.scale_down_limits();
+                // The load has to fit into the largest window.
+                self.command_bytes = 1000;
+                self.state_bytes = 700;
+            }
+            Situation::SlowFollower | Situation::ElectionUnderLoad => {
                 self.scale_down_limits();
                 // A snapshot would be smaller than the log, and so spare a follower the work.
                 self.state_bytes =

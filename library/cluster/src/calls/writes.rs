@@ -21,13 +21,14 @@
 //! the caller learns nothing. If a queue only grows, that becomes the fate of every command. So we
 //! keep the queue on our side, where a command can still fail for certain:
 //!
-//! * The [`Window`] only lets as much out as the group has lately settled in a third of the timeout.
-//! * While the oldest command has waited for room in the window for another third, we refuse new
-//!   ones with `Busy`. A command that has waited for half of the timeout fails in the same way.
+//! * The [`Window`] only lets as much out as the group has lately settled in half of the timeout.
+//!   A smaller share would throttle disks that are slow for any write, but have room for many.
+//! * While the oldest command has waited for room in the window for a sixth of the timeout, we refuse
+//!   new ones with `Busy`. A command that has waited for a quarter fails in the same way.
 //!
 //! That waiting only counts while the stream makes progress, so an election causes no `Busy`.
 
-use super::window::{MAX_BYTES, Window};
+use super::window::{Departure, MAX_BYTES, Window};
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
@@ -47,7 +48,8 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
     Normal,
-    /// It waits its turn like any other, but does not fail just because the queue is old.
+    /// It waits its turn like any other, but does not fail just because the queue is old or full of
+    /// normal commands.
     Essential,
 }
 
@@ -91,6 +93,8 @@ struct Write {
     promise: Option<Promise>,
     deadline: Instant,
     priority: Priority,
+    /// `None` until we have sent the command.
+    departure: Option<Departure>,
 }
 
 impl Writes {
@@ -109,12 +113,17 @@ impl Writes {
         &mut self, command: Bytes, deadline: Instant, priority: Priority,
     ) -> Result<Pending<()>, Error> {
         let unsettled = self.stream.as_ref().map_or(0, |stream| stream.unsettled.bytes);
-        let is_full = self.waiting.bytes + unsettled >= self.max_bytes;
-        if is_full || (priority == Priority::Normal && self.is_overloaded()) {
+        let pending_bytes = self.waiting.bytes + unsettled;
+        let is_busy = match priority {
+            Priority::Normal => pending_bytes >= self.max_bytes || self.is_overloaded(),
+            Priority::Essential => pending_bytes >= self.max_bytes.saturating_mul(2),
+        };
+        if is_busy {
             return Err(Error::Busy);
         }
         let (promise, pending) = promise();
-        self.waiting.push(Write { command, promise: Some(promise), deadline, priority });
+        let promise = Some(promise);
+        self.waiting.push(Write { command, promise, deadline, priority, departure: None });
         Ok(pending)
     }
 
@@ -123,7 +132,7 @@ impl Writes {
         let Some((stream, oldest)) = self.stream.as_ref().zip(self.waiting.writes.front()) else {
             return false;
         };
-        stream.time_in_queue(oldest, self.call_timeout) > self.call_timeout / 3
+        stream.time_in_queue(oldest, self.call_timeout) > self.call_timeout / 6
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
@@ -205,6 +214,7 @@ impl Writes {
             && let Some(mut write) = stream.unsettled.pop()
         {
             stream.position += 1;
+            stream.window.on_settled(queued_size(&write.command), write.departure);
             stream.idle_since = None;
             write.resolve(Ok(outcome), wakers);
         }
@@ -251,7 +261,7 @@ impl WriteStream {
     fn measure(&mut self, call_timeout: Duration, now: Instant) {
         if self.idle_since.is_none() {
             self.progressed_at = now;
-            self.window.on_settled(self.position, call_timeout / 3, now);
+            self.window.resize(call_timeout / 2, now);
         }
     }
 
@@ -274,20 +284,19 @@ impl WriteStream {
         while self.window.has_room(self.unsettled.bytes)
             && let Some(mut write) = waiting.pop()
         {
-            let is_late = self.time_in_queue(&write, call_timeout) > call_timeout / 2;
+            let is_late = self.time_in_queue(&write, call_timeout) > call_timeout / 4;
             if is_late && write.priority == Priority::Normal {
                 write.resolve(Err(Error::Busy), &mut output.wakers);
                 continue;
             }
             let sizes = self.unsettled.writes.iter().map(|write| write.command.len());
             MAX_BYTES.assert_room(|| sizes.sum());
+            write.departure = Some(self.window.departure(now));
             self.unsettled.push(write);
         }
         if self.unsettled.writes.len() > already_sent {
             self.send_from(already_sent, output);
             self.idle_since = Some(now);
-            let end = self.position + self.unsettled.writes.len() as u64;
-            self.window.on_sent(end, self.unsettled.bytes, now);
         }
     }
 

@@ -138,7 +138,9 @@ fn a_full_queue_refuses_calls_and_loses_none_of_the_others() {
     let mut reads = Vec::from_iter((0..100).map(|_| replica.read(|_| ())));
     assert_eq!(writes.pop().unwrap().wait(), Err(Error::Busy));
     assert_eq!(reads.pop().unwrap().wait(), Err(Error::Busy));
+    let essential = replica.submit_essential(0);
     cluster.heal();
+    essential.wait().unwrap();
     let accepted = writes.into_iter().filter_map(|write| write.wait().ok()).count();
     assert!(accepted > 0);
     // Until these are answered, their queue has no room for another read.

@@ -40,7 +40,7 @@ fn applied_by(machine: MachineID) -> usize {
 pub(crate) fn slow_follower() {
     const RATE: u32 = 100;
     make_leader_of_all(1);
-    APPLY_TIME.set(millis(2));
+    APPLY_TIME.set(millis(dice::one_of([2, 6])));
     if chance(0.6) {
         count("slow followers that were off");
         switch_off(3);
@@ -52,9 +52,9 @@ pub(crate) fn slow_follower() {
     disk::with(3, |disk| disk.fsync = millis(dice::one_of([150, slowest])));
     write_at_rate(&[1], RATE, seconds(30));
     let committed = logs::with(0, |logs| logs.last_committed().index);
-    write_at_rate(&[1], RATE, seconds(5));
+    write_at_rate(&[1], RATE, seconds(4));
     let applied = applied_by(3);
-    check!(applied >= committed, IN_TIME, "m3 has applied {applied}, but 5 s ago had {committed}");
+    check!(applied >= committed, IN_TIME, "m3 has applied {applied}, but 4 s ago had {committed}");
     APPLY_TIME.take();
     set_fsyncs(millis(1));
 }
@@ -65,13 +65,16 @@ pub(crate) fn dropped_log() {
     write_at_rate(&[1], 100, seconds(3));
     if chance(0.5) {
         count("snapshots of a state that was just compared");
-        scheduler::sleep(seconds(7));
+        // By then, the rounds have stopped.
+        scheduler::sleep(seconds(17));
     }
-    for machine in 1..=3 {
+    // A leader's snapshot is followed by a round in any case, but a follower has to ask for one.
+    let machines = if chance(0.5) { vec![any_follower()] } else { vec![1, 2, 3] };
+    for &machine in &machines {
         program::ask(machine, 0, |client| client.take_snapshot());
     }
     scheduler::sleep(seconds(7));
-    for machine in 1..=3 {
+    for machine in machines {
         let bytes = saving::with(0, machine, |saving| saving.earlier_bytes);
         check!(bytes <= max_bytes, IN_TIME, "m{machine} keeps {bytes} bytes before its snapshot");
     }
@@ -95,7 +98,7 @@ pub(crate) fn overload() {
         set_fsyncs(millis(300));
     } else {
         count("overloaded stores");
-        APPLY_TIME.set(millis(20));
+        APPLY_TIME.set(millis(dice::one_of([20, 100])));
     }
     let writers = if chance(0.5) { vec![1, 2, 3] } else { vec![dice::within(1..=3)] };
     let best_rate = best_rate_at(&writers);
@@ -142,6 +145,23 @@ fn best_rate_at(writers: &[MachineID]) -> u32 {
     let successes = counted("writes") - before;
     scheduler::sleep(scenario().config.call_timeout);
     (successes / TIME.as_secs()) as u32
+}
+
+/// Each fsync takes up to an eighth of the calls' timeout, but the disks could write far more at once.
+pub(crate) fn long_round_trips() {
+    // A durable store's own fsyncs come on top of the log's.
+    let share = if scenario().kind == Kind::DurableStore { 16 } else { 8 };
+    let fsync = scenario().config.call_timeout / share;
+    // The election timeouts need a few writes to stretch.
+    for share in [8, 4, 2, 1] {
+        set_fsyncs(fsync / share);
+        write_at_rate(&[1], 2, 5 * fsync);
+    }
+    write_at_rate(&[any_follower()], 10, seconds(100));
+    // The window takes a few round trips to grow, and a checkpoint can stall it.
+    let refused = counted("errors: busy");
+    check!(refused <= 100, IN_TIME, "{refused} of 1,000 writes have failed with `Busy`");
+    set_fsyncs(millis(1));
 }
 
 /// Far more writes arrive during an election than the new leader can be sent at once.

@@ -34,6 +34,7 @@ pub(crate) fn play(situation: Situation) {
         Situation::LongUncommittedLog => load::long_uncommitted_log(),
         Situation::DroppedLog => load::dropped_log(),
         Situation::Overload => load::overload(),
+        Situation::LongRoundTrips => load::long_round_trips(),
         Situation::ElectionUnderLoad => load::election_under_load(),
         Situation::SlowDeletions => timing::slow_deletions(),
         Situation::FreedSnapshots => timing::freed_snapshots(),

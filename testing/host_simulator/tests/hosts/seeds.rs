@@ -231,6 +231,11 @@ fn overload_gives_definite_answers_and_lets_an_operator_through() {
 }
 
 #[test]
+fn disks_that_are_slow_for_any_write_rarely_cause_busy_under_a_load_that_they_can_carry() {
+    survive(Situation::LongRoundTrips, 3);
+}
+
+#[test]
 fn an_election_under_load_causes_no_busy() {
     survive(Situation::ElectionUnderLoad, 3);
 }
