@@ -356,9 +356,9 @@ impl<S: Store> Handle<S> {
     /// the replica diverges again at the next check.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if another member is healthy. The call waits a few seconds to hear
-    /// of one. [`Error::Outdated`] if the replica cannot apply the log to its state. The call is
-    /// always safe to repeat.
+    /// [`Error::Invalid`] if another member is healthy. The call waits until the replica has heard of
+    /// none for five election timeouts, and may time out before that. [`Error::Outdated`] if the
+    /// replica cannot apply the log to its state. The call is always safe to repeat.
     pub fn keep_state(&self) -> Pending<()> {
         self.shared.decide(Decision::KeepState)
     }

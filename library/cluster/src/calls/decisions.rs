@@ -35,22 +35,14 @@ impl Decisions {
         Ok(pending)
     }
 
-    pub(crate) fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
-    }
-
-    /// Takes the calls, but leaves those for [`Decision::KeepState`] whose deadline is after
-    /// `latest_deadline`.
-    pub(crate) fn take(&mut self, latest_deadline: Option<Instant>) -> Vec<DecisionCall> {
-        let has_to_wait = |call: &DecisionCall| {
-            call.decision == Decision::KeepState
-                && latest_deadline.is_some_and(|at| call.deadline > at)
-        };
-        self.waiting.extract_if(.., |call| !has_to_wait(call)).collect()
+    /// Takes the calls, but those for [`Decision::KeepState`] only if `with_keep_state`.
+    pub(crate) fn take(&mut self, with_keep_state: bool) -> Vec<DecisionCall> {
+        let is_due = |call: &DecisionCall| with_keep_state || call.decision != Decision::KeepState;
+        self.waiting.extract_if(.., |call| is_due(call)).collect()
     }
 
     pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
-        for call in self.take(None) {
+        for call in self.take(true) {
             call.promise.resolve(Err(error.clone()), wakers);
         }
     }

@@ -332,6 +332,18 @@ fn the_operator_can_keep_a_state_without_a_quorum_and_give_it_to_the_others() {
 }
 
 #[test]
+fn a_call_that_ends_before_a_healthy_peer_could_be_heard_does_not_keep_the_state() {
+    let mut bank = Bank::large(3);
+    (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
+    bank.disks.config.election_timeout_range = (DEADLINE, 2 * DEADLINE);
+    bank.disks.config.call_timeout = Duration::from_millis(300);
+    let first = bank.start(1, Release::HigherFee);
+    wait_until_diverged(&first);
+    assert!(first.keep_state().wait().is_err());
+    assert_eq!(first.health().phase, Phase::Diverged);
+}
+
+#[test]
 fn a_recovery_uses_the_log_of_a_replica_that_has_diverged_but_not_its_store() {
     let bank = Bank::on_disk(3);
     let [first, second, third] = bank.open();
