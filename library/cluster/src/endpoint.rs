@@ -576,7 +576,7 @@ impl Control {
     /// Start a new replica with [`joining`](little_raft::Replica::joining) first. We add it as a
     /// learner, and only give it a vote once it has answered during this call, and has the entries
     /// that were committed before (thesis §4.2.1). Of the new voters as a whole, only a quorum has
-    /// to answer, so you can replace one voter while another is down.
+    /// to answer after that, so you can replace one voter while another is down.
     ///
     /// # Errors
     /// [`RejectionReason::NotLeader`] unless this replica leads. After `timeout`, the error says what
@@ -589,9 +589,13 @@ impl Control {
         let learners = &BTreeSet::from_iter(learners.iter().copied()) - &voters;
         let own_id = self.mailbox.id();
         let before = self.status().unwrap_or_default();
+        let mut when_ready = None;
         self.request_until_done(timeout, |status| {
             let Status { membership, is_changing, .. } = status;
-            if !is_changing && membership.voters == voters && membership.learners == learners {
+            if *is_changing {
+                return Step::Wait(ControlError::Rejected(RejectionReason::ChangeInProgress));
+            }
+            if membership.voters == voters && membership.learners == learners {
                 return Step::Done;
             }
             let newcomers = &voters - &membership.members();
@@ -605,10 +609,13 @@ impl Control {
                 return Step::Wait(ControlError::NotCaughtUp(*id));
             }
             // The core would still count on a voter that has died within the last election timeout.
-            let is_up = |id: &&ReplicaID| **id == own_id || has_answered(**id, &before, status);
+            // The new voters may have taken long, so we only count the answers from here on.
+            let since = when_ready.get_or_insert_with(|| status.clone());
+            let is_up = |id: &&ReplicaID| **id == own_id || has_answered(**id, since, status);
             if 2 * voters.iter().filter(is_up).count() <= voters.len() {
                 return Step::Wait(ControlError::Rejected(RejectionReason::NoQuorum));
             }
+            when_ready = None;
             let (voters, learners) = (voters.clone(), learners.clone());
             Step::Request(Request::ChangeMembers { voters, learners })
         })
@@ -630,7 +637,7 @@ impl Control {
 
     /// Keeps taking the step that `next` derives from the status, until there is none.
     fn request_until_done(
-        &self, timeout: Duration, next: impl Fn(&Status) -> Step,
+        &self, timeout: Duration, mut next: impl FnMut(&Status) -> Step,
     ) -> Result<(), ControlError> {
         use ControlError::Rejected;
         use RejectionReason::{ChangeInProgress, InvalidTransferee, NotLeader};

@@ -10,7 +10,7 @@ use little_raft_cluster::testing::ReplicaCluster;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
-use std::{io, mem};
+use std::{io, mem, thread};
 
 /// It has no serde, which the cluster must not ask for.
 #[derive(Clone, Debug)]
@@ -128,6 +128,27 @@ fn a_voter_is_not_removed_if_the_quorum_would_need_one_that_has_just_died() {
     let result = cluster.control(leader).change_members(&[leader, dead], &[], SHORT);
     assert!(matches!(result, Err(Rejected(NoQuorum | NotLeader))), "{result:?}");
     add(&cluster, 3);
+}
+
+#[test]
+fn a_voter_that_dies_while_a_change_waits_for_a_learner_does_not_count_as_up() {
+    let mut cluster = start(3);
+    cluster.change_members(&[1, 2, 3], &[4]);
+    cluster.crash(4);
+    add(&cluster, 1);
+    let leader = cluster.wait_for_leader();
+    let dying = leader % 3 + 1;
+    let control = cluster.control(leader).clone();
+    let change = thread::spawn(move || control.change_members(&[dying, 4], &[], 10 * SHORT));
+    for number in 2..6 {
+        add(&cluster, number);
+        cluster.wait_for_all("the write", |sum| sum.added.contains(&number));
+    }
+    cluster.crash(dying);
+    add(&cluster, 6);
+    cluster.restart(4);
+    assert!(change.join().unwrap().is_err());
+    add(&cluster, 7);
 }
 
 #[test]
