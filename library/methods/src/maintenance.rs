@@ -12,7 +12,7 @@ use crate::service_store::ServiceStore;
 use crate::shared::Shared;
 use crate::state::Kind;
 use crate::upgrade::{Member, Situation};
-use little_raft_cluster::health::Status;
+use little_raft_cluster::health::{Phase, Status};
 use little_raft_cluster::{Error, Handle, Pending, ReplicaID};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
@@ -46,6 +46,9 @@ struct Note {
     engine: Option<String>,
     /// A hash of the name of each method that writes, or `None` if they would not fit into a note.
     commands: Option<Vec<u32>>,
+    /// Whether the node serves, or did so until an election. Only the node itself knows that while
+    /// there is no leader, and a rollback restarts every leader.
+    is_serving: bool,
 }
 
 /// A note may have 4 KiB, and a hash takes up to five bytes.
@@ -90,6 +93,7 @@ impl<S: Service> Maintenance<S> {
             engine: S::Kind::engine().map(String::from),
             commands: (S::COMMANDS.len() <= MAX_COMMANDS_IN_NOTE)
                 .then(|| S::COMMANDS.iter().map(|method| hash_of(method)).collect()),
+            is_serving: false,
         };
         let for_stamps = shared.clone();
         handle.stamp_entries(move || {
@@ -141,6 +145,11 @@ impl<S: Service> Maintenance<S> {
         if is_note_due {
             self.published_at = Some(now);
             self.own.wall_clock = microseconds((self.wall_clock)());
+            self.own.is_serving = match self.handle.health().phase {
+                Phase::Serving => true,
+                Phase::Leaderless | Phase::Loading => self.own.is_serving,
+                _ => false,
+            };
             let _ = self.handle.publish_note(encode(&self.own));
         }
         let Some(status) = self.handle.status() else { return };
@@ -152,7 +161,7 @@ impl<S: Service> Maintenance<S> {
             self.shared.clock.lock().observe(quorum, state, now);
         }
         let members = self.members(&status, &notes, now);
-        let lacking = self.lacking_methods(&header, &notes);
+        let lacking = self.lacking_methods(&header, &status, &notes);
         *self.shared.lacking.lock() = lacking;
         if !has_state {
             return self.publish_warnings(Vec::new());
@@ -239,18 +248,20 @@ impl<S: Service> Maintenance<S> {
 
     /// Finds the enabled methods that a serving voter lacks, as it does during a rollback.
     fn lacking_methods(
-        &self, header: &Header, notes: &BTreeMap<ReplicaID, Note>,
+        &self, header: &Header, status: &Status, notes: &BTreeMap<ReplicaID, Note>,
     ) -> BTreeMap<String, String> {
         let mut lacking = BTreeMap::new();
         let Some(enabled) = &header.enabled else { return lacking };
         if notes.values().all(|note| note.program == self.own.program) {
             return lacking;
         }
-        let members = self.handle.health().members;
-        for voter in members.iter().filter(|member| member.is_voter && member.is_ready()) {
-            let Some(Note { commands: Some(hashes), .. }) = notes.get(&voter.id) else { continue };
+        for (id, address) in self.handle.members() {
+            let note = notes.get(&id).filter(|_| status.membership.voters.contains(&id));
+            let Some(Note { commands: Some(hashes), is_serving: true, .. }) = note else {
+                continue;
+            };
             for method in enabled.commands.iter().filter(|it| !hashes.contains(&hash_of(it))) {
-                lacking.insert(method.clone(), voter.address.clone());
+                lacking.insert(method.clone(), address.clone());
             }
         }
         lacking

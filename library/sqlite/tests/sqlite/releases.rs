@@ -160,6 +160,25 @@ fn a_migration_that_fails_only_here_asks_for_new_data_even_if_no_check_has_found
 }
 
 #[test]
+fn a_new_method_is_also_refused_while_a_rollback_restarts_the_leader() {
+    let cluster = Cluster::new(3);
+    let [first, leader, new] = cluster.start_all::<Generous, 3>();
+    new.client().deposit(10).wait().unwrap().unwrap();
+    let _old: Replicated<Plain> = cluster.upgrade(first);
+    make_leader(&leader);
+    wait_for_warning(&new, "refuses calls of `bonus`");
+    let term = leader.handle().health().term;
+    drop(leader);
+    wait_for("a new leader", || {
+        let result = new.client().bonus().wait();
+        assert!(matches!(result, Err(CallError::NotDone(_))), "{result:?}");
+        let health = new.handle().health();
+        let serving = health.members.iter().filter(|member| member.is_ready());
+        (health.term > term && serving.count() == 2).then_some(())
+    });
+}
+
+#[test]
 fn a_new_method_is_refused_during_a_rollback_unless_the_old_node_is_down_or_outdated() {
     let cluster = Cluster::new(3);
     let [first, _second, new] = cluster.start_all::<Generous, 3>();
