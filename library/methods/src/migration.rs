@@ -40,7 +40,8 @@ pub(crate) fn migrate_and_blame<S: Service>(
             (Some(failure), _) => (failure, Some(io::ErrorKind::Other)),
             (None, Ok(Ok(()))) => continue,
             (None, Ok(Err(error))) => {
-                (error.to_string(), error.downcast_ref().map(io::Error::kind))
+                let kind = error.downcast_ref().map(io::Error::kind);
+                (error.to_string(), kind.filter(|kind| !is_about_data(*kind)))
             }
             (None, Err(panic)) => (describe_panic(&*panic), None),
         };
@@ -48,6 +49,12 @@ pub(crate) fn migrate_and_blame<S: Service>(
         return Err(MigrationFailure { text, of_machine });
     }
     Ok(())
+}
+
+/// A migration also gets an `io::Error` when it parses bytes that are in its state.
+fn is_about_data(kind: io::ErrorKind) -> bool {
+    use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
+    matches!(kind, InvalidData | InvalidInput | UnexpectedEof)
 }
 
 /// Finds out whether [`migrate`] would succeed, and leaves the state as it was. A durable state

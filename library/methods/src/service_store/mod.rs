@@ -521,7 +521,11 @@ impl<S: Service> Inner<S> {
                     let advice = "Nothing is lost: remove the cause, and restart this node";
                     match of_machine {
                         Some(kind) => io::Error::new(kind, format!("{text}. {advice}")).into(),
-                        None => differs(text),
+                        // Only one node has tried the migration, and its data may be the wrong one.
+                        None => differs(format!(
+                            "{text}. If it fails on most nodes, their data may be the right one, so \
+                             copy their directories before you replace it"
+                        )),
                     }
                 },
             )?;

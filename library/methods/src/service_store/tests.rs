@@ -46,6 +46,9 @@ impl Diary {
         if self.lines.contains(&"unfit".into()) {
             return Err("a line is unfit".into());
         }
+        if self.lines.contains(&"cut short".into()) {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
         self.write("migrate");
         Ok(())
     }
@@ -297,11 +300,14 @@ fn a_failure_can_be_reset_before_a_new_leader_knows_the_time() {
 }
 
 #[test]
-fn a_migration_that_fails_here_after_a_good_trial_elsewhere_says_so() {
-    let mut log = Log::<Diary>::new();
-    log.call("write", String::from("unfit")).unwrap();
-    let error = log.step(Step::Enable(Program::of::<Diary>())).err().unwrap();
-    assert!(error.to_string().contains("It has succeeded on another node"), "{error}");
+fn a_migration_that_fails_here_after_a_good_trial_elsewhere_blames_the_data() {
+    for line in ["unfit", "cut short"] {
+        let mut log = Log::<Diary>::new();
+        log.call("write", String::from(line)).unwrap();
+        let error = log.step(Step::Enable(Program::of::<Diary>())).err().unwrap().to_string();
+        assert!(error.contains("It has succeeded on another node"), "{error}");
+        assert!(error.contains("before you replace it"), "{error}");
+    }
 }
 
 #[test]
