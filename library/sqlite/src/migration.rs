@@ -128,8 +128,11 @@ fn run_once(
     // is a string until a column gets that name. A later write would then find the index corrupt,
     // on every node. A migration that only drops things cannot do that, and the disk may be too full
     // for a rebuild.
-    let is_drop = |source: &Source<'_>| source.tokens.first().is_some_and(|it| it.is("drop"));
-    let only_drops = !sources.is_empty() && sources.iter().all(is_drop);
+    let is_harmless = |source: &Source<'_>| {
+        let keywords = ["drop", "begin", "commit", "end", "pragma"];
+        source.tokens.first().is_some_and(|first| keywords.iter().any(|it| first.is(it)))
+    };
+    let only_drops = !sources.is_empty() && sources.iter().all(is_harmless);
     let to_rebuild =
         if only_drops { Vec::new() } else { schema::computed_indexes(&sandbox.connection)? };
     for index in to_rebuild {

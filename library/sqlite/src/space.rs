@@ -19,6 +19,8 @@ const PAGES_PER_STEP: u64 = 1000;
 /// Both are arbitrary.
 const FREE_FRACTION: u64 = 10;
 const MIN_FREE_BYTES: u64 = 1 << 20;
+/// The `cache_size` that we set when we open the database.
+const CACHE_BYTES: u64 = 32 << 20;
 
 /// The size of the database in bytes, including the open transaction.
 struct Size {
@@ -84,10 +86,11 @@ fn free_pages(sandbox: &Sandbox) -> rusqlite::Result<()> {
 }
 
 /// A snapshot has a copy of all pages and, at the same time, a compacted copy of that. It also begins
-/// with a checkpoint, which writes the new pages to SQLite's log and then to the file.
+/// with a checkpoint, which writes the new pages to SQLite's log and then to the file, and the changed
+/// pages that are still in the cache to the log.
 pub fn snapshot_space(database: &Database) -> Option<u64> {
     let Size { total, free } = Size::of(&database.sandbox.connection).ok()?;
     let in_file = database.sandbox.file.as_ref()?.metadata().ok()?.len();
     let new_pages = total.saturating_sub(in_file);
-    Some(total + (total - free) + 2 * new_pages)
+    Some(total + (total - free) + 2 * new_pages + total.min(CACHE_BYTES))
 }

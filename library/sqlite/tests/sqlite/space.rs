@@ -79,6 +79,7 @@ fn freeing_space_needs_no_space_in_proportion_to_what_is_freed() {
         return;
     }
     const SCHEMA: &str = "CREATE TABLE junk (a); CREATE TABLE kept (a)";
+    const PARTIAL: &str = "CREATE INDEX i ON junk (a); CREATE INDEX stays ON junk (a) WHERE 1";
     const FILL: &str =
         "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 400)
         INSERT INTO junk SELECT zeroblob(100000) FROM n";
@@ -86,7 +87,8 @@ fn freeing_space_needs_no_space_in_proportion_to_what_is_freed() {
         ("", "DELETE FROM junk WHERE rowid > 0"),
         ("", "DROP TABLE junk"),
         ("CREATE INDEX i ON junk (a)", "DROP INDEX i"),
-        ("CREATE INDEX i ON junk (a); CREATE INDEX stays ON junk (a) WHERE 1", "DROP INDEX i"),
+        (PARTIAL, "DROP INDEX i"),
+        (PARTIAL, "BEGIN; DROP INDEX i; COMMIT"),
     ] {
         let schema = format!("{SCHEMA}; {index}").leak();
         let mut replica = Replica::new(vec![&*schema, deletion].leak());
@@ -166,4 +168,22 @@ fn a_migration_that_fills_the_disk_does_not_blame_the_data() {
         Replica::new(&["CREATE TABLE t (a)", "INSERT INTO t VALUES (zeroblob(40e6))"]);
     let error = macros::migrate(&mut replica.sql.db, 2).unwrap_err();
     assert_eq!(error.downcast::<io::Error>().unwrap().kind(), io::ErrorKind::StorageFull);
+}
+
+#[test]
+fn the_room_for_a_snapshot_includes_the_changed_pages_that_are_still_in_the_cache() {
+    if !is_on_small_disk("the_room_for_a_snapshot_includes", 200) {
+        return;
+    }
+    let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
+    for _ in 0..20 {
+        replica.sql.run(statements("INSERT INTO t VALUES (zeroblob(1 << 20))")).unwrap();
+    }
+    // This also empties SQLite's log, which would otherwise have the room already.
+    replica.checkpoint();
+    replica.sql.shrink().unwrap();
+    replica.sql.run(statements("UPDATE t SET a = printf('%.*c', 1 << 20, 'y')")).unwrap();
+    // A quarter of this disk is the reserve for the log.
+    let _filler = fill_disk(replica.sql.snapshot_space().unwrap() + 51 * MIB);
+    replica.snapshot();
 }
