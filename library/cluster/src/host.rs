@@ -149,7 +149,7 @@ impl Host {
     /// To delete a group, stop it on every host, and then erase it on each host. That frees its
     /// name. A member that was down can be erased when it comes back. Until then, that member
     /// cannot harm a new group of that name, but no replica that hears from it bootstraps such a
-    /// group.
+    /// group. If one has heard from it, you may have to restart that host afterwards.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] if the group is running, or any error of the disk. The call is
