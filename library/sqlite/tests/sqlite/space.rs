@@ -172,9 +172,6 @@ fn a_migration_that_fills_the_disk_does_not_blame_the_data() {
 
 #[test]
 fn the_room_for_a_snapshot_includes_the_changed_pages_that_are_still_in_the_cache() {
-    if !is_on_small_disk("the_room_for_a_snapshot_includes", 200) {
-        return;
-    }
     let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
     for _ in 0..20 {
         replica.sql.run(statements("INSERT INTO t VALUES (zeroblob(1 << 20))")).unwrap();
@@ -183,7 +180,11 @@ fn the_room_for_a_snapshot_includes_the_changed_pages_that_are_still_in_the_cach
     replica.checkpoint();
     replica.sql.shrink().unwrap();
     replica.sql.run(statements("UPDATE t SET a = printf('%.*c', 1 << 20, 'y')")).unwrap();
-    // A quarter of this disk is the reserve for the log.
-    let _filler = fill_disk(replica.sql.snapshot_space().unwrap() + 51 * MIB);
-    replica.snapshot();
+    let [file, log] = ["db.sqlite", "db.sqlite-wal"].map(|name| replica.dir.path().join(name));
+    let (estimate, log_before) = (replica.sql.snapshot_space().unwrap(), size_of(&log));
+    replica.checkpoint();
+    let growth = size_of(&log) - log_before;
+    assert!(growth > 10 * MIB);
+    // The snapshot makes two copies after that. Each page in the log has a small header.
+    assert!(estimate + MIB >= growth + 2 * size_of(&file), "{estimate}");
 }
