@@ -350,6 +350,7 @@ async fn a_node_that_has_diverged_stays_up_and_serves_again_once_its_data_is_rep
             .await;
     }
     run(&cluster.http[1], &["replace-data"]).fails(1, "has not diverged");
+    run(&cluster.http.join(","), &["keep-state"]).fails(2, "only one node");
     assert_eq!(run(&cluster.http[0], &["replace-data"]).code, 0);
     eventually("it is repaired", async || {
         get("/kv/fruit").await.is_ok_and(|it| it.text() == "apple")
