@@ -46,7 +46,7 @@ struct Note {
     engine: Option<String>,
     /// A hash of the name of each method that writes, or `None` if they would not fit into a note.
     commands: Option<Vec<u32>>,
-    /// Whether the node serves, or did so until an election. Only the node itself knows that while
+    /// Whether the node serves, or did so until a recent election. Only the node itself knows that while
     /// there is no leader, and a rollback restarts every leader.
     is_serving: bool,
 }
@@ -58,6 +58,15 @@ fn hash_of(method: &str) -> u32 {
     crc32fast::hash(method.as_bytes())
 }
 
+/// A node counts as serving during an election, but not if it stays cut off from the leader.
+fn last_served(phase: Phase, before: Option<Instant>, now: Instant) -> Option<Instant> {
+    match phase {
+        Phase::Serving => Some(now),
+        Phase::Leaderless | Phase::Loading => before.filter(|at| now - *at < MAX_NOTE_AGE),
+        _ => None,
+    }
+}
+
 pub(crate) struct Maintenance<S: Service> {
     handle: Arc<Handle<ServiceStore<S>>>,
     shared: Arc<Shared>,
@@ -65,6 +74,8 @@ pub(crate) struct Maintenance<S: Service> {
     program: Program,
     own: Note,
     published_at: Option<Instant>,
+    /// When this node last served, for as long as it still counts as serving.
+    served_at: Option<Instant>,
     /// When we first knew of each member. It cannot have sent us a note much earlier.
     known_since: BTreeMap<ReplicaID, Instant>,
     tick: Option<Pending<Outcome>>,
@@ -107,6 +118,7 @@ impl<S: Service> Maintenance<S> {
             program,
             own,
             published_at: None,
+            served_at: None,
             known_since: BTreeMap::new(),
             tick: None,
             step: None,
@@ -145,11 +157,8 @@ impl<S: Service> Maintenance<S> {
         if is_note_due {
             self.published_at = Some(now);
             self.own.wall_clock = microseconds((self.wall_clock)());
-            self.own.is_serving = match self.handle.health().phase {
-                Phase::Serving => true,
-                Phase::Leaderless | Phase::Loading => self.own.is_serving,
-                _ => false,
-            };
+            self.served_at = last_served(self.handle.health().phase, self.served_at, now);
+            self.own.is_serving = self.served_at.is_some();
             let _ = self.handle.publish_note(encode(&self.own));
         }
         let Some(status) = self.handle.status() else { return };
@@ -340,4 +349,18 @@ fn submit_unless_pending<S: Service>(
 
 fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
     Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_stays_without_a_leader_no_longer_counts_as_serving() {
+        let now = Instant::now();
+        let served = last_served(Phase::Serving, None, now);
+        assert!(last_served(Phase::Leaderless, served, now + NOTE_INTERVAL).is_some());
+        assert!(last_served(Phase::Leaderless, served, now + MAX_NOTE_AGE).is_none());
+        assert!(last_served(Phase::Outdated, served, now).is_none());
+    }
 }
