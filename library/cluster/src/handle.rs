@@ -350,15 +350,17 @@ impl<S: Store> Handle<S> {
     /// **Lets a [diverged](Error::Diverged) replica serve the state that it has,** although that
     /// state is not what a quorum agreed on, and may contradict answers that callers have received.
     /// This is the last resort for a group without a healthy member, and it needs no quorum. Call
-    /// this at one replica, and [`replace_data`](Self::replace_data) at the others.
+    /// this at one replica only, since calls at the same time can all succeed, and call
+    /// [`replace_data`](Self::replace_data) at the others.
     ///
     /// The call does nothing if the replica has not diverged. If a quorum has a different state,
     /// the replica diverges again at the next check.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if another member is healthy. The call waits until the replica has heard of
-    /// none for five election timeouts, and may time out before that. [`Error::Outdated`] if the
-    /// replica cannot apply the log to its state. The call is always safe to repeat.
+    /// [`Error::Invalid`] if another member is healthy. The call waits a few seconds to hear of one,
+    /// and times out unless the replica has heard of none for five election timeouts.
+    /// [`Error::Outdated`] if the replica cannot apply the log to its state. The call is always safe to
+    /// repeat at the same replica.
     pub fn keep_state(&self) -> Pending<()> {
         self.shared.decide(Decision::KeepState)
     }

@@ -35,14 +35,17 @@ impl Decisions {
         Ok(pending)
     }
 
-    /// Takes the calls, but those for [`Decision::KeepState`] only if `with_keep_state`.
-    pub(crate) fn take(&mut self, with_keep_state: bool) -> Vec<DecisionCall> {
-        let is_due = |call: &DecisionCall| with_keep_state || call.decision != Decision::KeepState;
-        self.waiting.extract_if(.., |call| is_due(call)).collect()
+    /// Takes the calls, but leaves those for [`Decision::KeepState`] that have to wait, going by their
+    /// deadline.
+    pub(crate) fn take(&mut self, has_to_wait: impl Fn(Instant) -> bool) -> Vec<DecisionCall> {
+        let is_due = |call: &mut DecisionCall| {
+            call.decision != Decision::KeepState || !has_to_wait(call.deadline)
+        };
+        self.waiting.extract_if(.., is_due).collect()
     }
 
     pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
-        for call in self.take(true) {
+        for call in self.take(|_| false) {
             call.promise.resolve(Err(error.clone()), wakers);
         }
     }

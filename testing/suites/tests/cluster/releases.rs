@@ -332,6 +332,18 @@ fn the_operator_can_keep_a_state_without_a_quorum_and_give_it_to_the_others() {
 }
 
 #[test]
+fn a_second_replica_cannot_keep_its_state_right_after_the_first() {
+    let mut bank = Bank::large(3);
+    (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
+    bank.disks.config.election_timeout_range = (Duration::from_millis(500), Duration::from_secs(1));
+    let [first, second] = [1, 2].map(|id| bank.start(id, Release::HigherFee));
+    wait_until_diverged(&first);
+    wait_until_diverged(&second);
+    first.keep_state().wait().unwrap();
+    assert!(matches!(second.keep_state().wait(), Err(Error::Invalid(_))));
+}
+
+#[test]
 fn a_call_that_ends_before_a_healthy_peer_could_be_heard_does_not_keep_the_state() {
     let mut bank = Bank::large(3);
     (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
