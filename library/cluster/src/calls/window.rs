@@ -12,9 +12,6 @@ pub(super) const MAX_BYTES: Limit = Limit::new("unsettled bytes", 4 << 20, 128);
 /// A few small commands, so that even a store that takes most of a second for each can settle them in
 /// time. A larger command still gets out, by itself.
 const MIN_BYTES: usize = 512;
-/// A command that takes less than this fraction of the target never shrinks the window, because the
-/// group has probably had little to do.
-const QUICK_FRACTION: u32 = 3;
 
 pub(super) struct Window {
     bytes: usize,
@@ -50,13 +47,15 @@ impl Window {
         self.sample = departure;
     }
 
-    /// A full window should take the `target` time.
-    pub(super) fn resize(&mut self, target: Duration, now: Instant) {
+    /// A full window should take half of the calls' timeout.
+    pub(super) fn resize(&mut self, call_timeout: Duration, now: Instant) {
         let Some(sample) = self.sample.take() else { return };
         let time = now - sample.at;
         let settled = self.settled_bytes - sample.settled_bytes;
-        let bytes = (u128::from(settled) * target.as_nanos()) / time.as_nanos().max(1);
-        let floor = if time < target / QUICK_FRACTION { self.bytes } else { MIN_BYTES };
+        let bytes = (u128::from(settled) * (call_timeout / 2).as_nanos()) / time.as_nanos().max(1);
+        // If a command is quick, a low rate only means that the group has had little to do. We cannot
+        // wait any longer: at three times the group's capacity, the backlog now takes a whole timeout.
+        let floor = if time < call_timeout / 3 { self.bytes } else { MIN_BYTES };
         self.bytes = usize::try_from(bytes).unwrap_or(usize::MAX).max(floor).min(MAX_BYTES.get());
     }
 }
@@ -70,14 +69,14 @@ mod tests {
     fn settle(window: &mut Window, bytes: usize, time: Duration) -> usize {
         let now = Instant::now();
         window.on_settled(bytes, Some(window.departure(now)));
-        window.resize(TARGET, now + time);
+        window.resize(2 * TARGET, now + time);
         window.bytes
     }
 
     #[test]
     fn a_window_shrinks_to_what_is_settled_in_time_and_recovers_at_once() {
         let mut window = Window::new();
-        assert_eq!(settle(&mut window, 100, Duration::from_millis(300)), MAX_BYTES.get());
+        assert_eq!(settle(&mut window, 100, TARGET / 2), MAX_BYTES.get());
         assert_eq!(settle(&mut window, 200_000, 2 * TARGET), 100_000);
         assert_eq!(settle(&mut window, 100, 2 * TARGET), MIN_BYTES);
         assert_eq!(settle(&mut window, 10_000, Duration::from_millis(5)), MAX_BYTES.get());

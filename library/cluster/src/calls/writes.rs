@@ -261,7 +261,7 @@ impl WriteStream {
     fn measure(&mut self, call_timeout: Duration, now: Instant) {
         if self.idle_since.is_none() {
             self.progressed_at = now;
-            self.window.resize(call_timeout / 2, now);
+            self.window.resize(call_timeout, now);
         }
     }
 
