@@ -34,8 +34,10 @@ pub(crate) struct ConsistencyCheck {
     knows_members_at: Instant,
     stage: RoundStage,
     request: Option<Urgency>,
-    /// The hashing that some member has asked for in this term, and that of the latest round.
-    needed_hashing: Hashing,
+    /// Whether each member's state is lossy, if it has reported in this term.
+    is_lossy: BTreeMap<ReplicaID, bool>,
+    /// The hashing of the last round before this term, and that of our latest round.
+    earlier_hashing: Hashing,
     hashing: Hashing,
     /// Since when the next routine round has been due.
     due_since: Option<Instant>,
@@ -74,7 +76,9 @@ pub(crate) struct Group<'a> {
 }
 
 impl ConsistencyCheck {
-    pub(crate) fn new(own_id: ReplicaID, config: &Config, now: Instant) -> ConsistencyCheck {
+    pub(crate) fn new(
+        own_id: ReplicaID, config: &Config, earlier_hashing: Hashing, now: Instant,
+    ) -> ConsistencyCheck {
         ConsistencyCheck {
             own_id,
             interval: config.consistency_check_interval,
@@ -82,8 +86,9 @@ impl ConsistencyCheck {
             knows_members_at: now + config.shortest_election_timeout(),
             stage: RoundStage::Idle,
             request: None,
-            needed_hashing: Hashing::Direct,
-            hashing: Hashing::Direct,
+            is_lossy: BTreeMap::new(),
+            earlier_hashing,
+            hashing: earlier_hashing,
             due_since: None,
             was_due_at: None,
             ended_at: None,
@@ -108,9 +113,7 @@ impl ConsistencyCheck {
     }
 
     pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport) {
-        if report.is_lossy {
-            self.needed_hashing = Hashing::AfterRoundTrip;
-        }
+        self.is_lossy.insert(from, report.is_lossy);
         if let RoundStage::Collecting(round) = &mut self.stage
             && round.index == report.round
         {
@@ -159,7 +162,7 @@ impl ConsistencyCheck {
                 }
                 self.stage = RoundStage::Proposed;
                 self.was_due_at = self.due_since.take().or(Some(now));
-                self.hashing = self.needed_hashing;
+                self.hashing = self.needed_hashing(group);
                 Some(Transition::ComputeHash {
                     hashing: self.hashing,
                     is_requested: self.request.take() == Some(Urgency::Requested),
@@ -174,6 +177,18 @@ impl ConsistencyCheck {
                 Some(Transition::VerifyHash(result))
             }
             _ => None,
+        }
+    }
+
+    /// A member that has not reported to us may be the one for which our predecessor needed a round
+    /// trip. If we agreed on a digest without one, that member could not check its next start.
+    fn needed_hashing(&self, group: &Group<'_>) -> Hashing {
+        let was_needed = self.earlier_hashing == Hashing::AfterRoundTrip;
+        let is_lossy = |id| self.is_lossy.get(&id).copied().unwrap_or(was_needed);
+        if group.members().any(|member| is_lossy(member.id)) {
+            Hashing::AfterRoundTrip
+        } else {
+            Hashing::Direct
         }
     }
 
@@ -265,6 +280,26 @@ mod tests {
     use crate::api::progress::Meters;
 
     #[test]
+    fn a_new_leader_keeps_the_round_trip_until_every_member_can_do_without() {
+        let members = [1, 2].map(|id| MemberHealth::unknown(id, id.to_string(), true)).to_vec();
+        let group = Group {
+            status: &Status::default(),
+            health: &GroupHealth { members, ..GroupHealth::default() },
+            is_displaced: &|_| false,
+            needs_repair: &|_| false,
+        };
+        let config = Config::new(["1"]);
+        let mut check = ConsistencyCheck::new(1, &config, Hashing::AfterRoundTrip, Instant::now());
+        let outcome = crate::protocol::check::DigestOutcome::Computed(5);
+        for id in [1, 2] {
+            assert_eq!(check.needed_hashing(&group), Hashing::AfterRoundTrip);
+            check
+                .on_report(id, DigestReport { round: 1, outcome, is_copy: false, is_lossy: false });
+        }
+        assert_eq!(check.needed_hashing(&group), Hashing::Direct);
+    }
+
+    #[test]
     fn a_routine_round_waits_for_a_snapshot_but_rounds_get_no_rarer() {
         let meters = Meters::default();
         let _writing = meters.start(SnapshotTask::Writing, None);
@@ -277,7 +312,7 @@ mod tests {
             needs_repair: &|_| false,
         };
         let began = Instant::now();
-        let mut check = ConsistencyCheck::new(1, &Config::new(["1"]), began);
+        let mut check = ConsistencyCheck::new(1, &Config::new(["1"]), Hashing::Direct, began);
         let mut rounds = Vec::new();
         for second in 0..=15 {
             let now = began + Duration::from_secs(second);

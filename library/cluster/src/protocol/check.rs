@@ -25,9 +25,10 @@ pub(crate) enum Urgency {
 }
 
 /// How all replicas hash a `State` in a round. Any other store ignores this.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hashing {
     /// As it is, in one pass.
+    #[default]
     Direct,
     /// After it has been encoded and decoded, because the state loses something in a snapshot.
     AfterRoundTrip,
@@ -81,8 +82,9 @@ pub enum Finding {
 /// The latest rounds of the consistency check that a replica has in its log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LoggedRounds {
-    /// The index of the last `ComputeHash`.
+    /// The index of the last `ComputeHash`, and its hashing.
     pub(crate) latest: Index,
+    pub(crate) hashing: Hashing,
     /// The last result with an agreed digest. It is about a committed entry, so it is true even if
     /// its own entry never gets committed.
     pub(crate) agreed: Option<CheckResult>,

@@ -28,7 +28,10 @@ impl LogCache {
         for (index, entry) in (update.first..).zip(&update.entries) {
             for transition in entry.transitions.iter() {
                 match transition {
-                    Transition::ComputeHash { .. } => self.rounds.latest = index,
+                    Transition::ComputeHash { hashing, .. } => {
+                        self.rounds.latest = index;
+                        self.rounds.hashing = *hashing;
+                    }
                     Transition::VerifyHash(
                         result @ CheckResult { finding: Finding::Agreed(_), .. },
                     ) => {

@@ -21,27 +21,28 @@ fn disks(initial_members: usize, others: usize) -> Disks {
     disks
 }
 
-static WALKS: AtomicUsize = AtomicUsize::new(0);
-static DECODES: AtomicUsize = AtomicUsize::new(0);
+/// Tests run at the same time, so each one that counts has its own `N`.
+static WALKS: [AtomicUsize; 4] = [const { AtomicUsize::new(0) }; 4];
+static DECODES: [AtomicUsize; 4] = [const { AtomicUsize::new(0) }; 4];
 
 #[derive(Clone)]
-struct Counted(String);
+struct Counted<const N: usize>(String);
 
-impl Serialize for Counted {
+impl<const N: usize> Serialize for Counted<N> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        WALKS.fetch_add(1, SeqCst);
+        WALKS[N].fetch_add(1, SeqCst);
         self.0.serialize(to)
     }
 }
 
-impl<'de> Deserialize<'de> for Counted {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Counted, D::Error> {
-        DECODES.fetch_add(1, SeqCst);
+impl<'de, const N: usize> Deserialize<'de> for Counted<N> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        DECODES[N].fetch_add(1, SeqCst);
         String::deserialize(from).map(Counted)
     }
 }
 
-impl State for Counted {
+impl State for Counted<0> {
     type Command = ();
     type Outcome = ();
 
@@ -51,34 +52,34 @@ impl State for Counted {
 #[test]
 fn a_check_walks_the_state_once_and_decodes_nothing() {
     let disks = disks(1, 0);
-    let replica = disks.try_start(1, Counted(padding())).unwrap();
+    let replica = disks.try_start(1, Counted::<0>(padding())).unwrap();
     insist(|| replica.read(|_| ()).wait());
     let first_entry = replica.health().commit;
-    WALKS.store(0, SeqCst);
-    DECODES.store(0, SeqCst);
+    WALKS[0].store(0, SeqCst);
+    DECODES[0].store(0, SeqCst);
     (0..5).for_each(|_| wait_for_agreement(&replica));
-    let walks = WALKS.load(SeqCst);
+    let walks = WALKS[0].load(SeqCst);
     // Each round has two entries, and one may have been under way at either end.
     let rounds = (replica.health().commit - first_entry) / 2 + 2;
     assert!((5..=rounds).contains(&walks), "{walks} walks in {rounds} rounds");
-    assert_eq!(DECODES.load(SeqCst), 0);
+    assert_eq!(DECODES[0].load(SeqCst), 0);
 }
 
 /// rust_decimal 1.43.0 reads "-0.00" as 0.00. `STEP` stands for the build.
 #[derive(Clone, Serialize, Deserialize)]
-struct Till<const STEP: u64 = 1> {
-    sales: u64,
+struct Till<const STEP: usize = 1> {
+    sales: usize,
     refund: Decimal,
-    padding: String,
+    padding: Counted<STEP>,
 }
 
-impl<const STEP: u64> Default for Till<STEP> {
+impl<const STEP: usize> Default for Till<STEP> {
     fn default() -> Self {
-        Till { sales: 0, refund: Decimal::ZERO, padding: padding() }
+        Till { sales: 0, refund: Decimal::ZERO, padding: Counted(padding()) }
     }
 }
 
-impl<const STEP: u64> State for Till<STEP> {
+impl<const STEP: usize> State for Till<STEP> {
     type Command = ();
     type Outcome = ();
 
@@ -90,7 +91,7 @@ impl<const STEP: u64> State for Till<STEP> {
     }
 }
 
-fn sell_and_compare<const STEP: u64>(replica: &Handle<Till<STEP>>) {
+fn sell_and_compare<const STEP: usize>(replica: &Handle<Till<STEP>>) {
     insist(|| replica.submit(()).wait());
     wait_for_agreement(replica);
 }
@@ -137,6 +138,30 @@ fn a_build_that_misreads_a_state_is_noticed_at_its_start_although_the_snapshot_l
     wait_until_eq(|| third.read_stale(|till| till.sales), Ok(1));
 }
 
+/// Otherwise, the third replica would have no digest with which to check its next start.
+#[test]
+fn a_new_leader_goes_on_hashing_a_decoded_copy_for_a_member_that_is_down() {
+    let disks = disks(3, 0);
+    let [first, second, third] = disks.bootstrap::<Till<3>, 3>();
+    make_leader(&first);
+    sell_and_compare(&first);
+    drop(third);
+    let third = disks.start::<Till<3>>(3);
+    sell_and_compare(&third);
+    drop(third);
+
+    make_leader(&second);
+    // A round of the earlier leader may still be under way, which makes for a few decodes.
+    let decodes = DECODES[3].load(SeqCst);
+    wait_until_eq(
+        || {
+            insist(|| second.submit(()).wait());
+            DECODES[3].load(SeqCst) > decodes + 10
+        },
+        true,
+    );
+}
+
 #[test]
 fn a_stop_saves_the_state_although_a_write_is_waiting_for_a_slow_read() {
     let disks = disks(1, 0);
@@ -176,7 +201,7 @@ fn a_state_that_descends_from_such_a_snapshot_raises_no_alarm_either() {
     insist(|| fourth.read(|_| ()).wait());
     drop([third, fourth]);
 
-    // A new leader knows nothing of the loss, so the two that have never loaded agree on "-0.00".
+    // The two that have never loaded still have "-0.00".
     make_leader(&first);
     make_leader(&second);
     sell_and_compare(&second);
@@ -184,7 +209,8 @@ fn a_state_that_descends_from_such_a_snapshot_raises_no_alarm_either() {
     for replica in &restarted {
         assert_eq!(insist(|| replica.read(|till| till.refund.to_string()).wait()), "0.00");
     }
-    sell_and_compare(&second);
+    // The first round tells the leader which hashing the members need for the next.
+    (0..3).for_each(|_| sell_and_compare(&second));
     assert!(second.health().members.iter().all(|member| member.phase != Phase::Diverged));
 }
 
