@@ -19,8 +19,6 @@ const PAGES_PER_STEP: u64 = 1000;
 /// Both are arbitrary.
 const FREE_FRACTION: u64 = 10;
 const MIN_FREE_BYTES: u64 = 1 << 20;
-/// The `cache_size` that we set when we open the database.
-const CACHE_BYTES: u64 = 32 << 20;
 
 /// The size of the database in bytes, including the open transaction.
 struct Size {
@@ -89,8 +87,13 @@ fn free_pages(sandbox: &Sandbox) -> rusqlite::Result<()> {
 /// with a checkpoint, which writes the new pages to SQLite's log and then to the file, and the changed
 /// pages that are still in the cache to the log.
 pub fn snapshot_space(database: &Database) -> Option<u64> {
-    let Size { total, free } = Size::of(&database.sandbox.connection).ok()?;
+    let connection = &database.sandbox.connection;
+    let Size { total, free } = Size::of(connection).ok()?;
+    // We set a negative `cache_size`, which SQLite takes as a number of KiB.
+    let cache_size: i64 =
+        connection.pragma_query_value(None, "cache_size", |row| row.get(0)).ok()?;
+    let in_cache = total.min(cache_size.unsigned_abs() * 1024);
     let in_file = database.sandbox.file.as_ref()?.metadata().ok()?.len();
     let new_pages = total.saturating_sub(in_file);
-    Some(total + (total - free) + 2 * new_pages + total.min(CACHE_BYTES))
+    Some(total + (total - free) + 2 * new_pages + in_cache)
 }
