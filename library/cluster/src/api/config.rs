@@ -69,7 +69,8 @@ pub struct Config {
     /// How long a call may take, including any wait for an election. Default: 10 s.
     pub call_timeout: Duration,
     /// While this many bytes of calls are waiting for their outcome, further calls fail with
-    /// [`Error::Busy`](crate::Error::Busy). Reads and writes each get this much. Default: 64 MiB.
+    /// [`Error::Busy`](crate::Error::Busy). Reads and writes each get this much, and
+    /// [essential writes](crate::Handle::submit_essential) may use as much again. Default: 64 MiB.
     pub max_pending_bytes: usize,
     /// Set by [`for_many_groups`](Self::for_many_groups).
     pub(crate) has_rare_heartbeats: bool,
