@@ -265,8 +265,10 @@ impl<S: Service> Maintenance<S> {
             return lacking;
         }
         for (id, address) in self.handle.members() {
-            let note = notes.get(&id).filter(|_| status.membership.voters.contains(&id));
-            let Some(Note { commands: Some(hashes), is_serving: true, .. }) = note else {
+            if !status.membership.voters.contains(&id) {
+                continue;
+            }
+            let Some(Note { commands: Some(hashes), is_serving: true, .. }) = notes.get(&id) else {
                 continue;
             };
             for method in enabled.commands.iter().filter(|it| !hashes.contains(&hash_of(it))) {

@@ -1,8 +1,8 @@
 //! Decides how many bytes of commands a replica may have on their way through the log.
 //!
-//! Usually that is [`MAX_BYTES`]. But a slow disk or a slow store may need longer than a call's
-//! timeout for so many. So whenever a command is settled, we see how many bytes were settled while it
-//! was on its way, and size the window by that rate, much as TCP's BBR does.
+//! Usually that is [`MAX_BYTES`]. But a slow disk or a slow store may not get through that many bytes
+//! before a call times out. Whenever a command is settled, we therefore count the bytes that were
+//! settled while it was in flight, and size the window by that rate, much as TCP's BBR does.
 
 use little_raft_system::Limit;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ pub(super) struct Window {
     bytes: usize,
     /// All that the stream has settled so far.
     settled_bytes: u64,
-    /// That of the latest command which was settled since we last resized the window.
+    /// The departure of the latest command that was settled since we last resized the window.
     sample: Option<Departure>,
 }
 

@@ -181,7 +181,8 @@ fn the_room_for_a_snapshot_includes_the_changed_pages_that_are_still_in_the_cach
     replica.sql.shrink().unwrap();
     replica.sql.run(statements("UPDATE t SET a = printf('%.*c', 1 << 20, 'y')")).unwrap();
     let [file, log] = ["db.sqlite", "db.sqlite-wal"].map(|name| replica.dir.path().join(name));
-    let (estimate, log_before) = (replica.sql.snapshot_space().unwrap(), size_of(&log));
+    let estimate = replica.sql.snapshot_space().unwrap();
+    let log_before = size_of(&log);
     replica.checkpoint();
     let growth = size_of(&log) - log_before;
     assert!(growth > 10 * MIB);

@@ -26,8 +26,8 @@ pub(crate) struct Logs {
     group: GroupID,
     /// Every entry that any replica has ever had.
     entries: BTreeMap<LogId, Entry>,
-    /// The memberships of entries whose write has begun. A power cut may keep such an entry before its
-    /// iteration has ended, and so before it is in `entries`.
+    /// The memberships of entries whose write has begun. We only add an entry to `entries` at the end
+    /// of the replica's iteration, but it may already survive a power cut in the middle.
     pub(crate) written_memberships: BTreeMap<LogId, Arc<Membership>>,
     /// By index.
     committed: Vec<LogId>,

@@ -68,7 +68,7 @@ pub(crate) fn dropped_log() {
         // By then, the rounds have stopped.
         scheduler::sleep(seconds(17));
     }
-    // A leader's snapshot is followed by a round in any case, but a follower has to ask for one.
+    // A follower may be the only replica that needs another round.
     let machines = if chance(0.5) { vec![any_follower()] } else { vec![1, 2, 3] };
     for &machine in &machines {
         program::ask(machine, 0, |client| client.take_snapshot());

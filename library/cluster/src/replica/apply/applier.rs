@@ -645,7 +645,7 @@ impl Applier {
         let scans = self.scans.clone();
         let shared = self.shared.clone();
         let events = self.events.clone();
-        let change = self.change_by_loading().filter(|_| hashing == Hashing::Direct);
+        let change = if hashing == Hashing::Direct { self.change_by_loading() } else { None };
         let frozen_at = Arc::new(Latch::default());
         let slot = frozen_at.clone();
         self.digest_job = self.in_background(

@@ -23,7 +23,9 @@ pub(super) struct CopyCosts {
 impl CopyCosts {
     /// The state was cloned for a snapshot. If it has grown much, we no longer know its hash's time.
     pub(super) fn on_clone(&mut self, time: Duration) {
-        self.hash_time.take_if(|_| time > 2 * self.clone_time);
+        if time > 2 * self.clone_time {
+            self.hash_time = None;
+        }
         self.clone_time = time;
     }
 
