@@ -77,6 +77,8 @@ counters! {
     applied
     /// Iterations that ended in the middle of an entry, because their time slice was over.
     half_applied_entries
+    /// Iterations in which a replica took no transitions, because too many of its own were waiting.
+    full_iterations
     /// Proposals that were applied where they were made.
     acknowledged
     /// Proposals refused by a replica that does not lead.

@@ -128,6 +128,7 @@ impl<S: Subject> Simulation<S> {
         note!(self, "{id} restores the snapshot {last:?}");
         self.counters.restored_snapshots += 1;
         replica.applied_in_entry = 0;
+        replica.snapshot_index = last.index;
         replica.machine.set_snapshot(snapshot);
         self.invariants.restores(id, last, &self.subject.digest(&replica.machine))
     }
@@ -216,6 +217,7 @@ impl<S: Subject> Simulation<S> {
         note!(self, "{id} takes a snapshot at {last:?}");
         self.counters.snapshots += 1;
         replica.applied_since_snapshot = 0;
+        replica.snapshot_index = last.index;
         replica.machine.create_snapshot(last.index, last.term)
     }
 }

@@ -5,7 +5,7 @@ use crate::durable::{Digest, Map};
 use crate::hosted::Hosted;
 use crate::invariants::Observed;
 use crate::subject::Subject;
-use little_raft::{Hint, LogUpdate, Message, Request, Snapshot};
+use little_raft::{Hint, Index, LogUpdate, Message, Request, Snapshot};
 use std::time::Duration;
 
 /// Where in an iteration a replica crashes.
@@ -58,6 +58,8 @@ pub(crate) struct Running<S: Subject> {
     /// How many transitions of the next entry have been applied.
     pub(crate) applied_in_entry: usize,
     pub(crate) applied_since_snapshot: usize,
+    /// Where the latest snapshot ends that the replica has taken or restored, or 0.
+    pub(crate) snapshot_index: Index,
     /// A background snapshot, and when it completes.
     pub(crate) unfinished_snapshot: Option<(Time, Snapshot<S::Data>)>,
 }
@@ -66,6 +68,7 @@ impl<S: Subject> Running<S> {
     pub(crate) fn new(hosted: Hosted<S>, storage: S::Storage, machine: S::Machine) -> Running<S> {
         Running {
             observed: Observed::of(hosted.raft()),
+            snapshot_index: hosted.raft().log.snapshot_last().index,
             hosted,
             storage,
             machine,

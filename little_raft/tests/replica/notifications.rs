@@ -2,10 +2,11 @@
 
 use crate::support::*;
 use crossbeam_channel::unbounded;
-use little_raft::Message;
+use little_raft::{Body, LogId, Message, Replica, TransitionState::Queued};
 use std::hint::spin_loop;
+use std::sync::{Arc, Mutex};
 use std::thread::yield_now;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 #[test]
 fn one_notification_is_enough_for_any_number_of_transitions() {
@@ -131,4 +132,34 @@ fn a_leader_is_reported_when_it_has_changed() {
         });
     }
     assert_eq!(replica.user().leaders, [Some(2), Some(3)]);
+}
+
+#[test]
+fn a_leader_asks_for_nothing_while_too_many_transitions_wait_and_loses_no_notification() {
+    let user: Arc<Mutex<User>> = Arc::default();
+    // Within this time, the leader does not step down for its lack of a quorum.
+    let election = (DEADLINE, DEADLINE);
+    let mut replica =
+        Replica::new(1, vec![2], user.clone(), user.clone(), Write(NOOP), HEARTBEAT, election);
+    replica.raft.election_at = Duration::ZERO;
+    let replica = Running::start(&user, replica.with_snapshots(2));
+    for (term, pre_vote) in [(0, true), (1, false)] {
+        replica.wait_until("a campaign", |user| user.sent.iter().any(|(_, it)| it.term == term));
+        replica.receive(2, term, Body::Vote { pre_vote });
+    }
+    replica.wait_until("leadership", User::leads);
+    for number in [7, 8] {
+        replica.write(number);
+        replica.wait_until("the proposal", |user| user.states_of(number) == [Queued]);
+    }
+
+    replica.write(9);
+    let iterations = replica.user().iterations.get();
+    replica.wait_until("a few iterations", |user| user.iterations.get() > iterations + 3);
+    assert_eq!(replica.user().pending, [Write(9)]);
+
+    let last = LogId { term: 1, index: 2 };
+    let sent_at = Duration::ZERO;
+    replica.receive(2, 1, Body::AppendResponse { success: true, last, commit: 0, sent_at });
+    replica.wait_until("the third proposal", |user| user.states_of(9) == [Queued]);
 }
