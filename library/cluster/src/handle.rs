@@ -15,6 +15,7 @@ use crate::calls::decisions::Decision;
 use crate::calls::writes::Priority;
 use crate::monitor::notes::MAX_NOTE_BYTES;
 use crate::protocol::message::Change;
+use crate::protocol::packet::MAX_COMMAND_BYTES;
 use crate::replica::bootstrap;
 use crate::replica::shared::Shared;
 use crate::replica::state_lock::Ticket;
@@ -522,9 +523,6 @@ impl<S: Store> Handle<S> {
         self.shared.wait_until_stopped()
     }
 }
-
-/// A command has to fit into one packet.
-const MAX_COMMAND_BYTES: usize = 1 << 30;
 
 /// The parts of a handle's methods that don't depend on the type of its store. Here, they are
 /// compiled only once.

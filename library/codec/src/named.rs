@@ -13,6 +13,7 @@
 //! value itself. So a program can read what it has written, unless its types come up with other
 //! names each time.
 
+use crate::blocks::Blocks;
 use crate::inventory::{Count, Inventory, Kind, PlaceID, ROOT, inventory_of};
 use crate::lenient::Lenient;
 use crate::structure::{Between, Structure, structure_of};
@@ -156,8 +157,33 @@ fn encode_with<V: Serialize + DeserializeOwned>(
     Ok(Encoded { bytes, is_lossy: true })
 }
 
-/// Like [`encode`], but for a large value. It goes straight into `file`, from the current position
-/// on, and is dropped before the check, which saves memory.
+/// Like [`encode`], but for a large value that you want to keep. The check uses up the bytes while
+/// it builds its copy, and then we write them again, so that memory never holds both.
+///
+/// That only works for a value which comes back unchanged from our first format. Any other takes as
+/// much memory as in [`encode`].
+///
+/// # Errors
+/// As for [`encode`].
+pub fn encode_large<V: Serialize + DeserializeOwned>(value: &V) -> Result<Blocks, CodecError> {
+    let write = || {
+        let mut blocks = Blocks::default();
+        write_message_pack(value, BytesMode::ForceIterables, &mut blocks).map(|()| blocks)
+    };
+    let digest = digest_of(value)?;
+    let copy = write().and_then(|it| read_message_pack::<V>(rmp_serde::Deserializer::new(it)));
+    if copy.and_then(|copy| digest_of(&copy)) != Ok(digest) {
+        return encode(value).map(Blocks::from);
+    }
+    let inventory = inventory_of(value)?;
+    let mut blocks = write()?;
+    blocks.push_front(vec![Format::MessagePack as u8]);
+    blocks.push_back(Footer::new(digest, &inventory, &inventory).append_to(Vec::new()));
+    Ok(blocks)
+}
+
+/// Like [`encode`], but for a large value that you don't need any more. It goes straight into
+/// `file`, from the current position on, and is dropped before the check, which saves memory.
 ///
 /// # Errors
 /// If the file fails, and otherwise as for [`encode`]. It also fails if the value does not come

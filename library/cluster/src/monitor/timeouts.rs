@@ -14,9 +14,9 @@
 //! Rare heartbeats need long timeouts too, but only while there is a leader to send them. During
 //! an election, a replica uses the usual ones.
 
-use crate::api::config::Config;
+use super::peer_stats::StatsByPeer;
 use crate::protocol::stats::{Measurement, PeerStats};
-use little_raft::{Hint, ReplicaID};
+use little_raft::{Hint, ReplicaID, Role, Status};
 use std::mem::take;
 use std::time::Duration;
 
@@ -26,12 +26,15 @@ const WRITES_PER_TIMEOUT: u32 = 8;
 /// A disk that needs more than this is broken rather than slow. With the default timeouts, it
 /// allows for writes of several seconds.
 const MAX_FACTOR: u32 = 16;
+/// A peer counts as silent after this many of the longest election timeouts. One that has just
+/// become slow needs a while to tell us so.
+const SILENCE_IN_ELECTIONS: u32 = 2;
 /// The core starts an early election after about 1/32 of a timeout, and gives it as long again. A
 /// write that takes more than this fraction would use up too much of that.
 const EARLY_ELECTION_FRACTION: u32 = 128;
 
 pub(crate) struct Timeouts {
-    /// As in `Config`.
+    /// The range of the election timeout while the disks are quick.
     shortest: Duration,
     longest: Duration,
     /// What we have told the core to multiply them by.
@@ -43,15 +46,8 @@ pub(crate) struct Timeouts {
 }
 
 impl Timeouts {
-    pub(crate) fn new(config: &Config) -> Timeouts {
-        let shortest = config.shortest_election_timeout();
-        Timeouts {
-            shortest,
-            longest: config.longest_election_timeout(),
-            factor: 1,
-            speedup: 1,
-            has_expired: false,
-        }
+    pub(crate) fn new(shortest: Duration, longest: Duration) -> Timeouts {
+        Timeouts { shortest, longest, factor: 1, speedup: 1, has_expired: false }
     }
 
     pub(crate) fn factor(&self) -> u32 {
@@ -66,6 +62,11 @@ impl Timeouts {
         self.longest * self.factor
     }
 
+    /// After this long without a packet, a peer's stats no longer count.
+    pub(crate) fn max_silence(&self) -> Duration {
+        self.longest() * SILENCE_IN_ELECTIONS
+    }
+
     /// How long a replica's writes take. A slow write only counts for as long as the timeout that
     /// it has caused. If the next is slow again, we find out before our timer can fire, because we
     /// are busy with that write too.
@@ -74,13 +75,40 @@ impl Timeouts {
         stats.latest_write.filter(is_recent).map_or(Duration::ZERO, |write| write.time)
     }
 
-    /// Adapts to writes that take this long, and returns whether that has changed anything.
-    pub(crate) fn adapt(&mut self, write_time: Duration, speedup: u32) -> bool {
+    /// How long the writes take that a replica with this status has to wait for.
+    pub(crate) fn write_time_for(
+        &self, status: &Status, own_id: ReplicaID, own: &PeerStats, peers: &StatsByPeer,
+    ) -> Duration {
+        let time_in = |stats: &PeerStats| self.write_time_in(stats);
+        let own_time = time_in(own);
+        if !is_collecting_votes(status) && !matches!(status.role, Role::Leader { .. }) {
+            return own_time;
+        }
+        own_time.max(peers.write_time_of_quorum(&status.membership, own_id, own_time, &time_in))
+    }
+
+    /// Adapts to writes that take `write_time`, and returns the hints that the core must get before
+    /// its next tick. `just_written` is how long our own write took, if there was one since the
+    /// previous call.
+    pub(crate) fn adapt(
+        &mut self, status: &Status, write_time: Duration, just_written: Option<Duration>,
+        speedup: u32,
+    ) -> Vec<Hint> {
         let before = (self.factor, self.speedup);
         self.factor = self.factor_for(write_time);
         // Slow disks need their time from the start.
         self.speedup = speedup.div_ceil(self.factor_for(write_time.saturating_mul(speedup)));
-        take(&mut self.has_expired) || (self.factor, self.speedup) != before
+        let has_changed = take(&mut self.has_expired) || (self.factor, self.speedup) != before;
+        // A candidate whose own vote took long to write has to restart its timer.
+        let is_long = |time| time > self.shortest / EARLY_ELECTION_FRACTION;
+        let needs_time = is_collecting_votes(status) && just_written.is_some_and(is_long);
+        if !has_changed && !needs_time {
+            return Vec::new();
+        }
+        let mut hints = vec![self.hint()];
+        // This hint makes a follower renew its leader's lease, with the new length.
+        hints.extend(status.leader.map(Hint::Streaming));
+        hints
     }
 
     /// Returns a hint that makes the core campaign at once.
@@ -99,11 +127,6 @@ impl Timeouts {
         factor
     }
 
-    /// Whether a candidate whose own vote took this long to write has to restart its timer.
-    pub(crate) fn is_long_for_a_vote(&self, write_time: Duration) -> bool {
-        write_time > self.shortest / EARLY_ELECTION_FRACTION
-    }
-
     /// Returns the hints that divide this leader's lease by `speedup`. The core takes its length
     /// from the timeout, which we then put back. A long timeout spreads the early elections of
     /// many groups over more time, so fewer of them end in a split vote.
@@ -112,7 +135,11 @@ impl Timeouts {
         [Hint::ElectionTimeout(lease, lease), Hint::Streaming(leader), self.hint()]
     }
 
-    pub(crate) fn hint(&self) -> Hint {
+    fn hint(&self) -> Hint {
         Hint::ElectionTimeout(self.shortest() / self.speedup, self.longest() / self.speedup)
     }
+}
+
+pub(crate) fn is_collecting_votes(status: &Status) -> bool {
+    matches!(status.role, Role::Candidate { pre_vote: false, .. })
 }

@@ -6,14 +6,18 @@
 //! * `stats`: what they report about their health.
 //! * `packet`: an encoded message, as a transport sees it.
 //! * `commands`, `entry`: what the log holds.
+//! * `backlog`: how a follower that is too far behind declines entries.
+//! * `convert`: the core's types with a user's transitions, or with their bytes.
 //! * `check`: the digests of the consistency check.
 //! * `nomination`: the learners that are to become voters.
 //! * `snapshot`: the bytes of a snapshot, and the messages that transfer them.
 //! * `meta`: a replica's metadata, including its incarnation history.
 //! * `identity`: the IDs that tie a log or a connection to its owner.
 
+pub(crate) mod backlog;
 pub mod check;
 pub(crate) mod commands;
+pub(crate) mod convert;
 pub(crate) mod discovery;
 pub(crate) mod entry;
 pub(crate) mod identity;

@@ -11,10 +11,13 @@ use std::io::{self, Cursor, Read};
 /// default heartbeat interval.
 pub(crate) const BATCH_BYTES: Limit = Limit::new("bytes in a batch", 1 << 20, 64);
 
+/// A command or a transition has to fit into one packet, and so must be smaller than this.
+pub(crate) const MAX_COMMAND_BYTES: usize = 1 << 30;
+
 /// The hard limit for one packet, which only matters for huge commands. It is
 /// arbitrary, and keeps a faulty peer from using up the memory of the receiver. On top of 1 GiB,
 /// it leaves room for two batches.
-pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + (2 << 20);
+pub(crate) const MAX_PACKET_BYTES: usize = MAX_COMMAND_BYTES + (2 << 20);
 
 /// A packet on its way out. It is a reader, so that a chunk can be sent straight from its file.
 pub(crate) struct Packet {

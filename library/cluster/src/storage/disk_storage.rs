@@ -3,16 +3,16 @@
 use super::wal::identity::create_empty;
 use super::wal::log::Wal;
 use super::wal::{create_beside, identity};
+use crate::protocol::convert::{convert_snapshot, convert_update};
 use crate::protocol::identity::Identity;
 use bytes::Bytes;
-use little_raft::{Entry, LogUpdate, Snapshot, Storage};
-use little_raft_codec::{CodecError, decode, encode};
+use little_raft::{LogUpdate, Storage};
+use little_raft_codec::{decode, encode, encode_large};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind};
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// A [`Storage`] that keeps one replica's log and snapshot in a directory.
 ///
@@ -32,6 +32,9 @@ use std::sync::Arc;
 /// Transitions and snapshots are stored by name, so you can reorder fields and variants, add a
 /// variant, and add a field that has a default. Once a transition has been compacted, it is never
 /// decoded again, so you can delete it from your program.
+///
+/// A transition that cannot be encoded stops the leader that has proposed it, and leaves the log
+/// intact. Use [`check_transition`](crate::endpoint::check_transition) to refuse it beforehand.
 #[derive(Debug)]
 pub struct DiskStorage<T, D = Vec<u8>> {
     wal: Wal<Bytes, Bytes>,
@@ -81,8 +84,11 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> DiskStora
     fn decode(
         stored: LogUpdate<Bytes, Bytes>, unchecked: &[&str], dir: &Path,
     ) -> io::Result<LogUpdate<T, D>> {
-        let decoded =
-            convert(stored, |bytes| decode(bytes, unchecked), |data| decode(data, unchecked));
+        let decoded = convert_update(
+            stored,
+            |bytes| decode(bytes, unchecked),
+            |data| decode(&data, unchecked),
+        );
         decoded.map_err(|error| {
             let dir = dir.display();
             let message = format!(
@@ -104,37 +110,19 @@ where
         stored.map(|stored| Self::decode(stored, self.unchecked, &self.dir)).transpose()
     }
 
-    fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()> {
-        let encode_transition = |transition: &T| encode(transition).map(Bytes::from);
-        let encode_state = |data: &D| encode(data).map(Bytes::from);
-        let encoded = convert(update, encode_transition, encode_state).map_err(|error| {
+    fn persist(&mut self, mut update: LogUpdate<T, D>) -> io::Result<()> {
+        let not_written = |error| {
             let message = format!(
                 "a transition or a snapshot was not written, and the log is intact: {error}"
             );
             io::Error::new(ErrorKind::InvalidInput, message)
-        })?;
-        self.wal.persist(encoded)
+        };
+        let encode_snapshot = |snapshot| convert_snapshot(snapshot, |data| encode_large(&data));
+        let snapshot = update.snapshot.take().map(encode_snapshot).transpose();
+        let encode_transition = |transition: &T| encode(transition).map(Bytes::from);
+        let update = convert_update(update, encode_transition, |_| Ok(Bytes::new()));
+        self.wal.persist_with(update.map_err(not_written)?, snapshot.map_err(not_written)?)
     }
-}
-
-/// Converts the transitions and the snapshot of an update.
-fn convert<T, D, NewT, NewD>(
-    update: LogUpdate<T, D>, transition: impl Fn(&T) -> Result<NewT, CodecError>,
-    state: impl Fn(&D) -> Result<NewD, CodecError>,
-) -> Result<LogUpdate<NewT, NewD>, CodecError> {
-    let LogUpdate { term, voted_for, base, membership, first, entries, snapshot } = update;
-    let mut converted = Vec::new();
-    for Entry { term, transitions, membership } in entries {
-        let transitions = transitions.iter().map(&transition).collect::<Result<_, _>>()?;
-        converted.push(Entry { term, transitions: Arc::new(transitions), membership });
-    }
-    let snapshot = match snapshot {
-        Some(Snapshot { last_included_index, last_included_term, data }) => {
-            Some(Snapshot { last_included_index, last_included_term, data: state(&data)? })
-        }
-        None => None,
-    };
-    Ok(LogUpdate { term, voted_for, base, membership, first, entries: converted, snapshot })
 }
 
 // The types make no difference here. Fixing them saves the caller from having to name any.

@@ -51,10 +51,13 @@ impl<T: Clone, D: Clone> Cluster<T, D> for Link<T, D> {
     }
 
     fn receive_messages(&mut self) -> Vec<Message<T, D>> {
-        // The endpoint has no messages, but this is when it collects its hints.
+        // The endpoint has no messages for the core, but this is when it collects its own news.
         self.endpoint().receive_messages();
-        let mut inboxes = self.inboxes.lock();
-        inboxes.get_mut(&self.endpoint.id()).map(|it| take(&mut it.messages)).unwrap_or_default()
+        let id = self.endpoint.id();
+        let messages = self.inboxes.lock().get_mut(&id).map(|it| take(&mut it.messages));
+        let messages = messages.unwrap_or_default();
+        messages.iter().for_each(|message| self.endpoint.on_message(message));
+        messages
     }
 
     fn halt(&self) -> bool {

@@ -7,9 +7,14 @@ use crate::api::address::Address;
 use crate::protocol::packet::{BATCH_BYTES, MAX_PACKET_BYTES, Packet};
 use crate::util::subjects::NETWORK;
 use little_raft::{Body, Entry, LogId, Message, ReplicaID};
+use little_raft_system::Limit;
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
+
+/// A network drops a group's packets for a peer while this many bytes of them are waiting, and Raft
+/// sends their content again. At 1 Gbit/s, it takes 70 ms to send this much.
+pub(super) const MAX_QUEUED_BYTES: Limit = Limit::new("queued bytes", 8 << 20, 512);
 
 /// A replica's place on a network. Dropping it disconnects the replica.
 pub(crate) trait Attachment: Send {
@@ -63,16 +68,26 @@ impl PacketSender {
     }
 
     /// Sends one of the core's messages, in several packets if it has many entries.
+    ///
+    /// A follower that is far behind may be due hundreds of megabytes, and no heartbeat leaves while
+    /// we encode those. So we stop after a queue's worth, as if the queue had dropped the rest.
     pub(crate) fn send_message<T, D>(
         &mut self, address: &Address, mut message: Message<T, D>,
         size_of: impl Fn(&Entry<T>) -> usize,
-        to_packet: impl Fn(Message<T, D>) -> Result<Packet, Dropped>,
+        mut to_packet: impl FnMut(Message<T, D>) -> Result<Packet, Dropped>,
     ) {
         self.leave_out_entries_after_gap(&mut message);
         let to = message.to_id;
         let last = last_entry_in(&message);
-        let mut parts = split_message(message, BATCH_BYTES.get(), size_of).into_iter();
-        let sent = parts.try_for_each(|part| self.send_packet(address, to_packet(part)?));
+        let mut sent_bytes = 0;
+        let sent = split_message(message, BATCH_BYTES.get(), size_of).try_for_each(|part| {
+            if sent_bytes >= MAX_QUEUED_BYTES.get() {
+                return Err(Dropped);
+            }
+            let packet = to_packet(part)?;
+            sent_bytes += packet.remaining();
+            self.send_packet(address, packet)
+        });
         if let (Err(Dropped), Some(last)) = (sent, last) {
             self.missed.insert(to, last);
         }

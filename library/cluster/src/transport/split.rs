@@ -4,49 +4,47 @@
 //! bytes they will take on the wire. The transport does know, so this is a job for the transport.
 
 use little_raft::{Body, Entry, LogId, Message};
-use std::mem::take;
+use std::iter;
 
 /// Splits a message into several that have the same effect if they arrive in order. As with any
 /// message, it does no harm if they do not.
 ///
 /// The entries of each part take at most `max_bytes`, as measured by `size_of`. An entry that is
-/// larger than that on its own gets a part to itself, and a snapshot is not split either.
+/// larger than that on its own gets a part to itself, and a snapshot is not split either. The entries
+/// are only measured as you take the parts, so stop once your transport has enough to do. The leader
+/// sends the rest again.
 pub fn split_message<T, D>(
     message: Message<T, D>, max_bytes: usize, size_of: impl Fn(&Entry<T>) -> usize,
-) -> Vec<Message<T, D>> {
-    let Message { from_id, to_id, term, body, .. } = message;
-    let with_body = |body| Message::new(from_id, to_id, term, body);
-    match body {
+) -> impl Iterator<Item = Message<T, D>> {
+    let mut rest = Some(message);
+    iter::from_fn(move || {
+        let mut part = rest.take()?;
         // Nearly all messages have one entry or none, and we need not measure those.
-        Body::Append { mut prev, entries, commit, sent_at } if entries.len() > 1 => {
-            let mut parts = Vec::new();
-            for entries in group(entries, max_bytes, size_of) {
-                let last_term = entries.last().map_or(prev.term, |entry| entry.term);
-                let last = LogId { term: last_term, index: prev.index + entries.len() };
-                parts.push(with_body(Body::Append { prev, entries, commit, sent_at }));
-                prev = last;
+        if let Body::Append { prev, entries, commit, sent_at } = &mut part.body
+            && entries.len() > 1
+        {
+            let count = count_fitting(entries, max_bytes, &size_of).max(1);
+            if count < entries.len() {
+                let prev = LogId { term: entries[count - 1].term, index: prev.index + count };
+                let entries = entries.split_off(count);
+                let body = Body::Append { prev, entries, commit: *commit, sent_at: *sent_at };
+                rest = Some(Message::new(part.from_id, part.to_id, part.term, body));
             }
-            parts
         }
-        body => vec![with_body(body)],
-    }
+        Some(part)
+    })
 }
 
-fn group<E>(entries: Vec<E>, max_bytes: usize, size_of: impl Fn(&E) -> usize) -> Vec<Vec<E>> {
-    let mut groups = Vec::new();
-    let mut current = Vec::new();
+/// How many of the first entries fit into `max_bytes` together.
+fn count_fitting<E>(entries: &[E], max_bytes: usize, size_of: impl Fn(&E) -> usize) -> usize {
     let mut bytes = 0;
-    for entry in entries {
-        let size = size_of(&entry);
-        if !current.is_empty() && bytes + size > max_bytes {
-            groups.push(take(&mut current));
-            bytes = 0;
+    for (count, entry) in entries.iter().enumerate() {
+        bytes += size_of(entry);
+        if bytes > max_bytes {
+            return count;
         }
-        bytes += size;
-        current.push(entry);
     }
-    groups.push(current);
-    groups
+    entries.len()
 }
 
 #[cfg(test)]
@@ -79,6 +77,7 @@ mod tests {
             append((3, 8), &[(3, 50)]),
             append((3, 9), &[(4, 2)]),
         ];
-        assert_eq!(split_message(message, 10, |entry| entry.transitions[0]), expected);
+        let parts = split_message(message, 10, |entry| entry.transitions[0]);
+        assert_eq!(Vec::from_iter(parts), expected);
     }
 }

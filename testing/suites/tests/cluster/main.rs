@@ -27,6 +27,7 @@ mod stores;
 mod streams;
 mod tcp;
 mod tls;
+mod traits_under_load;
 mod transfers;
 mod types;
 mod upgrades;

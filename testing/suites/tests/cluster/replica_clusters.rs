@@ -3,7 +3,7 @@
 use crate::support::{DEADLINE, keep_warnings, wait_until_eq, warnings_with};
 use little_raft::RejectionReason::{InvalidTransferee, NoQuorum, NotLeader};
 use little_raft::{
-    LogUpdate, ReplicaID, StateMachine, StateMachineTransition, Storage, TransitionState,
+    LogUpdate, ReplicaID, Snapshot, StateMachine, StateMachineTransition, Storage, TransitionState,
 };
 use little_raft_cluster::endpoint::ControlError::{NotCaughtUp, Rejected};
 use little_raft_cluster::testing::ReplicaCluster;
@@ -30,7 +30,7 @@ struct Sum {
     pending: Vec<Add>,
 }
 
-impl StateMachine<Add> for Sum {
+impl StateMachine<Add, BTreeSet<u64>> for Sum {
     fn register_transition_state(&mut self, _id: u64, _state: TransitionState) {}
 
     fn apply_transition(&mut self, Add(number): Add) {
@@ -41,9 +41,17 @@ impl StateMachine<Add> for Sum {
     fn get_pending_transitions(&mut self) -> Vec<Add> {
         mem::take(&mut self.pending)
     }
+
+    fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<BTreeSet<u64>> {
+        Snapshot { last_included_index: index, last_included_term: term, data: self.added.clone() }
+    }
+
+    fn set_snapshot(&mut self, snapshot: Snapshot<BTreeSet<u64>>) {
+        self.added = snapshot.data;
+    }
 }
 
-type Cluster = ReplicaCluster<Sum, Add>;
+type Cluster = ReplicaCluster<Sum, Add, BTreeSet<u64>>;
 
 const SHORT: Duration = Duration::from_millis(300);
 
@@ -92,11 +100,11 @@ fn a_panic_or_an_error_in_a_replica_fails_the_test() {
     assert!(panic_of(|| add(&start(1), 13)).contains("replica 1 has panicked: assertion"));
 
     struct Broken;
-    impl Storage<Add> for Broken {
-        fn load(&mut self) -> io::Result<Option<LogUpdate<Add>>> {
+    impl<D> Storage<Add, D> for Broken {
+        fn load(&mut self) -> io::Result<Option<LogUpdate<Add, D>>> {
             Err(io::Error::other("no disk"))
         }
-        fn persist(&mut self, _update: LogUpdate<Add>) -> io::Result<()> {
+        fn persist(&mut self, _update: LogUpdate<Add, D>) -> io::Result<()> {
             unreachable!()
         }
     }
@@ -210,6 +218,47 @@ fn a_removed_replica_says_so_once_whether_it_has_led_or_not() {
     }
     cluster.change_members(&[1, 902, 903], &[]);
     cluster.wait_until("the return", || !cluster.control(902).is_removed());
+}
+
+/// On its way, it gets a snapshot that does not name it.
+#[test]
+fn a_replica_that_is_being_added_again_is_never_told_that_it_can_stop() {
+    keep_warnings();
+    let mut cluster =
+        Cluster::start_with(1, Add(0), |_| Sum::default(), |_, it| it.with_snapshots(2));
+    cluster.change_members(&[1, 911], &[]);
+    cluster.change_members(&[1, 911, 912], &[]);
+    cluster.wait_until("its vote", || {
+        cluster.control(912).status().is_some_and(|it| it.membership.voters.contains(&912))
+    });
+    cluster.crash(912);
+    cluster.change_members(&[1, 911], &[]);
+    for number in 20..40 {
+        add(&cluster, number);
+    }
+    cluster.restart(912);
+    cluster.change_members(&[1, 911, 912], &[]);
+    cluster.wait_for_all("the data", |sum| sum.added.contains(&39));
+    assert!(!cluster.control(912).is_removed());
+    assert_eq!(warnings_with("replica 912 has been removed"), 0);
+}
+
+#[test]
+fn a_wait_for_all_leaves_out_a_replica_that_has_missed_its_removal_but_no_member() {
+    let mut cluster = start(3);
+    cluster.isolate(3);
+    cluster.change_members(&[1, 2], &[]);
+    add(&cluster, 1);
+    cluster.wait_for_all("the write", |sum| sum.added.contains(&1));
+    assert!(!cluster.control(3).is_removed());
+
+    cluster.change_members(&[1, 2], &[4]);
+    cluster.isolate(4);
+    add(&cluster, 2);
+    cluster.set_timeout(SHORT);
+    let text = panic_of(|| cluster.wait_for_all("the write", |sum| sum.added.contains(&2)));
+    assert!(text.starts_with("waited 300ms for the write"), "{text}");
+    cluster.set_timeout(DEADLINE);
 }
 
 #[test]

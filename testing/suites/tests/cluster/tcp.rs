@@ -185,6 +185,14 @@ fn a_backlog_travels_in_packets_of_about_a_megabyte() {
     assert_eq!(entry_counts(&second.messages), [3, 3, 1]);
 }
 
+/// Sends 40 entries to replica 2, each in a message of its own. A single message would be cut short
+/// before the queue is full.
+fn fill_queue(sender: &mut Peer) {
+    for prev in 0..40 {
+        sender.send(2, prev, vec!["A".repeat(600_000)]);
+    }
+}
+
 #[test]
 fn a_full_queue_drops_entries_and_those_after_them_until_the_leader_goes_back() {
     keep_warnings();
@@ -192,7 +200,7 @@ fn a_full_queue_drops_entries_and_those_after_them_until_the_leader_goes_back() 
     let proxy_gate = gate.clone();
     let [mut first, mut second] = pair(Arc::new(move |_, _| drop(proxy_gate.lock())));
     let closed = gate.lock();
-    first.send(2, 0, vec!["A".repeat(600_000); 40]);
+    fill_queue(&mut first);
     drop(closed);
     assert!(warnings_with(&format!("has a full queue for {}", second.address())) > 0);
     wait_until("some room", || second.poll().messages.len() >= 5);
@@ -211,7 +219,7 @@ fn a_dropped_heartbeat_does_not_hold_back_the_next_entries() {
     let proxy_gate = gate.clone();
     let [mut first, mut second] = pair(Arc::new(move |_, _| drop(proxy_gate.lock())));
     let closed = gate.lock();
-    first.send(2, 0, vec!["A".repeat(600_000); 40]);
+    fill_queue(&mut first);
     // This is dropped because the queue is full.
     first.send(2, 50, Vec::new());
     drop(closed);

@@ -10,7 +10,7 @@
 //! And it goes for a replica that stays behind its commit index. The core only applies for one time
 //! slice between two writes to the log, which on a slow disk is a small part of the time.
 //!
-//! Committed entries may thus wait in our queue or in the core. [`MAX_QUEUED_BYTES`] limits both.
+//! Committed entries may thus wait in our queue or in the core. [`MAX_BACKLOG_BYTES`] limits both.
 
 use super::applier::Applier;
 use super::batch::QueuedEntry;
@@ -18,23 +18,20 @@ use super::mode::ApplyMode;
 use crate::api::snapshot_writer::Encoder;
 use crate::api::store::Position;
 use crate::consistency::replica::Purpose;
+use crate::protocol::backlog::MAX_BACKLOG_BYTES;
 use crate::protocol::check::Hashing;
 use crate::protocol::entry::Transition;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::util::stack::STACK_BYTES;
 use little_raft::{Index, LogId, Membership, Snapshot};
+use little_raft_system as system;
 use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use little_raft_system::thread::{self, JoinHandle};
-use little_raft_system::{self as system, Limit};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-/// While this many bytes of committed entries wait to be applied, a leader proposes nothing, and a
-/// follower accepts no entries. It is four times what the callers of one replica can have in flight.
-const MAX_QUEUED_BYTES: Limit = Limit::new("bytes to apply", 16 << 20, 1024);
 
 /// A store's maintenance follows this long after a change, and its steps are at least this far apart.
 /// The value is arbitrary.
@@ -192,7 +189,7 @@ impl ApplyWorker {
             return;
         }
         let log = self.shared.log.lock();
-        self.bytes_in_core = log.bytes_in(queued + 1..=commit, MAX_QUEUED_BYTES.get());
+        self.bytes_in_core = log.bytes_in(queued + 1..=commit, MAX_BACKLOG_BYTES.get());
         drop(log);
 
         self.awaited.take_if(|awaited| awaited.index <= queued);
@@ -207,7 +204,7 @@ impl ApplyWorker {
 
     pub(crate) fn is_full(&self) -> bool {
         let in_queue = self.background.as_ref().map_or(0, |it| it.queue.backlog.lock().bytes);
-        in_queue + self.bytes_in_core >= MAX_QUEUED_BYTES.get()
+        in_queue + self.bytes_in_core >= MAX_BACKLOG_BYTES.get()
     }
 }
 
@@ -271,7 +268,7 @@ impl Work {
             Work::Entry(entry) => entry.size,
             // A restore counts as a full queue, or a slow store could pile up snapshots, each of
             // which keeps its file.
-            Work::Restore(_) => MAX_QUEUED_BYTES.get(),
+            Work::Restore(_) => MAX_BACKLOG_BYTES.get(),
         }
     }
 }

@@ -4,6 +4,7 @@
 use super::Driver;
 use crate::calls::reconfigure::ChangeRequest;
 use crate::consistency::replica::Standing;
+use crate::protocol::backlog::decline_entries;
 use crate::protocol::message::{Change, Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::Fetch;
@@ -205,13 +206,9 @@ impl Driver {
                 self.ignore("a vote that it has not asked for");
                 None
             }
-            // The message becomes a heartbeat that follows a committed entry. If we dropped it, the
-            // leader would think that we are down, and if we rejected it, the leader would send it
-            // again.
-            (Body::Append { prev, entries, .. }, Some(committed)) => {
+            (body @ Body::Append { .. }, Some(committed)) => {
                 self.ignore("any new entries, because its store is behind");
-                *prev = committed;
-                entries.clear();
+                decline_entries(body, committed);
                 Some(message)
             }
             (Body::InstallSnapshot { .. }, Some(_)) => {

@@ -10,7 +10,9 @@ use crate::storage::deleter::Deleter;
 use crate::storage::files::{Lock, corrupt, explain, is_missing, lock_dir, lock_for_reading};
 use crate::storage::files::{numbered_files, open_patiently, sync_dir};
 use crate::util::subjects::STORAGE;
+use bytes::Bytes;
 use little_raft::{Entry, Index, LogId, LogUpdate, Snapshot, Storage};
+use little_raft_codec::Blocks;
 use little_raft_system::files;
 use little_raft_system::files::Access;
 use serde::de::DeserializeOwned;
@@ -301,13 +303,14 @@ impl<T, D> Wal<T, D> {
 
     /// Writes the snapshot that goes with the next record. It only takes effect once that record is
     /// complete, which is what makes the update atomic.
-    fn write_snapshot(&mut self, content: &[u8]) -> io::Result<()> {
+    fn write_snapshot(&mut self, content: Blocks) -> io::Result<()> {
         let path = self.snapshot_path(self.next_record);
         let write = || {
             let file = open_patiently(|| files().open(&path, Access::WriteOrCreate))?;
             file.set_len(0)?;
             let mut file = BufWriter::new(file);
-            write_record(&mut file, self.owner, self.next_record, content)?;
+            let length = content.remaining();
+            write_record(&mut file, self.owner, self.next_record, content, length)?;
             file.into_inner()?.sync_all()
         };
         write().map_err(|error| explain(error, "write", &path))?;
@@ -362,10 +365,36 @@ where
     }
 }
 
+impl Wal<Bytes, Bytes> {
+    /// Like `persist`, but takes the update's snapshot separately, and never copies its bytes.
+    pub(crate) fn persist_with(
+        &mut self, update: LogUpdate<Bytes, Bytes>, snapshot: Option<Snapshot<Blocks>>,
+    ) -> io::Result<()> {
+        let mut content = None;
+        if let Some(Snapshot { last_included_index, last_included_term, mut data }) = snapshot {
+            // `data` is the last field, and postcard writes bytes as their number and then themselves.
+            let head = Snapshot { last_included_index, last_included_term, data: data.remaining() };
+            data.push_front(encode_sized(&head)?);
+            content = Some(data);
+        }
+        let mut write = self.begin_write_with(update, content)?;
+        write.make_durable()?;
+        self.end_write(write)
+    }
+}
+
 impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D> {
     /// The first of the three steps of `persist`. Until the last, you may read and free old
     /// entries, but not write.
     pub(crate) fn begin_write(&mut self, mut update: LogUpdate<T, D>) -> io::Result<Write<T, D>> {
+        let snapshot = update.snapshot.take().as_ref().map(encode_sized).transpose()?;
+        self.begin_write_with(update, snapshot.map(Blocks::from))
+    }
+
+    /// `snapshot` is the content of a new snapshot's file.
+    fn begin_write_with(
+        &mut self, update: LogUpdate<T, D>, snapshot: Option<Blocks>,
+    ) -> io::Result<Write<T, D>> {
         // If we return early, we no longer know what is in the files, so the flag stays cleared.
         let was_ready = replace(&mut self.is_ready, false);
         if !was_ready {
@@ -375,13 +404,13 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
             return Err(io::Error::other(message));
         }
         let last = last_index(&update)?;
-        let snapshot = update.snapshot.take();
+        let has_snapshot = snapshot.is_some();
         let is_full = self.segments.back().is_none_or(|segment| self.is_full(segment));
-        if is_full || snapshot.is_some() {
+        if is_full || has_snapshot {
             self.check_dir()?;
         }
-        if let Some(snapshot) = &snapshot {
-            self.write_snapshot(&encode_sized(snapshot)?)?;
+        if let Some(snapshot) = snapshot {
+            self.write_snapshot(snapshot)?;
         }
         let payload = Payload { snapshot: self.snapshot, update };
         let record = encode_sized(&payload)?;
@@ -399,7 +428,7 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
             unsynced_dir: is_full.then(|| self.dir.clone()),
             update: payload.update,
             last,
-            has_snapshot: snapshot.is_some(),
+            has_snapshot,
         })
     }
 

@@ -93,23 +93,21 @@ pub(crate) fn record_length(content: &[u8]) -> usize {
     content.len().div_ceil(CAPACITY) * SECTOR
 }
 
-/// Writes `content` as the record with the given number.
+/// Writes the `length` bytes of `content` as the record with the given number.
 pub(crate) fn write_record(
-    out: &mut impl Write, owner: RecordOwner, number: u64, content: &[u8],
+    out: &mut impl Write, owner: RecordOwner, number: u64, mut content: impl Read, length: usize,
 ) -> io::Result<()> {
-    let mut remaining = content.len();
-    for part in content.chunks(CAPACITY) {
+    for remaining in (1..=length).rev().step_by(CAPACITY) {
         let mut sector = [0; SECTOR];
         sector[..VERSION_AT].copy_from_slice(MAGIC);
         sector[VERSION_AT] = VERSION;
         sector[OWNER_AT..NUMBER_AT].copy_from_slice(&owner.to_bytes());
         sector[NUMBER_AT..REMAINING_AT].copy_from_slice(&number.to_le_bytes());
         sector[REMAINING_AT..HEADER].copy_from_slice(&(remaining as u64).to_le_bytes());
-        sector[HEADER..HEADER + part.len()].copy_from_slice(part);
+        content.read_exact(&mut sector[HEADER..HEADER + remaining.min(CAPACITY)])?;
         let checksum = checksum(&sector);
         sector[CHECKSUM_AT..OWNER_AT].copy_from_slice(&checksum);
         out.write_all(&sector)?;
-        remaining -= part.len();
     }
     Ok(())
 }

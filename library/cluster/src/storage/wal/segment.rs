@@ -95,7 +95,7 @@ impl Segment {
         &mut self, owner: RecordOwner, number: u64, content: &[u8], growth: u64,
     ) -> io::Result<Append> {
         let mut bytes = Vec::with_capacity(record_length(content));
-        write_record(&mut bytes, owner, number, content)?;
+        write_record(&mut bytes, owner, number, content, content.len())?;
         let zeros = if self.end + bytes.len() as u64 > self.length { growth } else { 0 };
         Ok(Append { file: self.take_file()?, offset: self.end, bytes, zeros })
     }

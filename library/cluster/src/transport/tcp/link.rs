@@ -10,6 +10,7 @@
 use super::frame::{ConnectionID, Frame, Piece, ProcessID};
 use crate::protocol::packet::Packet;
 use crate::transport::mailbox::Mailbox;
+use crate::transport::sender::MAX_QUEUED_BYTES;
 use little_raft_system::Limit;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
@@ -19,9 +20,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// We drop a group's packets while this many bytes of them are waiting, and Raft sends their
-/// content again. At 1 Gbit/s, it takes 70 ms to send this much.
-const MAX_QUEUED_BYTES: Limit = Limit::new("queued bytes", 8 << 20, 512);
 /// What we count for each packet besides its bytes. It is about what its allocations cost.
 const PACKET_OVERHEAD: usize = 64;
 /// Groups take turns in pieces of this size. A piece is also the unit in which the peer sees
@@ -178,11 +176,11 @@ impl Link {
 }
 
 impl LinkState {
-    /// Queues a packet, however large, unless the group's queue is full. Returns whether it did.
     pub(super) fn is_half_empty(&self, group: &Group) -> bool {
         self.queues.get(&group.name).is_none_or(|queue| queue.bytes < MAX_QUEUED_BYTES.get() / 2)
     }
 
+    /// Queues a packet, however large, unless the group's queue is full. Returns whether it did.
     fn push(&mut self, group: &Arc<Group>, packet: Packet) -> bool {
         let new_queue = || Queue { group: group.clone(), packets: VecDeque::new(), bytes: 0 };
         let queue = self.queues.entry(group.name.clone()).or_insert_with(new_queue);

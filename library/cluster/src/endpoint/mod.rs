@@ -4,18 +4,25 @@
 //! Get an [`Endpoint`] from a [`TcpNetwork`] or a [`ChannelNetwork`], and pass it to your
 //! [`Replica`](little_raft::Replica). `docs/traits.md` in the repository builds a whole service on it.
 
-// The core sends messages to IDs, and the transport sends bytes to addresses. This module only
-// translates between the two, and nothing else in the library depends on it.
+// The core sends messages to IDs, and the transport sends bytes to addresses. This module translates
+// between the two, and nothing else in the library depends on it. It also protects a replica from
+// slow machines, with the same parts as a `Handle`.
+
+mod removal;
+mod stretch;
+mod wire;
+
+pub use wire::check_transition;
 
 use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::api::store::Store;
 use crate::handle::Handle;
 use crate::monitor::placement::HostLoad;
+use crate::protocol::backlog::{MAX_BACKLOG_BYTES, decline_entries};
 use crate::protocol::entry::Transition;
 use crate::protocol::identity::Identity;
 use crate::protocol::meta::GroupID;
-use crate::protocol::packet::Packet;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::start::{Resources, start};
 use crate::storage::replica_storage::{AnyStorage, ReplicaStorage, meta_for_test};
@@ -26,38 +33,30 @@ use crate::transport::sender::{Dropped, PacketSender};
 use crate::transport::tcp::Multiplexer;
 use crate::transport::tcp::transport::Transport;
 use crate::util::subjects::{MEMBERS, NETWORK};
+use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Role, Status, Storage, Term};
-use little_raft::{Progress, RejectionReason, Request};
-use little_raft_codec::{decode, encode};
+use little_raft::{Body, Cluster, Hint, Index, LogId, Message, ReplicaID, Role, Status, Storage};
+use little_raft::{Progress, RejectionReason, Request, Term};
 use little_raft_system as system;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::Mutex;
+use removal::Removals;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
+use stretch::Stretch;
+use wire::{Content, Envelope, estimate_size, pack, unpack};
 
-/// Tells our packets from those of a program that uses `State`.
-const MAGIC: u8 = 0xff;
 /// How often a replica introduces itself. That is twice as often as it takes for a missing address to
 /// cause a warning.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a [`Control`] looks whether its change is complete. The value is arbitrary.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The start of a packet. A message follows, encoded by name, unless the packet is an introduction.
-#[derive(Serialize, Deserialize)]
-struct EndpointHeader {
-    magic: u8,
-    from_id: ReplicaID,
-    to_id: ReplicaID,
-    /// The message's term, which we need even if we cannot decode the message.
-    term: Term,
-}
 
 /// A network between processes, over TCP unless you choose another [`Transport`]. You choose the
 /// IDs here, and must never reuse that of a replica whose disk was lost. A [`Host`](crate::Host)
@@ -227,6 +226,10 @@ impl AddressBook {
 /// [`TcpNetwork`] or a [`ChannelNetwork`]. It encodes your transitions and snapshots by name.
 /// Dropping it disconnects the replica.
 ///
+/// It also keeps slow machines from harming the cluster. A follower takes no new entries while 16 MiB
+/// of committed ones wait to be applied, and one that is far behind gets 8 MiB at a time. Call
+/// [`with_election_timeout`](Self::with_election_timeout) to allow for slow disks and snapshots too.
+///
 /// ```
 /// use little_raft_cluster::transport::ChannelNetwork;
 /// use std::sync::{Arc, Mutex};
@@ -251,7 +254,6 @@ pub struct Endpoint {
     next_introduction: Instant,
     /// As in `Packet`.
     group_id: GroupID,
-    /// The user's unchecked fields, with their paths from the top of a message.
     unchecked_fields: Vec<String>,
     /// A leader that sent us something that our types cannot hold, and its term.
     ///
@@ -261,6 +263,18 @@ pub struct Endpoint {
     /// it for the rest of its term. If a quorum does that, it elects another leader, which replaces
     /// those entries.
     unreadable_leader: Option<(ReplicaID, Term)>,
+    /// A term in which we lead, and have an entry that we cannot send. For the same reason, we say
+    /// nothing more in that term.
+    silent_term: Option<Term>,
+    /// The bytes of the appends that have not been applied yet, by the index of their last entry.
+    unapplied: BTreeMap<Index, usize>,
+    /// Whether too many of those are committed.
+    is_behind: bool,
+    /// `None` unless we know the replica's election timeout.
+    stretch: Option<Stretch>,
+    /// Our own hints, for the core to take along with those of the network.
+    hints: Vec<Hint>,
+    removals: Removals,
 }
 
 type Reply = Sender<Result<(), RejectionReason>>;
@@ -280,8 +294,6 @@ struct LatestStatus {
     /// How many requests have been sent, and how many of them `status` reflects.
     requests_sent: usize,
     requests_shown: usize,
-    /// Whether any status so far has had the replica among the members.
-    was_member: bool,
     is_removed: bool,
 }
 
@@ -306,7 +318,6 @@ impl Endpoint {
             election_timeout,
             requests_sent: 0,
             requests_shown: 0,
-            was_member: false,
             is_removed: false,
         };
         let (send_request, requests) = unbounded();
@@ -322,22 +333,33 @@ impl Endpoint {
             group_id,
             unchecked_fields: Vec::new(),
             unreadable_leader: None,
+            silent_term: None,
+            unapplied: BTreeMap::new(),
+            is_behind: false,
+            stretch: None,
+            hints: Vec::new(),
+            removals: Removals::default(),
         }
     }
 
     /// Names the fields that you have removed or converted on purpose, as in
     /// [`State::UNCHECKED_FIELDS`](crate::State::UNCHECKED_FIELDS).
     pub fn with_unchecked_fields(mut self, names: &[&str]) -> Endpoint {
-        for name in names {
-            self.unchecked_fields.push(format!("body.entries.transitions.{name}"));
-            self.unchecked_fields.push(format!("body.snapshot.data.{name}"));
-        }
+        self.unchecked_fields.extend(names.iter().map(|name| name.to_string()));
         self
     }
 
-    /// Sets the replica's shortest election timeout, which [`Control::status`] needs to tell
-    /// whether it is stuck. The default is 500 ms.
-    pub fn with_election_timeout(self, shortest: Duration) -> Endpoint {
+    /// Tells the endpoint the replica's shortest election timeout, so that it can stretch that while
+    /// the disks or the snapshots are slow. Otherwise, those cause one election after another (§5.6).
+    ///
+    /// For ten minutes after a slow iteration, the timeout is at least four times as long as that
+    /// took, and at most 16 times `shortest`. Once the endpoint has changed the timeout, the longest
+    /// is always twice the shortest.
+    ///
+    /// [`Control::status`] also needs this to tell whether the replica is stuck, and assumes 500 ms
+    /// without it.
+    pub fn with_election_timeout(mut self, shortest: Duration) -> Endpoint {
+        self.stretch = Some(Stretch::new(shortest, system::now()));
         self.status.latest.lock().election_timeout = shortest;
         self
     }
@@ -370,38 +392,37 @@ impl Endpoint {
             if status.leader.is_some() && !members.contains(&to_id) {
                 continue;
             }
-            let header = EndpointHeader { magic: MAGIC, from_id: self.id(), to_id, term: 0 };
-            let Ok(bytes) = postcard::to_stdvec(&header) else { continue };
             // If it is dropped, the next introduction will do.
-            let _ = self.sender.send_packet(&address, Packet::new(Some(self.group_id), bytes));
+            self.tell(to_id, &address, Content::Introduction);
         }
     }
 
-    /// Learns who has sent a packet, and returns its header and its message, or why we refuse it. It
-    /// may have no message for us.
-    fn admit<'a>(
-        &self, packet: &'a Received,
-    ) -> Result<Option<(EndpointHeader, &'a [u8])>, String> {
-        let Ok((header @ EndpointHeader { magic: MAGIC, from_id, to_id, .. }, rest)) =
-            postcard::take_from_bytes(&packet.bytes)
-        else {
-            return Err("runs another program: check its addresses".into());
-        };
+    /// Sends a packet that is not for the core, and may get lost.
+    fn tell(&self, to_id: ReplicaID, address: &Address, content: Content<Bytes>) {
+        let envelope = Envelope::new(self.id(), to_id, Duration::ZERO, content);
+        if let Ok(packet) = envelope.to_packet(self.group_id) {
+            let _ = self.sender.send_packet(address, packet);
+        }
+    }
+
+    /// Learns who has sent a packet. Returns whether it is for us, or why we refuse it.
+    fn admit(&self, packet: &Received, envelope: &Envelope<&[u8]>) -> Result<bool, String> {
+        let Envelope { from_id, to_id, .. } = *envelope;
         if packet.group_id != Some(self.group_id) {
             return Err("has other initial members: replace the replica that is wrong".into());
         }
-        let is_introduction = rest.is_empty();
+        let is_from_core = matches!(envelope.content, Content::Raft(_));
         if to_id != self.id() {
             // We may have the address of a replica that we replace. It gets messages until we have
             // its vote, and introductions for as long as our peers keep their old arguments.
-            if !is_introduction && !self.is_waiting_for_vote() {
+            if is_from_core && !self.is_waiting_for_vote() {
                 self.sender.mailbox.logger.warn_if_lasting(NETWORK, &format!(
                     "ignores {}, which takes it for replica {to_id}: check its addresses, or remove \
                      that replica",
                     packet.from
                 ));
             }
-            return Ok(None);
+            return Ok(false);
         }
         self.addresses.learn(from_id, &packet.from).map_err(|configured| {
             format!(
@@ -409,7 +430,7 @@ impl Endpoint {
                  the address"
             )
         })?;
-        Ok((!is_introduction).then_some((header, rest)))
+        Ok(true)
     }
 
     fn is_waiting_for_vote(&self) -> bool {
@@ -418,46 +439,93 @@ impl Endpoint {
     }
 
     /// Returns the message in a packet, unless it has none or we have to ignore it.
-    fn unpack<T, D>(&mut self, packet: Received) -> Option<Message<T, D>>
+    fn receive<T, D>(&mut self, packet: &Received) -> Option<Message<T, D>>
     where
-        Message<T, D>: Serialize + DeserializeOwned,
+        T: Serialize + DeserializeOwned,
+        D: Serialize + DeserializeOwned,
     {
         let from = &packet.from;
-        let logger = &self.sender.mailbox.logger;
-        let (EndpointHeader { from_id, term, .. }, message) = match self.admit(&packet) {
-            Ok(parts) => parts?,
-            Err(reason) => {
-                logger.warn(NETWORK, &format!("ignores {from}, which {reason}"));
+        let mailbox = self.sender.mailbox.clone();
+        let refuse =
+            |why: &str| mailbox.logger.warn(NETWORK, &format!("ignores {from}, which {why}"));
+        let Some((envelope, rest)) = Envelope::read(&packet.bytes) else {
+            refuse("runs another program: check its addresses");
+            return None;
+        };
+        let is_for_us = self.admit(packet, &envelope).inspect_err(|why| refuse(why)).ok()?;
+        let mut message = match envelope.content {
+            Content::Raft(message) if is_for_us => message,
+            Content::Removal { commit } if is_for_us => {
+                self.removals.on_removal(commit);
                 return None;
             }
+            _ => return None,
         };
+        let Message { from_id, term, .. } = message;
+        let is_append = matches!(message.body, Body::Append { .. });
+        if is_append && self.unreadable_leader == Some((from_id, term)) {
+            mailbox.logger.ignore(format_args!("the leader of term {term}, which it cannot read"));
+            return None;
+        }
+        if let Some(stretch) = &mut self.stretch {
+            stretch.on_packet(from_id, envelope.write_time, system::now());
+        }
+        self.on_message(&message);
+        self.limit_backlog(&mut message.body, packet.bytes.len());
+
         let unchecked = Vec::from_iter(self.unchecked_fields.iter().map(String::as_str));
-        match decode::<Message<T, D>>(message, &unchecked) {
-            Ok(message) => {
-                let is_append = matches!(message.body, Body::Append { .. });
-                if is_append && self.unreadable_leader == Some((from_id, term)) {
-                    logger.ignore(format_args!("the leader of term {term}, which it cannot read"));
-                    return None;
-                }
-                Some(message)
-            }
+        match unpack(message, rest, &unchecked) {
+            Ok(message) => Some(message),
             Err(error) => {
                 let advice = "upgrade this replica's program";
-                logger.warn(NETWORK, &format!("cannot read what {from} sends ({error}): {advice}"));
+                let text = format!("cannot read what {from} sends ({error}): {advice}");
+                mailbox.logger.warn(NETWORK, &text);
                 self.unreadable_leader = Some((from_id, term));
                 None
             }
         }
     }
-}
 
-fn pack<T, D>(group_id: GroupID, message: &Message<T, D>) -> Result<Packet, Box<dyn Error>>
-where
-    Message<T, D>: Serialize + DeserializeOwned,
-{
-    let Message { from_id, to_id, term, .. } = *message;
-    let header = postcard::to_stdvec(&EndpointHeader { magic: MAGIC, from_id, to_id, term })?;
-    Ok(Packet::new(Some(group_id), [header, encode(message)?].concat()))
+    /// Takes note of a message that the core is about to get.
+    pub(crate) fn on_message<T, D>(&mut self, message: &Message<T, D>) {
+        if let Body::Append { commit, .. } = message.body {
+            self.removals.on_append(commit);
+        }
+    }
+
+    /// Counts the `bytes` of an append, or declines its entries while the state machine is far behind.
+    fn limit_backlog<T, D>(&mut self, body: &mut Body<T, D>, bytes: usize) {
+        if self.is_behind {
+            // We don't know the term of any committed entry, but all logs have the same beginning.
+            decline_entries(body, LogId::default());
+        } else if let Body::Append { prev, entries, .. } = body
+            && !entries.is_empty()
+        {
+            self.unapplied.insert(prev.index.saturating_add(entries.len()), bytes);
+        }
+    }
+
+    /// Only committed entries count. The others may need later ones in order to be committed.
+    fn update_backlog(&mut self, status: &Status) {
+        self.unapplied = self.unapplied.split_off(&(status.applied + 1));
+        let backlog: usize = self.unapplied.range(..=status.commit).map(|(_, bytes)| bytes).sum();
+        self.is_behind = backlog >= MAX_BACKLOG_BYTES.get();
+    }
+
+    /// Tells the replicas that we have just removed, and returns whether we are removed ourselves.
+    fn update_removals(&mut self, status: &Status) -> bool {
+        for id in self.removals.on_status(self.id(), status) {
+            if let Some(address) = self.addresses.address_of(id) {
+                self.tell(id, &address, Content::Removal { commit: status.commit });
+            }
+        }
+        self.removals.is_removed()
+    }
+
+    /// The replica is in an iteration. Returns how long its writes take, as far as we know.
+    fn on_busy(&mut self) -> Duration {
+        self.stretch.as_mut().map_or(Duration::ZERO, |stretch| stretch.on_busy(system::now()))
+    }
 }
 
 impl<T, D> Cluster<T, D> for Endpoint
@@ -466,6 +534,10 @@ where
     D: Serialize + DeserializeOwned,
 {
     fn send_message(&mut self, to_id: ReplicaID, message: Message<T, D>) {
+        let write_time = self.on_busy();
+        if self.silent_term == Some(message.term) {
+            return;
+        }
         let mailbox = self.sender.mailbox.clone();
         let Some(address) = self.addresses.address_of(to_id) else {
             let advice = "call `set_peer` on either side";
@@ -474,22 +546,30 @@ where
                 .warn_if_lasting(NETWORK, &format!("has no address for replica {to_id}: {advice}"));
             return;
         };
-        let size_of = |entry: &Entry<T>| encode(entry).map_or(0, |bytes| bytes.len());
-        let group_id = self.group_id;
-        self.sender.send_message(&address, message, size_of, |part| {
-            pack(group_id, &part).map_err(|error| {
-                mailbox
-                    .logger
-                    .warn(NETWORK, &format!("cannot send a transition or a snapshot: {error}"));
+        let is_append = matches!(message.body, Body::Append { .. });
+        let term = message.term;
+        self.sender.send_message(&address, message, estimate_size, |part| {
+            pack(self.group_id, write_time, part).map_err(|error| {
+                let text = if is_append {
+                    self.silent_term = Some(term);
+                    format!(
+                        "cannot send a transition ({error}), and leaves term {term} to another \
+                         leader: refuse what `check_transition` does not accept"
+                    )
+                } else {
+                    format!("cannot send its snapshot ({error}), so replica {to_id} stays behind")
+                };
+                mailbox.logger.warn(NETWORK, &text);
                 Dropped
             })
         });
     }
 
     fn receive_messages(&mut self) -> Vec<Message<T, D>> {
+        self.on_busy();
         let mut messages = Vec::new();
         for packet in self.sender.receive_packets() {
-            messages.extend(self.unpack(packet));
+            messages.extend(self.receive(&packet));
         }
         messages
     }
@@ -506,14 +586,17 @@ where
             self.next_introduction = now + INTRODUCTION_INTERVAL;
             self.introduce(&status);
         }
-        let is_member = status.membership.members().contains(&self.id());
+        self.update_backlog(&status);
+        if let Some(stretch) = &mut self.stretch {
+            self.hints.extend(stretch.end_iteration(self.sender.mailbox.id(), &status, now));
+        }
+        // The core only asks for hints after a notification.
+        if !self.hints.is_empty() {
+            self.sender.mailbox.wake();
+        }
+        let is_removed = self.update_removals(&status);
         let mut latest = self.status.latest.lock();
-        latest.was_member |= is_member;
-        // Until the change is committed, the others may still need our vote. If even the joint
-        // membership lacks us, we have been a learner, and are not going to get the next entry.
-        let is_final = !status.is_changing || !status.membership.outgoing.is_empty();
-        let is_out = latest.was_member && !is_member && is_final;
-        if is_out && !latest.is_removed {
+        if is_removed && !latest.is_removed {
             let name = self.sender.mailbox.logger.name();
             let id = self.id();
             log::info!(
@@ -521,14 +604,15 @@ where
                 "{name} has been removed from the cluster with its ID {id}, so you can stop it"
             );
         }
-        latest.is_removed = !is_member && (is_out || latest.is_removed);
+        latest.is_removed = is_removed;
         latest.status = Some(status);
         latest.reported_at = now;
         latest.requests_shown = self.requests_handled;
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {
-        let mut hints = Vec::new();
+        // The network's hints come last, so that ours cannot cancel a `Hint::Down` for the leader.
+        let mut hints = take(&mut self.hints);
         for event in self.sender.take_events() {
             hints.extend(self.addresses.ids_at(&event.about).into_iter().map(|id| event.hint(id)));
         }
@@ -676,8 +760,11 @@ impl Control {
         }
     }
 
-    /// Whether the replica has learned, since it was started, that it has been removed. You can
-    /// stop it then. One that was down or cut off at that time never finds out.
+    /// Whether a leader has told the replica, since it was started, that it has been removed. You can
+    /// stop it then. This does not become true while a replica is being added, or added again.
+    ///
+    /// A removed replica may miss the news, because the leader only sends that once. So don't wait for
+    /// it: once [`change_members`](Self::change_members) has returned, you can stop the replica anyway.
     pub fn is_removed(&self) -> bool {
         self.latest.lock().is_removed
     }

@@ -1,0 +1,137 @@
+//! The packets that endpoints send to each other.
+
+use crate::protocol::convert::convert_message;
+use crate::protocol::meta::GroupID;
+use crate::protocol::packet::{MAX_COMMAND_BYTES, MAX_PACKET_BYTES, Packet, encode_sized};
+use bytes::Bytes;
+use little_raft::{Entry, Index, Message, ReplicaID};
+use little_raft_codec::{CodecError, decode, digest_of_state};
+use little_raft_codec::{encode, encode_command, encode_large};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::error::Error;
+use std::io;
+use std::time::Duration;
+
+/// Tells our packets from those of a program that uses `State`.
+const MAGIC: u8 = 0xff;
+
+/// A packet, in postcard. `B` holds the bytes of one transition. The data of a snapshot follows the
+/// envelope, so that we never have to copy it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Envelope<B> {
+    magic: u8,
+    pub(super) from_id: ReplicaID,
+    pub(super) to_id: ReplicaID,
+    /// How long the sender's writes take.
+    pub(super) write_time: Duration,
+    pub(super) content: Content<B>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Content<B> {
+    /// Only tells the receiver which replica is at the sender's address.
+    Introduction,
+    /// The sender leads, and as of this commit index, the receiver is no longer a member.
+    Removal {
+        commit: Index,
+    },
+    Raft(Message<B, ()>),
+}
+
+impl Envelope<Bytes> {
+    pub(super) fn new(
+        from_id: ReplicaID, to_id: ReplicaID, write_time: Duration, content: Content<Bytes>,
+    ) -> Self {
+        Envelope { magic: MAGIC, from_id, to_id, write_time, content }
+    }
+
+    pub(super) fn to_packet(&self, group_id: GroupID) -> io::Result<Packet> {
+        Ok(Packet::new(Some(group_id), encode_sized(self)?))
+    }
+}
+
+impl<'a> Envelope<&'a [u8]> {
+    /// Returns the envelope and what follows it, or `None` if no endpoint has sent these bytes.
+    pub(super) fn read(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let (envelope, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
+        let has_other_sender =
+            matches!(&envelope.content, Content::Raft(it) if it.from_id != envelope.from_id);
+        (envelope.magic == MAGIC && !has_other_sender).then_some((envelope, rest))
+    }
+}
+
+pub(super) fn pack<T, D>(
+    group_id: GroupID, write_time: Duration, message: Message<T, D>,
+) -> Result<Packet, Box<dyn Error>>
+where
+    T: Serialize + DeserializeOwned,
+    D: Serialize + DeserializeOwned,
+{
+    let mut snapshot = None;
+    let encode_transition = |transition: &T| encode(transition).map(Bytes::from);
+    let message = convert_message(message, encode_transition, |data| {
+        snapshot = Some(encode_large(&data)?);
+        Ok(())
+    })?;
+    let Message { from_id, to_id, .. } = message;
+    let envelope = Envelope::new(from_id, to_id, write_time, Content::Raft(message));
+    let mut packet = envelope.to_packet(group_id)?;
+    if let Some(blocks) = snapshot {
+        let size = blocks.remaining();
+        packet = packet.followed_by(Box::new(blocks), size);
+    }
+    if packet.remaining() > MAX_PACKET_BYTES {
+        return Err("it is larger than 1 GiB".into());
+    }
+    Ok(packet)
+}
+
+/// Decodes the user's types in a message. `rest` is what follows its envelope.
+pub(super) fn unpack<T, D>(
+    message: Message<&[u8], ()>, rest: &[u8], unchecked: &[&str],
+) -> Result<Message<T, D>, CodecError>
+where
+    T: Serialize + DeserializeOwned,
+    D: Serialize + DeserializeOwned,
+{
+    convert_message(message, |bytes| decode(bytes, unchecked), |()| decode(rest, unchecked))
+}
+
+/// About how many bytes an entry takes. This is several times cheaper than encoding it.
+pub(super) fn estimate_size<T: Serialize>(entry: &Entry<T>) -> usize {
+    digest_of_state(entry).ok().and_then(|digest| digest.encoded_bytes).unwrap_or(0)
+}
+
+/// Checks that an [`Endpoint`](super::Endpoint) can send a transition, and that a
+/// [`DiskStorage`](crate::storage::DiskStorage) can store it. Returns the number of bytes that it
+/// takes in either.
+///
+/// Call this before you queue a transition that a client has had a say in. The core cannot take back
+/// what you have proposed, so a transition that cannot be encoded costs its leader the office, or
+/// stops it. Use the size to limit your queue, and what you hand over at a time.
+///
+/// ```
+/// use little_raft_cluster::endpoint::check_transition;
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Tree(Vec<Tree>);
+///
+/// let nested = |levels| (0..levels).fold(Tree(vec![]), |tree, _| Tree(vec![tree]));
+/// assert!(check_transition(&nested(10))? < 100);
+/// assert!(check_transition(&nested(200)).is_err());
+/// # Ok::<(), little_raft_cluster::store::CodecError>(())
+/// ```
+///
+/// # Errors
+/// If serde cannot write the transition and read it back as the same variant with the same fields,
+/// if it is nested more than 128 levels deep, or if it takes 1 GiB or more.
+pub fn check_transition<T: Serialize + DeserializeOwned>(
+    transition: &T,
+) -> Result<usize, CodecError> {
+    let bytes = encode_command(transition)?.len();
+    if bytes >= MAX_COMMAND_BYTES {
+        return Err("it takes 1 GiB or more".to_string().into());
+    }
+    Ok(bytes)
+}

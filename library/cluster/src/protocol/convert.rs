@@ -1,0 +1,62 @@
+//! Converts the transitions and the snapshot in one of the core's types, between the user's own
+//! types and their bytes.
+//!
+//! On the two traits, each transition is encoded by itself, both for the disk and for the network.
+//! So whether a transition can be sent does not depend on the others in its message, and one that
+//! can be stored can also be sent.
+
+use little_raft::{Body, Entry, LogUpdate, Message, Snapshot};
+use little_raft_codec::CodecError;
+use std::sync::Arc;
+
+pub(crate) fn convert_update<T, D, NewT, NewD>(
+    update: LogUpdate<T, D>, transition: impl Fn(&T) -> Result<NewT, CodecError>,
+    state: impl FnOnce(D) -> Result<NewD, CodecError>,
+) -> Result<LogUpdate<NewT, NewD>, CodecError> {
+    let LogUpdate { term, voted_for, base, membership, first, entries, snapshot } = update;
+    let entries = convert_entries(entries, transition)?;
+    let snapshot = snapshot.map(|snapshot| convert_snapshot(snapshot, state)).transpose()?;
+    Ok(LogUpdate { term, voted_for, base, membership, first, entries, snapshot })
+}
+
+pub(crate) fn convert_message<T, D, NewT, NewD>(
+    message: Message<T, D>, transition: impl Fn(&T) -> Result<NewT, CodecError>,
+    state: impl FnOnce(D) -> Result<NewD, CodecError>,
+) -> Result<Message<NewT, NewD>, CodecError> {
+    let body = match message.body {
+        Body::Append { prev, entries, commit, sent_at } => {
+            Body::Append { prev, entries: convert_entries(entries, transition)?, commit, sent_at }
+        }
+        Body::InstallSnapshot { snapshot, membership, sent_at } => {
+            let snapshot = convert_snapshot(snapshot, state)?;
+            Body::InstallSnapshot { snapshot, membership, sent_at }
+        }
+        Body::RequestVote { last, pre_vote, early } => Body::RequestVote { last, pre_vote, early },
+        Body::Vote { pre_vote } => Body::Vote { pre_vote },
+        Body::AppendResponse { success, last, commit, sent_at } => {
+            Body::AppendResponse { success, last, commit, sent_at }
+        }
+        Body::TimeoutNow => Body::TimeoutNow,
+        Body::NewerTerm => Body::NewerTerm,
+        _ => return Err("it is an unknown kind of message".to_string().into()),
+    };
+    Ok(Message::new(message.from_id, message.to_id, message.term, body))
+}
+
+pub(crate) fn convert_snapshot<D, NewD>(
+    snapshot: Snapshot<D>, state: impl FnOnce(D) -> Result<NewD, CodecError>,
+) -> Result<Snapshot<NewD>, CodecError> {
+    let Snapshot { last_included_index, last_included_term, data } = snapshot;
+    Ok(Snapshot { last_included_index, last_included_term, data: state(data)? })
+}
+
+fn convert_entries<T, NewT>(
+    entries: Vec<Entry<T>>, transition: impl Fn(&T) -> Result<NewT, CodecError>,
+) -> Result<Vec<Entry<NewT>>, CodecError> {
+    let mut converted = Vec::new();
+    for Entry { term, transitions, membership } in entries {
+        let transitions = transitions.iter().map(&transition).collect::<Result<_, _>>()?;
+        converted.push(Entry { term, transitions: Arc::new(transitions), membership });
+    }
+    Ok(converted)
+}
