@@ -1,8 +1,10 @@
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::{ReadState, Snapshot, StateMachine, StateMachineTransition, TransitionState};
+use little_raft_cluster::endpoint::check_transition;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
+use std::sync::Arc;
 
 const MAX_SESSIONS: usize = 10_000;
 
@@ -21,6 +23,10 @@ pub enum Answer {
     SessionExpired,
     /// The client has sent a later request since, so nobody waits for this answer.
     TooLate,
+    /// Too many calls are waiting at this replica. Try again later.
+    Busy,
+    /// The request could never be stored or sent, for this reason.
+    Invalid(String),
 }
 
 /// What all replicas agree on.
@@ -83,51 +89,93 @@ impl StateMachineTransition for Attempt {
     }
 }
 
+/// The most that the waiting calls of one replica may take together.
+const MAX_WAITING_BYTES: usize = 4_000_000;
+/// About what a call's channel takes, on top of its transition.
+const CALLER_BYTES: usize = 1_000;
+
 #[derive(Default)]
 pub struct Counter {
-    pub data: Data,
+    pub data: Arc<Data>,
     // The rest only concerns this replica's own callers.
     pending: Vec<Attempt>,
     pending_reads: Vec<u64>,
-    callers: HashMap<u64, Sender<Answer>>,
+    callers: HashMap<u64, Caller>,
+    waiting_bytes: usize,
+    has_stopped: bool,
+}
+
+struct Caller {
+    answer: Sender<Answer>,
+    bytes: usize,
 }
 
 impl Counter {
     pub fn submit(&mut self, request: Request) -> Receiver<Answer> {
-        let (id, answer) = self.add_caller();
-        self.pending.push(Attempt { id, request });
+        let attempt = Attempt { id: new_id(), request };
+        let (caller, answer) = bounded(1);
+        match check_transition(&attempt) {
+            Ok(bytes) => {
+                if self.admit(attempt.id, &caller, bytes) {
+                    self.pending.push(attempt);
+                }
+            }
+            Err(error) => _ = caller.send(Answer::Invalid(error.to_string())),
+        }
         answer
     }
 
     pub fn read(&mut self) -> Receiver<Answer> {
-        let (id, answer) = self.add_caller();
-        self.pending_reads.push(id);
+        let id = new_id();
+        let (caller, answer) = bounded(1);
+        if self.admit(id, &caller, 0) {
+            self.pending_reads.push(id);
+        }
         answer
     }
 
-    fn add_caller(&mut self) -> (u64, Receiver<Answer>) {
-        // The log outlives this process, so a counter that begins at 1 would not do.
-        let id = rand::random_range(1..u64::MAX);
-        let (caller, answer) = bounded(1);
-        self.callers.insert(id, caller);
-        (id, answer)
+    /// Call this when `Replica::start` has returned. It closes the channels of all callers.
+    pub fn stop(&mut self) {
+        *self = Counter { data: self.data.clone(), has_stopped: true, ..Counter::default() };
+    }
+
+    /// Returns whether a call may wait for its answer. If not, the caller has been told.
+    fn admit(&mut self, id: u64, caller: &Sender<Answer>, transition_bytes: usize) -> bool {
+        let bytes = CALLER_BYTES + transition_bytes;
+        if bytes > MAX_WAITING_BYTES {
+            let _ = caller.send(Answer::Invalid("it is too large".into()));
+        } else if self.waiting_bytes + bytes > MAX_WAITING_BYTES {
+            let _ = caller.send(Answer::Busy);
+        } else if !self.has_stopped {
+            self.waiting_bytes += bytes;
+            self.callers.insert(id, Caller { answer: caller.clone(), bytes });
+            return true;
+        }
+        false
     }
 
     /// Without an answer, the caller sees its channel close, and tries another replica.
     fn answer(&mut self, id: u64, answer: Option<Answer>) {
-        if let (Some(caller), Some(answer)) = (self.callers.remove(&id), answer) {
-            let _ = caller.send(answer);
+        let Some(caller) = self.callers.remove(&id) else { return };
+        self.waiting_bytes -= caller.bytes;
+        if let Some(answer) = answer {
+            let _ = caller.answer.send(answer);
         }
     }
 }
 
-impl StateMachine<Attempt, Data> for Counter {
+fn new_id() -> u64 {
+    // The log outlives this process, so a counter that begins at 1 would not do.
+    rand::random_range(1..u64::MAX)
+}
+
+impl StateMachine<Attempt, Arc<Data>> for Counter {
     fn get_pending_transitions(&mut self) -> Vec<Attempt> {
         mem::take(&mut self.pending)
     }
 
     fn apply_transition(&mut self, attempt: Attempt) {
-        let answer = self.data.apply(attempt.request);
+        let answer = Arc::make_mut(&mut self.data).apply(attempt.request);
         self.answer(attempt.id, Some(answer));
     }
 
@@ -145,11 +193,11 @@ impl StateMachine<Attempt, Data> for Counter {
         self.answer(id, (state == ReadState::Ready).then_some(Answer::Sum(self.data.sum)));
     }
 
-    fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<Data> {
+    fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<Arc<Data>> {
         Snapshot { last_included_index: index, last_included_term: term, data: self.data.clone() }
     }
 
-    fn set_snapshot(&mut self, snapshot: Snapshot<Data>) {
+    fn set_snapshot(&mut self, snapshot: Snapshot<Arc<Data>>) {
         self.data = snapshot.data;
     }
 }

@@ -14,7 +14,10 @@ use tally::{Answer, Counter, NOOP, Request};
 type Result<V> = std::result::Result<V, Box<dyn Error>>;
 
 const INITIAL_MEMBERS: [ReplicaID; 3] = [1, 2, 3];
+const HEARTBEAT: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How many clients we serve at a time. Any others wait to be accepted.
+const CLIENT_THREADS: usize = 64;
 
 #[derive(Deserialize)]
 struct Config {
@@ -42,42 +45,53 @@ fn run(config: &Config, id: ReplicaID) -> Result<()> {
         network.set_peer(*peer, address)?;
     }
     let endpoint = network.endpoint("tally", INITIAL_MEMBERS)?;
+    let endpoint = endpoint.with_election_timeout(5 * HEARTBEAT);
     let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
     let (notify, recv_transition) = bounded(1);
 
     let peers = INITIAL_MEMBERS.into_iter().filter(|peer| *peer != id).collect();
     let cluster = Arc::new(Mutex::new(endpoint));
     let counter = Arc::new(Mutex::new(Counter::default()));
-    let heartbeat = Duration::from_millis(100);
-    let election = (5 * heartbeat, 10 * heartbeat);
-    let mut replica = Replica::new(id, peers, cluster, counter.clone(), NOOP, heartbeat, election)
+    let election = (5 * HEARTBEAT, 10 * HEARTBEAT);
+    let mut replica = Replica::new(id, peers, cluster, counter.clone(), NOOP, HEARTBEAT, election)
         .with_storage(storage)
         .with_snapshots(10_000);
     if !INITIAL_MEMBERS.contains(&id) {
         replica = replica.joining();
     }
 
-    let answer = move |call| -> Result<Answer> {
-        let answer = match call {
-            Call::Write(request) => counter.lock().unwrap().submit(request),
-            Call::Read => counter.lock().unwrap().read(),
-            Call::SetVoters(voters) => {
-                control.change_members(&voters, &[], TIMEOUT)?;
-                return Ok(Answer::Done);
+    let answer = {
+        let counter = counter.clone();
+        move |call| -> Result<Answer> {
+            let answer = match call {
+                Call::Write(request) => counter.lock().unwrap().submit(request),
+                Call::Read => counter.lock().unwrap().read(),
+                Call::SetVoters(voters) => {
+                    control.change_members(&voters, &[], TIMEOUT)?;
+                    return Ok(Answer::Done);
+                }
+            };
+            // If the channel is full, the replica has been notified already.
+            let _ = notify.try_send(());
+            match answer.recv_timeout(TIMEOUT) {
+                Ok(Answer::Busy) => Err("this replica is busy".into()),
+                Ok(answer) => Ok(answer),
+                Err(_) => Err("this replica does not lead, or is not keeping up".into()),
             }
-        };
-        // If the channel is full, the replica has been notified already.
-        let _ = notify.try_send(());
-        Ok(answer.recv_timeout(TIMEOUT).or(Err("this replica does not lead"))?)
-    };
-    let listener = TcpListener::bind(for_clients)?;
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let answer = answer.clone();
-            thread::spawn(move || serve(&stream, answer).ok());
         }
-    });
-    Ok(replica.start(recv_msg, recv_transition)?)
+    };
+    let listener = Arc::new(TcpListener::bind(for_clients)?);
+    for _ in 0..CLIENT_THREADS {
+        let (listener, answer) = (listener.clone(), answer.clone());
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let _ = serve(&stream, &answer);
+            }
+        });
+    }
+    let result = replica.start(recv_msg, recv_transition);
+    counter.lock().unwrap().stop();
+    Ok(result?)
 }
 
 /// A connection carries one call and one reply, each as a line of JSON.

@@ -63,3 +63,24 @@ fn a_new_member_takes_the_place_of_an_old_one() {
     assert_eq!(cluster.call(|counter| counter.submit(add(21, 2))), Answer::Sum(42));
     cluster.wait_for_all("the sum", |counter| counter.data.sum == 42);
 }
+
+#[test]
+fn a_flood_is_refused_and_callers_hear_when_their_replica_stops() {
+    let mut cluster = ReplicaCluster::start(3, NOOP, |_id| Counter::default());
+    cluster.call(|counter| counter.submit(Request::OpenSession));
+    let flood =
+        |counter: &mut Counter| Vec::from_iter((0..5_000).map(|_| counter.submit(add(1, 42))));
+    let answers = cluster.with(cluster.wait_for_leader(), flood);
+    assert_eq!(cluster.wait_for_answer(&answers[4_999]), Some(Answer::Busy));
+    for answer in &answers {
+        cluster.wait_for_answer(answer);
+    }
+    assert_eq!(cluster.call(|counter| counter.submit(add(1, 42))), Answer::Sum(42));
+
+    let mut counter = cluster.crash(1);
+    let early = counter.read();
+    counter.stop();
+    for answer in [early, counter.read()] {
+        assert_eq!(cluster.wait_for_answer(&answer), None);
+    }
+}

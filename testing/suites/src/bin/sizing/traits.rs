@@ -28,19 +28,19 @@ impl StateMachineTransition for Put {
 
 #[derive(Default)]
 struct Machine {
-    table: Table,
+    table: Arc<Table>,
     pending: Vec<Put>,
     /// Whoever waits to hear whether the transitions were applied.
     caller: Option<Sender<bool>>,
 }
 
-impl StateMachine<Put, Table> for Machine {
+impl StateMachine<Put, Arc<Table>> for Machine {
     fn get_pending_transitions(&mut self) -> Vec<Put> {
         mem::take(&mut self.pending)
     }
 
     fn apply_transition(&mut self, put: Put) {
-        self.table.rows.extend(put.row);
+        Arc::make_mut(&mut self.table).rows.extend(put.row);
     }
 
     fn register_transition_state(&mut self, _key: Option<u64>, state: TransitionState) {
@@ -50,11 +50,11 @@ impl StateMachine<Put, Table> for Machine {
         }
     }
 
-    fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<Table> {
+    fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<Arc<Table>> {
         Snapshot { last_included_index: index, last_included_term: term, data: self.table.clone() }
     }
 
-    fn set_snapshot(&mut self, snapshot: Snapshot<Table>) {
+    fn set_snapshot(&mut self, snapshot: Snapshot<Arc<Table>>) {
         self.table = snapshot.data;
     }
 }
@@ -68,20 +68,19 @@ pub(crate) fn run(dir: &Path, id: usize, addresses: &[&str]) -> StoreResult<()> 
     for (peer, address) in addresses.iter().enumerate() {
         network.set_peer(peer, address)?;
     }
-    let endpoint = network.endpoint("main", 0..3)?;
+    let heartbeat = Duration::from_millis(100);
+    let election = (5 * heartbeat, 10 * heartbeat);
+    let endpoint = network.endpoint("main", 0..3)?.with_election_timeout(5 * heartbeat);
     let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
     let machine = Arc::new(Mutex::new(Machine::default()));
 
-    // The replica's thread encodes and writes each snapshot itself, which takes a while.
-    let heartbeat = Duration::from_millis(500);
-    let election = (6 * heartbeat, 12 * heartbeat);
     let peers = (0..3).filter(|peer| *peer != id).collect();
     let cluster = Arc::new(Mutex::new(endpoint));
     let noop = Put { row: None };
     let replica = Replica::new(id, peers, cluster, machine.clone(), noop, heartbeat, election)
         .with_storage(DiskStorage::open(dir, identity)?)
         .with_snapshots(env::var("SNAPSHOT_BYTES")?.parse::<usize>()? / 1000);
-    let mut replica = if id < 3 { replica } else { replica.joining() };
+    let replica = if id < 3 { replica } else { replica.joining() };
 
     let (notify, recv_transition) = bounded(1);
     let write = move |keys: Range<u64>| {
