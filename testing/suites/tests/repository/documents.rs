@@ -96,7 +96,7 @@ fn links_lead_somewhere() {
 
 #[test]
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
-    let sources = ["library", "testing", "examples/box_office"];
+    let sources = ["little_raft", "library", "testing", "examples/box_office", "examples/tally"];
     let sources = sources.iter().flat_map(|dir| files(&root().join(dir), ".rs"));
     let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
     let page = read("docs/guarantees.md");
@@ -106,7 +106,7 @@ fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
     for row in rows {
         for name in row.rsplit('|').nth(1).unwrap().trim().split(", ") {
             let definition = match name.strip_prefix('`') {
-                Some(test) => format!("fn {}()", test.trim_end_matches('`')),
+                Some(test) => format!("fn {}(", test.trim_end_matches('`')),
                 None => name.to_string(),
             };
             assert!(code.contains(&definition), "{name} does not exist");
