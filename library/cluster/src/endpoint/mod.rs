@@ -40,7 +40,7 @@ use little_raft::{Progress, RejectionReason, Request, Term};
 use little_raft_system as system;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::Mutex;
-use removal::Removals;
+use removal::{Removals, shows_removal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -453,13 +453,12 @@ impl Endpoint {
             return None;
         };
         let is_for_us = self.admit(packet, &envelope).inspect_err(|why| refuse(why)).ok()?;
-        let mut message = match envelope.content {
-            Content::Raft(message) if is_for_us => message,
-            Content::Removal { commit } if is_for_us => {
-                self.removals.on_removal(commit);
-                return None;
-            }
-            _ => return None,
+        if !is_for_us {
+            return None;
+        }
+        let Content::Raft(mut message) = envelope.content else {
+            self.on_removal_step(&envelope, from);
+            return None;
         };
         let Message { from_id, term, .. } = message;
         let is_append = matches!(message.body, Body::Append { .. });
@@ -483,6 +482,23 @@ impl Endpoint {
                 self.unreadable_leader = Some((from_id, term));
                 None
             }
+        }
+    }
+
+    /// Takes the next step in telling a replica of its removal, if a packet asks for one.
+    fn on_removal_step(&mut self, envelope: &Envelope<&[u8]>, from: &Address) {
+        let from_id = envelope.from_id;
+        match envelope.content {
+            Content::RemovalNotice => self.tell(from_id, from, Content::RemovalQuestion),
+            Content::RemovalQuestion => {
+                let status = self.status.latest.lock().status.clone();
+                if let Some(Status { commit, .. }) = status.filter(|it| shows_removal(it, from_id))
+                {
+                    self.tell(from_id, from, Content::RemovalConfirmation { commit });
+                }
+            }
+            Content::RemovalConfirmation { commit } => self.removals.on_confirmation(commit),
+            Content::Introduction | Content::Raft(_) => {}
         }
     }
 
@@ -516,7 +532,7 @@ impl Endpoint {
     fn update_removals(&mut self, status: &Status) -> bool {
         for id in self.removals.on_status(self.id(), status) {
             if let Some(address) = self.addresses.address_of(id) {
-                self.tell(id, &address, Content::Removal { commit: status.commit });
+                self.tell(id, &address, Content::RemovalNotice);
             }
         }
         self.removals.is_removed()
@@ -553,8 +569,7 @@ where
                 let text = if is_append {
                     self.silent_term = Some(term);
                     format!(
-                        "cannot send a transition ({error}), and leaves term {term} to another \
-                         leader: refuse what `check_transition` does not accept"
+                        "cannot send a transition ({error}): check each with `check_transition`"
                     )
                 } else {
                     format!("cannot send its snapshot ({error}), so replica {to_id} stays behind")
@@ -586,6 +601,8 @@ where
             self.next_introduction = now + INTRODUCTION_INTERVAL;
             self.introduce(&status);
         }
+        // Nobody could replace the only voter, and its learners can still catch up from a snapshot.
+        self.silent_term.take_if(|_| status.membership.all_voters().len() == 1);
         self.update_backlog(&status);
         if let Some(stretch) = &mut self.stretch {
             self.hints.extend(stretch.end_iteration(self.sender.mailbox.id(), &status, now));
@@ -761,7 +778,8 @@ impl Control {
     }
 
     /// Whether a leader has told the replica, since it was started, that it has been removed. You can
-    /// stop it then. This does not become true while a replica is being added, or added again.
+    /// stop it then. The leader does not say so of a replica that it has begun to add again, and this
+    /// becomes false again as soon as a leader writes to the replica.
     ///
     /// A removed replica may miss the news, because the leader only sends that once. So don't wait for
     /// it: once [`change_members`](Self::change_members) has returned, you can stop the replica anyway.

@@ -2,66 +2,66 @@
 //!
 //! A replica cannot tell that from its own log. Suppose that it is removed while it is down, and added
 //! again later. On its way to the end of the log, it gets a committed membership that lacks it, and
-//! has no way of knowing that more is to come. So only a leader says who has been removed, once, when
-//! the change is committed.
+//! has no way of knowing that more is to come. So the leader has to say it, in three packets:
+//!
+//! 1. When the leader stops writing to a replica, it sends a *notice.*
+//! 2. The notice may have waited behind megabytes of entries, and the replica may be a member again
+//!    by now. So the replica asks whether it is still true.
+//! 3. If it is, the leader *confirms* the removal.
+//!
+//! Nothing is sent twice, so a removed replica may miss the news.
 
-use little_raft::{Index, Membership, ReplicaID, Role, Status};
+use little_raft::{Index, ReplicaID, Role, Status};
 use std::collections::BTreeSet;
-use std::mem::replace;
-use std::sync::Arc;
+use std::mem::{replace, take};
 
 #[derive(Default)]
 pub(super) struct Removals {
-    /// The latest membership that we have seen committed.
-    committed: Arc<Membership>,
-    /// Whether we led at the previous status. A leader may commit its own removal and step down in
-    /// one iteration.
-    has_led: bool,
+    /// The replicas that we wrote to as of the previous status, if we led.
+    peers: BTreeSet<ReplicaID>,
     /// The highest commit index in any append that we have got.
     leader_commit: Index,
-    /// The commit index of the leader that has told us that we are removed.
-    removed_at: Option<Index>,
+    is_removed: bool,
 }
 
 impl Removals {
     pub(super) fn is_removed(&self) -> bool {
-        self.removed_at.is_some()
+        self.is_removed
     }
 
+    /// A leader only writes to its members.
     pub(super) fn on_append(&mut self, commit: Index) {
         self.leader_commit = self.leader_commit.max(commit);
+        self.is_removed = false;
     }
 
-    /// If a leader has written to us since, the news was delayed, and we may be a member again.
-    pub(super) fn on_removal(&mut self, commit: Index) {
-        if commit >= self.leader_commit {
-            self.removed_at = Some(commit);
-        }
+    /// The confirmation is out of date if an append with a later commit index has overtaken it.
+    pub(super) fn on_confirmation(&mut self, commit: Index) {
+        self.is_removed |= commit >= self.leader_commit;
     }
 
-    /// Returns the other replicas that we have to tell of their removal.
+    /// Returns the replicas that have to get a notice.
     pub(super) fn on_status(&mut self, own_id: ReplicaID, status: &Status) -> BTreeSet<ReplicaID> {
-        let is_back =
-            |at: &mut Index| status.commit >= *at && status.membership.members().contains(&own_id);
-        self.removed_at.take_if(is_back);
-
-        let leads = matches!(status.role, Role::Leader { .. });
-        let has_led = replace(&mut self.has_led, leads);
-        if status.is_changing || self.committed == status.membership {
+        if let Role::Leader { peers, .. } = &status.role {
+            if peers.keys().eq(&self.peers) {
+                return BTreeSet::new();
+            }
+            let previous = replace(&mut self.peers, peers.keys().copied().collect());
+            return &previous - &self.peers;
+        }
+        // A leader that has committed its own removal steps down, and has no successor yet.
+        let previous = take(&mut self.peers);
+        if previous.is_empty() || status.leader.is_some() || !shows_removal(status, own_id) {
             return BTreeSet::new();
         }
-        let previous = replace(&mut self.committed, status.membership.clone());
-        // A leader that another one has deposed may have got this membership from its successor.
-        let has_committed_it = leads || (has_led && status.leader.is_none());
-        if !has_committed_it {
-            return BTreeSet::new();
-        }
-        let mut removed = &previous.members() - &status.membership.members();
-        if removed.remove(&own_id) {
-            self.removed_at = Some(status.commit);
-        }
-        removed
+        self.is_removed = true;
+        &previous - &status.membership.members()
     }
+}
+
+/// Whether the latest membership is committed, and lacks this replica.
+pub(super) fn shows_removal(status: &Status, id: ReplicaID) -> bool {
+    !status.is_changing && !status.membership.members().contains(&id)
 }
 
 #[cfg(test)]
@@ -69,12 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn news_that_a_later_append_has_overtaken_is_ignored() {
+    fn a_confirmation_only_counts_until_a_leader_writes_again() {
         let mut removals = Removals::default();
         removals.on_append(8);
-        removals.on_removal(7);
+        removals.on_confirmation(7);
         assert!(!removals.is_removed());
-        removals.on_removal(8);
+        removals.on_confirmation(8);
         assert!(removals.is_removed());
+        removals.on_append(8);
+        assert!(!removals.is_removed());
     }
 }

@@ -6,17 +6,18 @@ use crate::protocol::packet::{MAX_COMMAND_BYTES, MAX_PACKET_BYTES, Packet, encod
 use bytes::Bytes;
 use little_raft::{Entry, Index, Message, ReplicaID};
 use little_raft_codec::{CodecError, decode, digest_of_state};
-use little_raft_codec::{encode, encode_command, encode_large};
+use little_raft_codec::{encode, encode_command, encode_large, encode_state};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::error::Error;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Tells our packets from those of a program that uses `State`.
 const MAGIC: u8 = 0xff;
 
-/// A packet, in postcard. `B` holds the bytes of one transition. The data of a snapshot follows the
+/// A packet, in postcard. `B` holds the bytes of transitions. The data of a snapshot follows the
 /// envelope, so that we never have to copy it.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Envelope<B> {
@@ -32,11 +33,21 @@ pub(super) struct Envelope<B> {
 pub(super) enum Content<B> {
     /// Only tells the receiver which replica is at the sender's address.
     Introduction,
-    /// The sender leads, and as of this commit index, the receiver is no longer a member.
-    Removal {
+    /// The three steps by which a replica learns of its [removal](super::removal). `commit` is the
+    /// sender's commit index.
+    RemovalNotice,
+    RemovalQuestion,
+    RemovalConfirmation {
         commit: Index,
     },
-    Raft(Message<B, ()>),
+    Raft(Message<Encoded<B>, ()>),
+}
+
+/// What takes the place of an entry's transitions. They have either one `All`, or a `One` for each.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Encoded<B> {
+    All(B),
+    One(B),
 }
 
 impl Envelope<Bytes> {
@@ -69,8 +80,7 @@ where
     D: Serialize + DeserializeOwned,
 {
     let mut snapshot = None;
-    let encode_transition = |transition: &T| encode(transition).map(Bytes::from);
-    let message = convert_message(message, encode_transition, |data| {
+    let message = convert_message(message, encode_transitions, |data| {
         snapshot = Some(encode_large(&data)?);
         Ok(())
     })?;
@@ -87,15 +97,40 @@ where
     Ok(packet)
 }
 
+/// Many small transitions take half of the time and a fifth of the bytes if we encode them together.
+/// But they may need different formats, or be too deeply nested for that. We then encode them one by
+/// one as `DiskStorage` does, so that whatever can be stored can also be sent.
+fn encode_transitions<T: Serialize + DeserializeOwned>(
+    transitions: &Arc<Vec<T>>,
+) -> Result<Vec<Encoded<Bytes>>, CodecError> {
+    if transitions.len() > 1
+        && let Ok(all) = encode_state(transitions)
+        && !all.is_lossy
+    {
+        return Ok(vec![Encoded::All(all.bytes.into())]);
+    }
+    transitions.iter().map(|transition| Ok(Encoded::One(encode(transition)?.into()))).collect()
+}
+
 /// Decodes the user's types in a message. `rest` is what follows its envelope.
 pub(super) fn unpack<T, D>(
-    message: Message<&[u8], ()>, rest: &[u8], unchecked: &[&str],
+    message: Message<Encoded<&[u8]>, ()>, rest: &[u8], unchecked: &[&str],
 ) -> Result<Message<T, D>, CodecError>
 where
     T: Serialize + DeserializeOwned,
     D: Serialize + DeserializeOwned,
 {
-    convert_message(message, |bytes| decode(bytes, unchecked), |()| decode(rest, unchecked))
+    let decode_transitions = |parts: &Arc<Vec<Encoded<&[u8]>>>| {
+        let mut transitions = Vec::new();
+        for part in parts.iter() {
+            match part {
+                Encoded::All(bytes) => transitions.extend(decode::<Vec<T>>(bytes, unchecked)?),
+                Encoded::One(bytes) => transitions.push(decode(bytes, unchecked)?),
+            }
+        }
+        Ok(transitions)
+    };
+    convert_message(message, decode_transitions, |()| decode(rest, unchecked))
 }
 
 /// About how many bytes an entry takes. This is several times cheaper than encoding it.
@@ -104,8 +139,8 @@ pub(super) fn estimate_size<T: Serialize>(entry: &Entry<T>) -> usize {
 }
 
 /// Checks that an [`Endpoint`](super::Endpoint) can send a transition, and that a
-/// [`DiskStorage`](crate::storage::DiskStorage) can store it. Returns the number of bytes that it
-/// takes in either.
+/// [`DiskStorage`](crate::storage::DiskStorage) can store it. Returns the most bytes that it takes
+/// in either.
 ///
 /// Call this before you queue a transition that a client has had a say in. The core cannot take back
 /// what you have proposed, so a transition that cannot be encoded costs its leader the office, or

@@ -1,9 +1,5 @@
 //! Converts the transitions and the snapshot in one of the core's types, between the user's own
 //! types and their bytes.
-//!
-//! On the two traits, each transition is encoded by itself, both for the disk and for the network.
-//! So whether a transition can be sent does not depend on the others in its message, and one that
-//! can be stored can also be sent.
 
 use little_raft::{Body, Entry, LogUpdate, Message, Snapshot};
 use little_raft_codec::CodecError;
@@ -14,18 +10,19 @@ pub(crate) fn convert_update<T, D, NewT, NewD>(
     state: impl FnOnce(D) -> Result<NewD, CodecError>,
 ) -> Result<LogUpdate<NewT, NewD>, CodecError> {
     let LogUpdate { term, voted_for, base, membership, first, entries, snapshot } = update;
-    let entries = convert_entries(entries, transition)?;
+    let entries = convert_entries(entries, |all| all.iter().map(&transition).collect())?;
     let snapshot = snapshot.map(|snapshot| convert_snapshot(snapshot, state)).transpose()?;
     Ok(LogUpdate { term, voted_for, base, membership, first, entries, snapshot })
 }
 
+/// `transitions` converts those of one entry.
 pub(crate) fn convert_message<T, D, NewT, NewD>(
-    message: Message<T, D>, transition: impl Fn(&T) -> Result<NewT, CodecError>,
+    message: Message<T, D>, transitions: impl Fn(&Arc<Vec<T>>) -> Result<Vec<NewT>, CodecError>,
     state: impl FnOnce(D) -> Result<NewD, CodecError>,
 ) -> Result<Message<NewT, NewD>, CodecError> {
     let body = match message.body {
         Body::Append { prev, entries, commit, sent_at } => {
-            Body::Append { prev, entries: convert_entries(entries, transition)?, commit, sent_at }
+            Body::Append { prev, entries: convert_entries(entries, transitions)?, commit, sent_at }
         }
         Body::InstallSnapshot { snapshot, membership, sent_at } => {
             let snapshot = convert_snapshot(snapshot, state)?;
@@ -51,11 +48,11 @@ pub(crate) fn convert_snapshot<D, NewD>(
 }
 
 fn convert_entries<T, NewT>(
-    entries: Vec<Entry<T>>, transition: impl Fn(&T) -> Result<NewT, CodecError>,
+    entries: Vec<Entry<T>>, convert: impl Fn(&Arc<Vec<T>>) -> Result<Vec<NewT>, CodecError>,
 ) -> Result<Vec<Entry<NewT>>, CodecError> {
     let mut converted = Vec::new();
     for Entry { term, transitions, membership } in entries {
-        let transitions = transitions.iter().map(&transition).collect::<Result<_, _>>()?;
+        let transitions = convert(&transitions)?;
         converted.push(Entry { term, transitions: Arc::new(transitions), membership });
     }
     Ok(converted)

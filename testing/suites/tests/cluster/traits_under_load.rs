@@ -1,9 +1,11 @@
 //! Replicas on the two traits and an `Endpoint`, on slow machines and with large transitions.
 
-use crate::support::{identity, wait_until};
+use crate::support::{DEADLINE, identity, wait_until};
 use crate::wire::append;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
-use little_raft::{Body, Cluster, LogUpdate, Message, Replica, ReplicaID, Snapshot, StateMachine};
+use little_raft::{
+    Body, Cluster, Entry, LogUpdate, Message, Replica, ReplicaID, Role, Snapshot, StateMachine,
+};
 use little_raft::{StateMachineTransition, Status, Storage, TransitionState};
 use little_raft_cluster::endpoint::{Control, check_transition};
 use little_raft_cluster::storage::{DiskStorage, MemoryStorage};
@@ -120,9 +122,11 @@ impl Drop for Node {
     }
 }
 
-/// Three voters, which start one by one.
+/// Its replicas start one by one.
 #[derive(Default)]
 struct Group {
+    /// Whether the first replica is the only voter. Otherwise there are three.
+    has_one_voter: bool,
     network: ChannelNetwork,
     nodes: Vec<Node>,
     snapshot_delta: usize,
@@ -137,12 +141,14 @@ impl Group {
         let (queue, queued) = unbounded();
         let highest = Arc::<AtomicUsize>::default();
         let machine = Arc::new(Mutex::new(Machine { highest: highest.clone(), queue: queued }));
-        let peers = (0..3).filter(|peer| *peer != id).collect();
+        let voters = if self.has_one_voter { 0..1 } else { 0..3 };
+        let peers = voters.clone().filter(|peer| *peer != id).collect();
         let cluster = Arc::new(Mutex::new(endpoint));
         let noop = Put { number: 0, value: text(0) };
         let replica = Replica::new(id, peers, cluster, machine, noop, HEARTBEAT, ELECTION)
             .with_storage(Disk { memory: MemoryStorage::default(), before_write })
             .with_snapshots(self.snapshot_delta);
+        let replica = if voters.contains(&id) { replica } else { replica.joining() };
         let (notify, recv_transition) = bounded(1);
         thread::spawn(move || replica.start(recv_msg, recv_transition).unwrap());
         self.nodes.push(Node { id, control, highest, queue, notify });
@@ -316,7 +322,7 @@ fn a_transition_that_passes_the_check_can_be_stored_and_sent() {
 
     let deepest = (0..200).take_while(|levels| check_transition(&nested(*levels)).is_ok()).last();
     assert!(deepest.is_some_and(|levels| (40..199).contains(&levels)), "{deepest:?}");
-    let message = append(1, 2, 0, vec![nested(deepest.unwrap()), text(MB)]);
+    let message = append_as_one_entry(vec![nested(deepest.unwrap()), text(MB)]);
     leader.send_message(2, message.clone());
     assert_eq!(follower.receive_messages(), std::slice::from_ref(&message));
     let Body::Append { entries, .. } = message.body else { unreachable!() };
@@ -338,9 +344,17 @@ fn transitions_that_need_different_formats_can_share_a_message() {
 
     let network = ChannelNetwork::default();
     let [mut leader, mut follower] = [1, 2].map(|id| network.endpoint(id));
-    let message = append(1, 2, 0, transitions);
+    let message = append_as_one_entry(transitions);
     leader.send_message(2, message.clone());
     assert_eq!(follower.receive_messages(), [message]);
+}
+
+fn append_as_one_entry<T>(transitions: Vec<T>) -> Message<T> {
+    let mut message = append(1, 2, 0, Vec::new());
+    if let Body::Append { entries, .. } = &mut message.body {
+        entries.push(Entry { term: 1, transitions: Arc::new(transitions), membership: None });
+    }
+    message
 }
 
 #[test]
@@ -357,4 +371,47 @@ fn a_transition_that_cannot_be_sent_costs_its_leader_the_office_and_the_group_go
     group.write(&text(1));
     group.wait_until_all_have_applied();
     assert!(group.term() > term);
+}
+
+#[test]
+fn a_learner_gets_past_a_transition_that_the_only_voter_cannot_send() {
+    let mut group = Group { has_one_voter: true, snapshot_delta: 2, ..Group::default() };
+    group.start_next(|_| {});
+    group.start_next(|_| {});
+    group.write(&text(1));
+    group.nodes[0].control.change_members(&[0], &[1], DEADLINE).unwrap();
+    group.write(&nested(200));
+    for _ in 0..40 {
+        group.write(&text(1));
+    }
+    group.wait_until_all_have_applied();
+}
+
+/// The test holds up a learner's thread, so that the news of its removal waits in its inbox.
+#[test]
+fn a_replica_that_hears_of_its_removal_after_it_was_added_again_is_not_told_to_stop() {
+    let mut group = Group { has_one_voter: true, ..Group::default() };
+    let disk = Arc::new(Mutex::new(()));
+    group.start_next(|_| {});
+    group.start_next({
+        let disk = disk.clone();
+        move |_| drop(disk.lock())
+    });
+    group.write(&text(1));
+    let [leader, learner] = [0, 1].map(|id| group.nodes[id].control.clone());
+    leader.change_members(&[0], &[1], DEADLINE).unwrap();
+    group.wait_until_all_have_applied();
+
+    let held = disk.lock();
+    leader.change_members(&[0], &[], DEADLINE).unwrap();
+    let has_no_peers =
+        |status: Status| matches!(status.role, Role::Leader { peers, .. } if peers.is_empty());
+    wait_until("the notice", || leader.status().is_some_and(has_no_peers));
+    leader.change_members(&[0], &[1], DEADLINE).unwrap();
+    // From here on, no append could make the learner take back a wrong conclusion.
+    group.network.cut(0, 1);
+    group.write(&text(1));
+    drop(held);
+    wait_until("the learner", || learner.status().is_some_and(|it| it.leader.is_some()));
+    assert!(!learner.is_removed());
 }
