@@ -94,6 +94,14 @@ groups:
           summary: Over 5 % of the calls to {{ $labels.group }} time out or find it busy.
           runbook: docs/runbook.md#calls-fail
 
+      # The gauge is 0 until calls have begun to time out, so this has no delay of its own.
+      - alert: RaftLongBacklog
+        expr: little_raft_overdue_backlog_seconds > 0
+        labels: { severity: critical }
+        annotations:
+          summary: The replica of {{ $labels.group }} at {{ $labels.address }} is so far behind its log that calls time out.
+          runbook: docs/runbook.md#calls-fail
+
       # A rolling upgrade causes one or two for each member.
       - alert: RaftFrequentElections
         expr: max by (job, group) (increase(little_raft_leader_changes_total[10m])) > 10

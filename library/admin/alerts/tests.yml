@@ -183,6 +183,25 @@ tests:
         exp_samples:
           - { labels: '{alertname="RaftFrequentElections"}', value: 1 }
 
+  - name: a backlog outlasts the calls' timeout for two minutes
+    interval: 1m
+    input_series:
+      - series: 'little_raft_phase{job="j", group="g", phase="serving"}'
+        values: 1x10
+      - series: 'little_raft_overdue_backlog_seconds{job="j", group="g"}'
+        values: 0 0 0 20 80 0 0 0
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="RaftLongBacklog"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples: []
+
   - name: a group has no backup for a day, and then only one
     interval: 3m
     input_series:

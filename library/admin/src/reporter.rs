@@ -123,6 +123,8 @@ impl Series {
         self.set("little_raft_ready_voters", has_report.then_some(ready as f64));
         let unapplied = health.commit.saturating_sub(health.applied) as f64;
         self.set("little_raft_unapplied_entries", known(health.commit).and(Some(unapplied)));
+        let backlog = health.overdue_backlog.unwrap_or_default();
+        self.set("little_raft_overdue_backlog_seconds", backlog.as_secs_f64());
 
         let write_time = Some(health.write_time.as_secs_f64()).filter(|seconds| *seconds > 0.0);
         self.set("little_raft_log_write_duration_seconds", write_time);

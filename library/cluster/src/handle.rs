@@ -117,6 +117,7 @@ impl<S: Store> Handle<S> {
     /// Like [`submit`](Self::submit), for the few commands that have to get through while the group
     /// is overloaded, such as an operator's. The command still waits its turn, but only fails with
     /// [`Error::Busy`] beyond twice [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
+    /// So nothing protects the group from a flood of these.
     ///
     /// # Errors
     /// As for `submit`.

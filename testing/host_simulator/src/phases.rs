@@ -4,7 +4,7 @@
 //! 2. They end, and the cluster has to recover.
 //! 3. A cluster can sit out short faults, which would hide a useless leader that stays in office.
 //!    So some runs go on with a minority that stays faulty for good. Others end with one of the
-//!    `stories`, or skip the faults and play one of the `situations`.
+//!    `stories` or `floods`, or skip the faults and play one of the `situations`.
 
 use crate::checks::liveness::{expect_repair, expect_service, is_lost};
 use crate::checks::replicas;
@@ -15,7 +15,7 @@ use crate::os::dice::{self, chance, one_of};
 use crate::os::scheduler::{self, NEVER, count, trace};
 use crate::os::{self, disk, network};
 use crate::scenario::{Fault, scenario};
-use crate::situations::{self, stories};
+use crate::situations::{self, floods, stories};
 use crate::workload::program;
 use little_raft_cluster::config::Joining;
 use std::collections::BTreeSet;
@@ -43,6 +43,9 @@ pub(crate) fn run() {
         }
         _ if chance(0.25) => after_settling(harm_minority_for_good),
         _ if scenario.groups == 1 && chance(0.3) => after_settling(stories::tell_one),
+        _ if floods::fits(&scenario) && chance(0.7) => {
+            after_settling(floods::any_load_after_faults)
+        }
         _ => {}
     }
     scenario.machines().for_each(audit::begin);

@@ -48,6 +48,11 @@ pub enum Situation {
     /// Three times as many writes arrive as the group can take. Few have an unknown outcome, and it
     /// stays more than half as fast.
     Overload,
+    /// A burst or a flood of any length, size and cost arrives. Few writes have an unknown outcome,
+    /// essential ones get through, and all replicas serve a timeout after its end.
+    AnyLoad,
+    /// The commands are too costly for that. The replicas warn of their backlog, and get through it.
+    LoadBeyondTheGuarantee,
     /// Each fsync takes up to an eighth of the calls' timeout. Of a load that the disks can carry, at
     /// most one write in ten gets `Busy`.
     LongRoundTrips,
@@ -314,6 +319,8 @@ fn draw_situation(is_recorded: bool) -> Option<Situation> {
         ManyReaders,
         SlowFollower,
         Overload,
+        AnyLoad,
+        LoadBeyondTheGuarantee,
         LongRoundTrips,
     ];
     let situations = Situation::value_variants().iter().copied();
@@ -572,6 +579,10 @@ impl Scenario {
                 self.scale_down_limits();
                 self.state_bytes = 700;
                 self.command_bytes = one_of([0, self.command_bytes]);
+            }
+            Situation::AnyLoad | Situation::LoadBeyondTheGuarantee => {
+                self.config.snapshot_bytes = 1 << 20;
+                self.locks_per_preemption = 1_000_000;
             }
             Situation::LongRoundTrips => {
                 self.scale_down_limits();

@@ -118,9 +118,12 @@ impl dyn DynStore {
         self.apply(&mut FixedBatch { commands: commands.iter(), position, on_outcome })
     }
 
-    /// Gives the store this position with an empty batch, and makes it durable.
+    /// Gives the store this position with an empty batch, and makes it durable. Under load, it has
+    /// that position already, and the calls that are waiting need not wait for one more commit.
     pub(crate) fn sync_at(&mut self, position: Position) -> io::Result<()> {
-        self.apply_all(&[], position, &mut drop)?;
+        if self.committed()? != Some(position) {
+            self.apply_all(&[], position, &mut drop)?;
+        }
         self.sync()
     }
 

@@ -39,6 +39,10 @@ pub struct Health {
     pub commit: Index,
     /// The index up to which this replica has applied the log.
     pub applied: Index,
+    /// For how long a committed entry has been waiting for a store that is working, if that is longer
+    /// than [`Config::call_timeout`](crate::Config::call_timeout). Calls time out meanwhile, although
+    /// the phase is `Serving`. This is among the warnings too.
+    pub overdue_backlog: Option<Duration>,
     /// The last entry in the replica's latest snapshot or checkpoint, or 0 if it has none.
     pub snapshot_index: Index,
     /// The index at which the replica's log begins. It has compacted the entries before that, although

@@ -3,12 +3,14 @@
 //!
 //! * `peer_stats`: the latest stats that each peer has sent us.
 //! * `timeouts`: stretches the election timeout while disks are slow.
+//! * `index_history`: turns a lag in entries into a lag in time.
 //! * `readiness`: decides on which members a planned step may rely.
 //! * `group_health`: the leader's report on all members.
 //! * `placement`: decides when a leader hands over, and to whom.
 //! * `notes`: a few bytes that the user's program publishes to the other members.
 
 pub(crate) mod group_health;
+pub(crate) mod index_history;
 pub(crate) mod notes;
 pub(crate) mod peer_stats;
 pub(crate) mod placement;

@@ -13,8 +13,8 @@
 //! On a slow link, the leader's report waits behind the very entries that a follower lacks. So a
 //! follower does not take silence for good news, and keeps a [`Contact`].
 
+use super::index_history::IndexHistory;
 use little_raft::{Index, Term};
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// How far a member may lag, in the longest election timeouts: to become ready, to stay so while its
@@ -23,10 +23,10 @@ const LAG_TO_BECOME_READY: u32 = 1;
 const LAG_AT_STANDSTILL: u32 = 2;
 const MAX_LAG: u32 = 5;
 
-/// When the fastest store has reached which index, oldest first.
+/// When the fastest store has reached which index.
 #[derive(Default)]
 pub(super) struct ApplyHistory {
-    reached: VecDeque<(Instant, Index)>,
+    fastest: IndexHistory,
     election_timeout: Duration,
 }
 
@@ -51,18 +51,12 @@ pub(crate) struct Contact {
 impl ApplyHistory {
     pub(super) fn record(&mut self, fastest: Index, election_timeout: Duration, now: Instant) {
         self.election_timeout = election_timeout;
-        if self.reached.back().is_none_or(|(_, index)| *index < fastest) {
-            self.reached.push_back((now, fastest));
-        }
-        while self.reached.get(1).is_some_and(|(at, _)| now - *at > election_timeout * MAX_LAG) {
-            self.reached.pop_front();
-        }
+        self.fastest.record(fastest, election_timeout * MAX_LAG, now);
     }
 
     /// For how long the fastest store has had an entry after `applied`.
     fn lag(&self, applied: Index, now: Instant) -> Duration {
-        let overtaken = self.reached.iter().find(|(_, index)| *index > applied);
-        overtaken.map_or(Duration::ZERO, |(at, _)| now - *at)
+        self.fastest.passed_at(applied).map_or(Duration::ZERO, |at| now - at)
     }
 }
 

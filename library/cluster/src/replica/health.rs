@@ -15,7 +15,7 @@ use little_raft_system as system;
 use little_raft_system::files::Space;
 use std::time::{Duration, Instant};
 
-/// A store is stuck once a single entry or checkpoint has taken this many of the longest election
+/// A store is stuck once a single command, commit or checkpoint has taken this many of the longest election
 /// timeouts. The value is arbitrary.
 const STUCK_IN_ELECTIONS: u32 = 5;
 /// We warn of a promotion that has taken this long, because a learner that is slower than the
@@ -77,8 +77,7 @@ impl Shared {
             task => self.apply_mode.blocks_replica(task),
         });
         let is_verifying = published.lifecycle.standing == Standing::Verifying;
-        let is_behind = published.required.is_none_or(|required| published.applied < required)
-            || group_health.is_behind(self.mailbox.id());
+        let is_behind = published.is_behind(self.mailbox.id());
         let phase = match status
             .as_ref()
             .map(|status| self.phase(&published.lifecycle, status, &progress, now))
@@ -101,6 +100,15 @@ impl Shared {
                 needed.div_ceil(1_000_000)
             ));
         }
+        let backlog = published.backlog_since.map(|since| now.saturating_duration_since(since));
+        let overdue_backlog =
+            backlog.filter(|age| phase == Phase::Serving && *age > self.config.call_timeout);
+        if let Some(age) = overdue_backlog {
+            warnings.push(format!(
+                "has yet to apply entries that were committed {age:.0?} ago, so calls time out. Its \
+                 store is working through them: wait, and submit fewer slow commands at a time"
+            ));
+        }
         Health {
             address: self.mailbox.address.to_string(),
             phase,
@@ -114,6 +122,7 @@ impl Shared {
             term: status.as_ref().map_or(0, |status| status.term),
             commit: status.as_ref().map_or(0, |status| status.commit),
             applied: published.applied,
+            overdue_backlog,
             members: group_health.members,
             can_spare_a_voter: group_health.can_spare_a_voter && !published.has_lost_snapshot,
             progress,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 #[derive(Default)]
 pub(crate) struct IoTimers {
     log: Mutex<LogWrites>,
-    /// Since when a store's thread has been working on its current batch or checkpoint.
+    /// Since when a store's thread has been working on its current command, commit or checkpoint.
     store_busy_since: Mutex<Option<Instant>>,
     /// The name of the command that the store is applying, if it has one.
     command: Mutex<Option<&'static str>>,
@@ -53,6 +53,14 @@ impl IoTimers {
         self.set_command(None);
     }
 
+    /// The store has applied a command, so it is not stuck, however long its batch may take.
+    pub(super) fn on_store_progress(&self, now: Instant) {
+        if let Some(since) = &mut *self.store_busy_since.lock() {
+            *since = now;
+        }
+        self.set_command(None);
+    }
+
     pub(super) fn set_command(&self, name: Option<&'static str>) {
         *self.command.lock() = name;
     }
@@ -62,6 +70,6 @@ impl IoTimers {
     }
 
     pub(super) fn store_busy_for(&self, now: Instant) -> Duration {
-        self.store_busy_since.lock().map_or(Duration::ZERO, |since| now - since)
+        self.store_busy_since.lock().map_or(Duration::ZERO, |it| now.saturating_duration_since(it))
     }
 }

@@ -38,6 +38,8 @@ pub(crate) struct ReplicaStatus {
     /// The index that the store must have applied to be ready, or `None` without recent news from a
     /// leader.
     pub(super) required: Option<Index>,
+    /// When the oldest entry was committed that waits for a working store, if there is one.
+    pub(super) backlog_since: Option<Instant>,
     /// The latest report of the current leader.
     pub(super) group_health: Option<GroupHealth>,
     /// Why the latest snapshot has failed, if it has.
@@ -109,6 +111,12 @@ impl ReplicaStatus {
     /// The address of the leader, if we are hearing from one.
     pub(crate) fn leader(&self, now: Instant) -> Option<String> {
         Some(self.members.get(&self.core(now)?.leader?)?.to_string())
+    }
+
+    /// Whether the store lags too far behind the others' for this replica to be ready.
+    pub(super) fn is_behind(&self, own_id: ReplicaID) -> bool {
+        self.required.is_none_or(|required| self.applied < required)
+            || self.group_health.as_ref().is_some_and(|report| report.is_behind(own_id))
     }
 
     pub(super) fn is_stuck(&self, now: Instant) -> bool {

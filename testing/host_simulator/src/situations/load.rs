@@ -50,7 +50,11 @@ pub(crate) fn slow_follower() {
     // Each checkpoint of a durable store takes three more fsyncs, and its disk does one at a time.
     let slowest = if scenario().kind == Kind::DurableStore { 150 } else { 300 };
     disk::with(3, |disk| disk.fsync = millis(dice::one_of([150, slowest])));
-    write_at_rate(&[1], RATE, seconds(30));
+    for _ in 0..30 {
+        write_at_rate(&[1], RATE, seconds(1));
+        let backlog = program::ask(3, 0, |client| client.health().overdue_backlog).flatten();
+        check!(backlog.is_none(), IN_TIME, "m3 is catching up, and warns of {backlog:?}");
+    }
     let committed = logs::with(0, |logs| logs.last_committed().index);
     write_at_rate(&[1], RATE, seconds(4));
     let applied = applied_by(3);

@@ -3,6 +3,7 @@
 //!
 //! * `timing`: slow or hung disks, links and stores, and what they may cost.
 //! * `load`: more writes than a disk or a store can keep up with.
+//! * `floods`: loads of any shape, which can also follow random faults.
 //! * `laggards`: a replica returns after the others have compacted their logs, or diverges.
 //! * `readiness`: a member has the log, but is not ready.
 //! * `rollouts`: some machines get another release.
@@ -11,6 +12,7 @@
 //! * `steps`: what all of these are made of.
 
 mod comebacks;
+pub(crate) mod floods;
 mod laggards;
 mod load;
 mod readiness;
@@ -34,6 +36,8 @@ pub(crate) fn play(situation: Situation) {
         Situation::LongUncommittedLog => load::long_uncommitted_log(),
         Situation::DroppedLog => load::dropped_log(),
         Situation::Overload => load::overload(),
+        Situation::AnyLoad => floods::any_load(),
+        Situation::LoadBeyondTheGuarantee => floods::load_beyond_the_guarantee(),
         Situation::LongRoundTrips => load::long_round_trips(),
         Situation::ElectionUnderLoad => load::election_under_load(),
         Situation::SlowDeletions => timing::slow_deletions(),

@@ -9,7 +9,7 @@ use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
 use crate::scenario::{GroupID, Kind, Situation, is_quiet, is_stormy, scenario};
-use crate::workload::ledger::{Item, Release, dawdle};
+use crate::workload::ledger::{COSTS, Item, Release, dawdle};
 use little_raft::{Index, ReplicaID};
 use little_raft_cluster::health::{Health, Phase};
 use little_raft_cluster::{Error, Handle, Pending};
@@ -40,6 +40,15 @@ pub(crate) struct Client<S: Release> {
     pub(crate) is_backing_up: Cell<bool>,
 }
 
+/// Commands that are submitted without any pause.
+#[derive(Clone, Copy)]
+pub(crate) struct Flood {
+    pub(crate) commands: u32,
+    /// The padding of each, and how long it takes to apply.
+    pub(crate) bytes: u32,
+    pub(crate) cost: Duration,
+}
+
 /// A [`Client`] of either release. Only threads of its own process may make calls.
 pub(crate) trait AnyClient {
     fn process(&self) -> ProcessID;
@@ -56,6 +65,9 @@ pub(crate) trait AnyClient {
 
     /// Whether a write succeeds.
     fn write_one(&self) -> bool;
+
+    /// Returns how many of the writes succeed.
+    fn write_at_once(&self, flood: Flood) -> u32;
 
     /// Whether a write succeeds that is exempt from the refusals under overload.
     fn write_as_operator(&self) -> bool;
@@ -218,6 +230,12 @@ impl<S: Release> Client<S> {
             }
             writes.push(self.submit());
         }
+        self.wait_for_all(writes) > 0
+    }
+
+    /// Returns how many of these writes succeed.
+    fn wait_for_all(&self, writes: Vec<Write>) -> u32 {
+        let mut successes = 0;
         let mut previous = 0;
         for Write { id, pending, stopwatch } in writes {
             let result = pending.wait();
@@ -226,9 +244,10 @@ impl<S: Release> Client<S> {
                 self.set_bookmark(count);
                 check!(count > previous, OWN_OUTCOME, "command {id} has overtaken an earlier one");
                 previous = count;
+                successes += 1;
             }
         }
-        previous > 0
+        successes
     }
 
     fn set_bookmark(&self, commands: usize) {
@@ -451,6 +470,18 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn write_one(&self) -> bool {
         self.write(1)
+    }
+
+    fn write_at_once(&self, Flood { commands, bytes, cost }: Flood) -> u32 {
+        let submit = |_| {
+            let id = history::with(self.group, |history| history.submit(0));
+            if !cost.is_zero() {
+                COSTS.with_borrow_mut(|costs| costs.insert(id, cost));
+            }
+            let command = S::command(Item::with_padding(self.group, id, bytes as usize), 0);
+            Write { id, stopwatch: Stopwatch::start(), pending: self.handle.submit(command) }
+        };
+        self.wait_for_all((0..commands).map(submit).collect())
     }
 
     fn write_as_operator(&self) -> bool {

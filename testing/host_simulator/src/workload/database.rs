@@ -7,8 +7,8 @@ use crate::faults::moments::{self, Moment};
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, check, count, is_alive, machine};
 use crate::scenario::{DATA, GroupID, Kind, Situation, group_name, is_stormy, scenario};
-use crate::workload::ledger::hang_if_chosen;
 use crate::workload::ledger::{APPLY_PANICS_ON, Item, Ledger, New, NewCommand, Release, dawdle};
+use crate::workload::ledger::{WORKS_IN_COMMITS, hang_if_chosen};
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_cluster::storage::write_atomically;
 use little_raft_cluster::store::{create_dir, outdated};
@@ -167,7 +167,15 @@ impl Store for Database {
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let before = self.summary().count;
-        let position = batch.for_each(|command, _| self.execute(command))?;
+        let mut work = Duration::ZERO;
+        let position = batch.for_each(|command, _| {
+            let (NewCommand::Add { item, .. } | NewCommand::Reward { item }) = &command;
+            work += item.cost();
+            self.execute(command)
+        })?;
+        if WORKS_IN_COMMITS.get() {
+            scheduler::sleep(work);
+        }
         if COMMIT_FAILS_ON.get() == Some(machine()) && self.summary().count > before + 1 {
             COMMIT_FAILS_ON.set(None);
             scheduler::with_process(scheduler::process(), |process| process.errors += 1);

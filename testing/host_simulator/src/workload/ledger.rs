@@ -31,6 +31,10 @@ thread_local! {
     pub(crate) static SLOW_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// How long each command takes, on all machines.
     pub(crate) static APPLY_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// How long some commands of group 0 take on top of that.
+    pub(crate) static COSTS: RefCell<BTreeMap<CommandID, Duration>> = RefCell::default();
+    /// Whether a store spends those times in its commits instead.
+    pub(crate) static WORKS_IN_COMMITS: Cell<bool> = const { Cell::new(false) };
     /// The machine on which a thread that has just decoded a state is held up soon afterwards.
     pub(crate) static PREEMPTED_IN_RESTORES: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// This command and all later ones kill the process that applies them.
@@ -142,7 +146,16 @@ fn check_padding(padding: &str) {
 impl Item {
     pub(crate) fn new(group: GroupID, id: CommandID) -> Item {
         let max_bytes = dice::one_of([0, scenario().command_bytes]);
-        Item { group, id, padding: "x".repeat(dice::within(0..=max_bytes)) }
+        Item::with_padding(group, id, dice::within(0..=max_bytes))
+    }
+
+    pub(crate) fn with_padding(group: GroupID, id: CommandID, bytes: usize) -> Item {
+        Item { group, id, padding: "x".repeat(bytes) }
+    }
+
+    pub(crate) fn cost(&self) -> Duration {
+        let cost = COSTS.with_borrow(|costs| costs.get(&self.id).copied());
+        APPLY_TIME.get() + cost.filter(|_| self.group == 0).unwrap_or_default()
     }
 }
 
@@ -175,8 +188,8 @@ impl Ledger {
         // Whoever looks at the state between these two assignments sees one that no log gives.
         self.count = after.count;
         dawdle();
-        if !APPLY_TIME.get().is_zero() {
-            scheduler::sleep(APPLY_TIME.get());
+        if !item.cost().is_zero() && !WORKS_IN_COMMITS.get() {
+            scheduler::sleep(item.cost());
         }
         if DOOMED.get() == Some(scheduler::thread()) || ALWAYS_PANICS_ON.get() == Some(machine()) {
             count(PLANNED_PANICS);

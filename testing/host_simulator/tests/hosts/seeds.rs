@@ -51,6 +51,7 @@ fn hosts_keep_their_promises_under_rare_faults() {
         "failed bootstraps",
         "failed fsyncs",
         "faults during recovery",
+        "floods after random faults",
         "iterations during a write",
         "lasting faults",
         "lost directories",
@@ -228,6 +229,23 @@ fn overload_gives_definite_answers_and_lets_an_operator_through() {
         2,
         &["overloaded disks", "overloaded stores", "errors: busy"],
     );
+}
+
+#[test]
+fn no_burst_or_flood_of_writes_takes_a_group_down() {
+    let shapes = ["bursts", "lasting floods", "floods at one replica", "floods at all replicas"];
+    survive_until(Situation::AnyLoad, 8, &shapes);
+}
+
+#[test]
+fn a_group_warns_of_a_backlog_and_gets_through_a_load_beyond_the_guarantee() {
+    let corners = [
+        "floods that are suddenly costly",
+        "floods whose work is in the commit",
+        "floods that fill all links",
+        "floods of very slow commands",
+    ];
+    survive_until(Situation::LoadBeyondTheGuarantee, 5, &corners);
 }
 
 #[test]
