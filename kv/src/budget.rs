@@ -17,10 +17,13 @@
 //! overload. We count them per connection instead, and if they add up to too much, we close the
 //! connection that has the most.
 //!
-//! Responses wait in two separate lines, so that a 20 KB value does not queue behind 40 MB lists.
+//! Responses wait in two separate lines, so that a 20 KB value does not queue behind 40 MB lists. So
+//! do writes, so that a flood of large puts does not hold up the small ones.
 
 use crate::lock;
+use crate::proto::kv::Command;
 use bytes::Bytes;
+use prost::Message;
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -28,6 +31,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
+
+/// etcd's error for a request that it has refused under overload.
+pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 
 /// Messages up to this size never wait for memory. It is meant to cover a typical single object,
 /// and is also HTTP/2's default frame size.
@@ -62,7 +68,8 @@ const HUGE_WAITS: u32 = 12;
 /// The memory that a node may spend on its clients.
 pub(crate) struct Budget {
     requests: Share,
-    writes: Share,
+    small_writes: Share,
+    large_writes: Share,
     /// For responses up to half the size of this share. Larger ones go to `huge_responses`.
     responses: Share,
     huge_responses: Share,
@@ -132,8 +139,19 @@ struct ChargedFrame {
     _small: Option<SmallCharge>,
 }
 
-fn too_many_requests() -> Status {
-    Status::resource_exhausted("etcdserver: too many requests")
+/// How many bytes a write may take, along with its response.
+fn size_of_write(command: &Command) -> usize {
+    command.encoded_len() + command.response_limit as usize
+}
+
+/// Whether a write waits with the large ones, both for memory and for its turn. A small one has a
+/// small request and a small response.
+pub(crate) fn is_large_write(command: &Command) -> bool {
+    size_of_write(command) > 2 * SMALL
+}
+
+pub(crate) fn too_many_requests() -> Status {
+    Status::resource_exhausted(TOO_MANY_REQUESTS)
 }
 
 /// Adds `element` to `list`. When the list is full, we first drop its dead entries, which takes
@@ -155,7 +173,8 @@ impl Budget {
     pub(crate) fn new(bytes: usize, max_wait: Duration) -> Arc<Budget> {
         Arc::new(Budget {
             requests: Share::new(bytes / 8),
-            writes: Share::new(bytes / 8),
+            small_writes: Share::new(bytes / 16),
+            large_writes: Share::new(bytes / 16),
             responses: Share::new(bytes / 16),
             huge_responses: Share::new(bytes / 16 * 3),
             small_bytes: AtomicUsize::new(0),
@@ -350,9 +369,10 @@ impl RequestMemory {
     }
 
     /// Waits until a write may be proposed.
-    pub(crate) async fn charge_write(&self, bytes: usize) -> Result<Charge, Status> {
-        let budget = self.budget();
-        budget.writes.charge_within(bytes + REQUEST_OVERHEAD, budget.max_wait).await
+    pub(crate) async fn charge_write(&self, command: &Command) -> Result<Charge, Status> {
+        let Budget { small_writes, large_writes, max_wait, .. } = self.budget();
+        let share = if is_large_write(command) { large_writes } else { small_writes };
+        share.charge_within(size_of_write(command) + REQUEST_OVERHEAD, *max_wait).await
     }
 
     /// Lets this response's messages wait for memory for as long as it takes. This is for watches,
@@ -508,6 +528,21 @@ mod tests {
         assert!(request.charge_response(2 * SMALL).await.is_err());
         request.wait_without_timeout();
         assert!(timeout(100 * TIMEOUT, request.charge_response(2 * SMALL)).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_writes_leave_the_small_ones_their_share() {
+        let budget = Budget::new(BYTES, TIMEOUT);
+        let request = budget.open_account().begin_request();
+        let write = |bytes| Command { response_limit: bytes as u64, ..Command::default() };
+        let mut charges = Vec::new();
+        while let Ok(charge) = request.charge_write(&write(4 * SMALL)).await {
+            charges.push(charge);
+        }
+        let large = write(4 * SMALL);
+        let mut waiting = pin!(request.charge_write(&large));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(request.charge_write(&write(SMALL)).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -30,6 +30,9 @@ mod watch;
 
 pub use access::sha256;
 
+pub use crate::budget::TOO_MANY_REQUESTS;
+
+use crate::budget::too_many_requests;
 use crate::budget::{Budget, RequestMemory, SMALL};
 use crate::database::{Database, Failure, NOT_CURRENT};
 use crate::dispatcher::Dispatcher;
@@ -132,6 +135,7 @@ impl From<Failure> for Status {
             Failure::OutcomeUnknown => Status::unavailable(TIMED_OUT),
             Failure::Stopped => Status::unavailable(STOPPED),
             Failure::NotCurrent => Status::unavailable(NOT_CURRENT),
+            Failure::Overloaded => too_many_requests(),
             Failure::NotDone(reason) => {
                 Status::unavailable(format!("nothing was done: {reason}; try again"))
             }
@@ -357,11 +361,10 @@ impl Server {
 
     /// Waits for room in the budget, proposes `command`, and returns its outcome.
     async fn propose(&self, client: &Client, command: &Command) -> Result<CommandResult, Status> {
-        let bytes = command.encoded_len() + command.response_limit as usize;
         let charge = match command.action {
             // Renewals never wait, or heavy writing by others could make a lease expire.
             Some(Action::KeepAlive(_)) => None,
-            _ => Some(client.memory.charge_write(bytes).await?),
+            _ => Some(client.memory.charge_write(command).await?),
         };
         match self.database.write(command, charge).await? {
             CommandResult::Refusal(refusal) => Err(refusal.into()),

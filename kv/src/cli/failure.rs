@@ -1,6 +1,6 @@
 //! The errors of the command line, and the exit code for each.
 
-use kv::api::NO_LEADER;
+use kv::api::{NO_LEADER, TOO_MANY_REQUESTS};
 use serde_json::{Value, json};
 use std::fmt::{Display, Formatter};
 use std::io::ErrorKind;
@@ -87,6 +87,9 @@ impl From<Status> for Failure {
             Code::PermissionDenied => (Kind::Usage, "not_permitted"),
             Code::Unauthenticated => (Kind::Usage, "unknown_token"),
             Code::Unimplemented => (Kind::Usage, "unimplemented"),
+            Code::ResourceExhausted if status.message() == TOO_MANY_REQUESTS => {
+                (Kind::Unavailable, "unavailable")
+            }
             Code::ResourceExhausted => (Kind::Unavailable, "no_space"),
             Code::Unavailable => (Kind::Unavailable, "unavailable"),
             // Only `Operator.Bootstrap` answers with this code.

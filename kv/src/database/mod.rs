@@ -20,12 +20,14 @@ mod replica;
 mod stall;
 mod status;
 mod tasks;
+#[cfg(test)]
+mod tests;
 mod writes;
 
 pub(crate) use status::NOT_CURRENT;
 pub use status::{Member, NodeStatus};
 
-use crate::budget::Charge;
+use crate::budget::{Charge, is_large_write};
 use crate::config::{Config, NodeConfig};
 use crate::directory::Directory;
 use crate::etcd::EtcdData;
@@ -77,7 +79,9 @@ pub struct Database {
     role: watch::Receiver<Role>,
     has_stalled: watch::Sender<bool>,
     has_stopped: watch::Sender<bool>,
-    writes: mpsc::UnboundedSender<Write>,
+    small_writes: mpsc::UnboundedSender<Write>,
+    /// In one queue, a small write could wait behind many seconds' worth of large ones.
+    large_writes: mpsc::UnboundedSender<Write>,
     /// Lease renewals and an operator's commands have their own queue, so that they do not wait
     /// behind other writes, and get through under overload.
     essential_writes: mpsc::UnboundedSender<Write>,
@@ -147,6 +151,8 @@ pub enum Failure {
     /// This node's store may be older than one that it has served before, or may belong to another
     /// cluster. Nothing was done.
     NotCurrent,
+    /// More writes have arrived than the cluster can take. Nothing was done.
+    Overloaded,
     /// Nothing was done, for the given reason. A retry may succeed.
     NotDone(String),
     /// The cluster rejected the request, for the given reason. Nothing was done.
@@ -157,6 +163,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         match error {
             Error::Timeout => Failure::NotDone(BEHIND.into()),
+            Error::Busy => Failure::Overloaded,
             Error::Stopped => Failure::Stopped,
             Error::NotMember(_)
             | Error::Fenced(_)
@@ -200,7 +207,8 @@ impl Database {
         });
         let (reads, new_reads) = mpsc::unbounded_channel();
         let database = Arc::new(Database {
-            writes: start_writer(&replica, Handle::submit, &config, &metrics),
+            small_writes: start_writer(&replica, Handle::submit, &config, &metrics),
+            large_writes: start_writer(&replica, Handle::submit, &config, &metrics),
             essential_writes: start_writer(&replica, Handle::submit_essential, &config, &metrics),
             config,
             own,
@@ -262,12 +270,6 @@ impl Database {
 
     pub(crate) fn metrics(&self) -> &Metrics {
         &self.metrics
-    }
-
-    /// Keeps the apply thread from changing the store for as long as `wait` runs.
-    #[cfg(test)]
-    pub(crate) fn block_store(&self, wait: impl FnOnce()) {
-        self.replica.handle().unwrap().read_stale(|_| wait()).unwrap();
     }
 
     /// This node's latest store, which may lag behind the rest of the cluster. It has every write
@@ -381,7 +383,13 @@ impl Database {
                 | Action::Revoke(_)
                 | Action::LogIn(_)
                 | Action::Import(_),
-            ) => &self.writes,
+            ) => {
+                if is_large_write(command) {
+                    &self.large_writes
+                } else {
+                    &self.small_writes
+                }
+            }
             _ => &self.essential_writes,
         };
         let _ = queue.send(Write::new(command, charge, reply));
@@ -391,7 +399,9 @@ impl Database {
     /// etcd's clients recognize "no leader" by its text, so we prefer that error.
     fn explain(&self, failure: Failure) -> Failure {
         match failure {
-            Failure::NotDone(_) if self.leader().is_none() => Failure::NoLeader,
+            Failure::NotDone(_) | Failure::Overloaded if self.leader().is_none() => {
+                Failure::NoLeader
+            }
             failure => failure,
         }
     }
@@ -612,38 +622,5 @@ async fn complete_reads(database: Arc<Database>, mut reads: Batches<Reply<Arc<St
         for reader in reads.gathered.drain(..) {
             let _ = reader.send(result.clone());
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use test_support::free_address;
-
-    #[tokio::test]
-    async fn an_idle_node_stops_when_a_reader_finds_its_file_damaged() {
-        let dir = tempfile::TempDir::new().unwrap();
-        let own = NodeConfig {
-            name: "node1".into(),
-            id: 1,
-            raft: free_address(),
-            http: free_address(),
-            ..NodeConfig::default()
-        };
-        let config = Config { bootstraps: true, ..Config::new("test", vec![own], dir.path()) };
-        let database = Database::start(config, "node1").await.unwrap();
-        // The announcement is the last write of an idle node.
-        let mut changes = database.follow();
-        while !database.store().is_ok_and(|store| store.nodes().contains_key(&1)) {
-            changes.changed().await.unwrap();
-        }
-        let store = database.store().unwrap();
-        store.inject_panic();
-        assert!(store.used_file_bytes().is_err());
-        assert!(database.store().is_err());
-        let mut has_stopped = database.has_stopped.subscribe();
-        let stopping = has_stopped.wait_for(|has_stopped| *has_stopped);
-        timeout(Duration::from_secs(60), stopping).await.unwrap().unwrap();
-        assert!(database.stop().await.unwrap_err().to_string().contains("corrupt"));
     }
 }

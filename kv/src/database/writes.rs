@@ -4,7 +4,7 @@ use crate::budget::Charge;
 use crate::config::Config;
 use crate::database::batches::{Batches, MAX_EXPECTED, MAX_WAIT, MIN_EXPECTED};
 use crate::database::replica::Replica;
-use crate::database::{BEHIND, Failure, Reply, retention};
+use crate::database::{Failure, Reply, retention};
 use crate::metrics::Metrics;
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Call, Command};
@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 /// We close a batch at this many bytes of commands and results.
 const MAX_BATCH: usize = 1 << 20;
 /// How many bytes of commands one queue may hand to the library at a time. The library sends its
-/// calls in order, so this is the most that a lease renewal has to wait behind.
+/// calls in order, so this is the most of one queue that a write from another has to wait behind.
 const MAX_IN_FLIGHT: usize = 4 << 20;
 /// etcd calls a write slow if it takes longer than this.
 const SLOW: Duration = Duration::from_millis(100);
@@ -97,7 +97,7 @@ impl Writer {
             let Ok(permit) = permit.await else { return };
             let began = Instant::now();
             let has_expired = |write: &mut Write| began - write.queued_at > self.request_timeout;
-            fail(batch.extract_if(.., has_expired), &Failure::NotDone(BEHIND.into()));
+            fail(batch.extract_if(.., has_expired), &Failure::Overloaded);
             let requests = batch.len();
             if requests == 0 {
                 continue;

@@ -93,12 +93,9 @@ fn readiness(server: &Server) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
     use crate::database::Database;
     use crate::proto::kv::command::Action;
-    use std::sync::mpsc;
     use std::time::Duration;
-    use test_support::free_address;
     use tokio::time::{sleep, timeout};
 
     async fn wait_until_liveness_is(server: &Server, is_alive: bool) {
@@ -113,28 +110,11 @@ mod tests {
     #[tokio::test]
     async fn liveness_fails_while_the_node_is_stuck_and_after_it_has_stopped() {
         let dir = tempfile::TempDir::new().unwrap();
-        let node = format!("{{ name: a, id: 1, raft: '{}', http: 'a:2379' }}", free_address());
-        let mut config = Config::parse(&format!("cluster: test\nnodes: [{node}]")).unwrap();
-        config.data_directory = dir.path().into();
-        config.bootstraps = true;
-        let database = Database::start(config, "a").await.unwrap();
-        while database.read().await.is_err() {
-            sleep(Duration::from_millis(20)).await;
-        }
+        let database = Database::start_alone(dir.path(), |_| {}).await;
         let server = Server::new(database.clone());
         assert!(liveness(&server).is_ok());
 
-        // Block the apply thread until we drop `release`.
-        let (release, released) = mpsc::channel::<()>();
-        let (has_blocked, blocked) = tokio::sync::oneshot::channel();
-        let blocker = database.clone();
-        std::thread::spawn(move || {
-            blocker.block_store(|| {
-                has_blocked.send(()).unwrap();
-                let _ = released.recv();
-            });
-        });
-        blocked.await.unwrap();
+        let release = database.block_store().await;
         database.make_own_call(Action::Forget(9)).await;
         wait_until_liveness_is(&server, false).await;
         drop(release);
