@@ -59,9 +59,12 @@ impl Removals {
     }
 }
 
-/// Whether the latest membership is committed, and lacks this replica.
+/// Whether the latest committed membership lacks this replica, and so do all later ones.
 pub(super) fn shows_removal(status: &Status, id: ReplicaID) -> bool {
-    !status.is_changing && !status.membership.members().contains(&id)
+    match &status.role {
+        Role::Leader { peers, .. } => !peers.contains_key(&id),
+        _ => !status.is_changing && !status.membership.members().contains(&id),
+    }
 }
 
 #[cfg(test)]

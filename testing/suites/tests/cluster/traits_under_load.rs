@@ -412,6 +412,8 @@ fn a_replica_that_hears_of_its_removal_after_it_was_added_again_is_not_told_to_s
     group.network.cut(0, 1);
     group.write(&text(1));
     drop(held);
+    // The learner can only miss its leader after it has read all that the leader has sent.
     wait_until("the learner", || learner.status().is_some_and(|it| it.leader.is_some()));
+    wait_until("its timeout", || learner.status().is_some_and(|it| it.leader.is_none()));
     assert!(!learner.is_removed());
 }
