@@ -118,12 +118,9 @@ impl dyn DynStore {
         self.apply(&mut FixedBatch { commands: commands.iter(), position, on_outcome })
     }
 
-    /// Gives the store this position with an empty batch, and makes it durable. Under load, it has
-    /// that position already, and the calls that are waiting need not wait for one more commit.
+    /// Gives the store this position with an empty batch, and makes it durable.
     pub(crate) fn sync_at(&mut self, position: Position) -> io::Result<()> {
-        if self.committed()? != Some(position) {
-            self.apply_all(&[], position, &mut drop)?;
-        }
+        self.apply_all(&[], position, &mut drop)?;
         self.sync()
     }
 

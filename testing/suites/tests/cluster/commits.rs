@@ -125,7 +125,8 @@ fn entries_that_wait_for_the_store_share_a_commit_and_nobody_is_answered_before_
     let commits = store.commit.calls();
     let gate = store.commit.gate.lock();
     let mut calls = Vec::new();
-    for _ in 0..50 {
+    // Until the store has applied some, a replica sends no more commands than these.
+    for _ in 0..32 {
         let index = replica.status().unwrap().commit;
         calls.push(replica.submit("key".into()));
         wait_for_status(&replica, |status| status.commit > index);
@@ -134,7 +135,7 @@ fn entries_that_wait_for_the_store_share_a_commit_and_nobody_is_answered_before_
     drop(gate);
     calls.into_iter().for_each(|call| call.wait().unwrap());
     // Two would do, but a batch also ends if its thread has been kept waiting.
-    assert!(store.commit.calls() - commits < 25);
+    assert!(store.commit.calls() - commits < 16);
 }
 
 fn poll<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
