@@ -128,9 +128,8 @@ impl<S: Store> Handle<S> {
     /// Performs a linearizable read (thesis §6.4): `read` sees every command that was applied
     /// anywhere before this call.
     ///
-    /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter
-    /// than an election timeout. The replica cannot apply anything meanwhile, and for a
-    /// [`State`](crate::State), that holds up its heartbeats.
+    /// `read` runs on the thread or in the task that waits for the result. Keep it short, because
+    /// the replica cannot apply anything meanwhile.
     ///
     /// # Errors
     /// A read is always safe to repeat.

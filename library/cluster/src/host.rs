@@ -26,7 +26,7 @@ const MAX_NAME_BYTES: usize = 64;
 /// A process's data directory and address, on which it runs its replicas of one or more groups.
 ///
 /// Most programs have one group. A program that has outgrown a single leader splits its data among
-/// several groups. Each group takes one thread, or two for a [`Store`], and can be started, stopped
+/// several groups. Each group takes two threads, and can be started, stopped
 /// and erased while the others run. Hosts spread the leaders of their groups evenly.
 ///
 /// ```

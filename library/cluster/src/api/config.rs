@@ -251,11 +251,6 @@ impl Config {
         self.heartbeat_interval / self.slowdown()
     }
 
-    /// For how long a `State` or its readers may hold up the replica's thread, if we can help it.
-    pub(crate) fn max_pause(&self) -> Duration {
-        self.shortest_election_timeout() / 4
-    }
-
     /// How long an existing group gets to reach a replica before that bootstraps another. It does so
     /// once in each heartbeat interval, whether or not it has a leader.
     pub(crate) fn listening_time(&self) -> Duration {

@@ -98,7 +98,7 @@ pub trait Store: Send + Sync + 'static {
     /// [`State::UNCHECKED_FIELDS`].
     const UNCHECKED_FIELDS: &[&str] = &[];
 
-    /// Not part of the public API. It is set for a [`State`], which needs no thread of its own.
+    /// Not part of the public API. It is set for a [`State`].
     #[doc(hidden)]
     const IS_VALUE: bool = false;
 

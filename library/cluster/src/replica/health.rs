@@ -65,17 +65,13 @@ impl Shared {
         let leader = status.as_ref().and_then(|status| status.leader);
         let group_health = leader.and_then(|_| published.group_health.clone());
         let group_health = group_health.unwrap_or_else(|| group_health_without_leader(&published));
-        // The replica's own thread loads a backup, writes the initial snapshot, and usually
-        // restores a `State`.
+        // The replica's own thread loads a backup, and writes the initial snapshot.
         let has_no_data = status.as_ref().is_some_and(|status| status.commit == 0);
-        let is_excused = progress.iter().any(|progress| match progress.task {
-            SnapshotTask::Verifying | SnapshotTask::Restoring | SnapshotTask::Writing
-                if has_no_data =>
-            {
-                true
-            }
-            task => self.apply_mode.blocks_replica(task),
-        });
+        let is_bootstrapping = |progress: &SnapshotProgress| {
+            use SnapshotTask::{Restoring, Verifying, Writing};
+            matches!(progress.task, Verifying | Restoring | Writing)
+        };
+        let is_excused = has_no_data && progress.iter().any(is_bootstrapping);
         let is_verifying = published.lifecycle.standing == Standing::Verifying;
         let is_behind = published.is_behind(self.mailbox.id());
         let phase = match status
@@ -190,10 +186,9 @@ impl Shared {
                  disk, and look for a write or a read that does not return"
             )
         } else {
-            let code = self.apply_mode.blocking_code();
             format!(
                 "this replica's thread has stopped after index {applied}: check the disk, and \
-                 look for {code} that does not return"
+                 look for a logger that does not return"
             )
         }
     }

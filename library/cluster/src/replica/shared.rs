@@ -1,6 +1,5 @@
 //! What a replica's thread shares with its callers and with the ticker.
 
-use super::apply::mode::ApplyMode;
 use super::io_timers::IoTimers;
 use super::lifecycle::{Lifecycle, ReplicaStage};
 use super::state_lock::StateLock;
@@ -56,7 +55,8 @@ pub(crate) struct Shared {
     /// at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls>,
     pub(crate) status: StatusWatch,
-    pub(super) apply_mode: ApplyMode,
+    /// Whether the store is a `State`.
+    pub(super) is_value: bool,
     /// Whether the store holds a backup that we have loaded, and has yet to get the group's first
     /// snapshot.
     pub(super) has_restored_backup: AtomicBool,
@@ -93,10 +93,8 @@ impl Shared {
     ) -> io::Result<Shared> {
         let (notify_transition, recv_transition) = bounded(1);
         let status = StatusWatch::default();
-        let apply_mode = ApplyMode::of(&*store);
-        let max_reading_time = (apply_mode == ApplyMode::Inline).then(|| config.max_pause());
         Ok(Shared {
-            apply_mode,
+            is_value: store.is_value(),
             has_restored_backup: AtomicBool::new(false),
             seeds: config.check()?,
             notes: Mutex::new(Notes::new(mailbox.id())),
@@ -105,7 +103,7 @@ impl Shared {
             dir,
             timers: IoTimers::default(),
             counters: Arc::default(),
-            state: StateLock::new(store, status.clone(), max_reading_time),
+            state: StateLock::new(store, status.clone()),
             copiers: Copiers::default(),
             calls: Mutex::new(Calls::new(&config)),
             status,
@@ -313,6 +311,6 @@ impl Timed for Shared {
     }
 
     fn warn_stuck(&self) {
-        self.mailbox.logger.warn(REPLICA, self.apply_mode.stuck_warning());
+        self.mailbox.logger.warn(REPLICA, "is stuck on its disk");
     }
 }

@@ -8,9 +8,6 @@
 //! We cannot simply hand the lock to a task, because nobody may ever poll that task again. So if no
 //! woken reader turns up for a moment, the writer goes ahead. A reader that was only late queues
 //! again, and the writer waits longer for it next time.
-//!
-//! The writer of a `State` is the replica's thread, which has heartbeats to send. So there, the
-//! woken readers also have a time limit, after which the rest of them queue again, in the same order.
 
 use super::status::StatusWatch;
 use crate::api::dyn_store::DynStore;
@@ -49,8 +46,6 @@ pub(crate) struct StateLock {
     begun: AtomicUsize,
     queue: Mutex<Queue>,
     reader_left: Condvar,
-    /// For how long the writer waits for all the readers that it has woken, if there is a limit.
-    max_reading_time: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -93,16 +88,13 @@ struct WriteTurn<'a> {
 }
 
 impl StateLock {
-    pub(super) fn new(
-        store: Box<dyn DynStore>, status: StatusWatch, max_reading_time: Option<Duration>,
-    ) -> StateLock {
+    pub(super) fn new(store: Box<dyn DynStore>, status: StatusWatch) -> StateLock {
         StateLock {
             store: RwLock::new(Some(store)),
             status,
             begun: AtomicUsize::new(0),
             queue: Mutex::default(),
             reader_left: Condvar::default(),
-            max_reading_time,
         }
     }
 
@@ -194,31 +186,15 @@ impl StateLock {
         }
     }
 
-    /// Waits for a thread that [inspects](Self::inspect) the store, and returns whether it was done
-    /// in time.
-    pub(super) fn is_unlocked_within(&self, patience: Duration) -> bool {
-        let _turn = self.queue_writer();
-        self.store.try_write_for(patience).is_some()
-    }
-
-    fn queue_writer(&self) -> WriteTurn<'_> {
-        self.queue.lock().has_writer = true;
-        WriteTurn { lock: self }
-    }
-
     /// Waits until the writer may have the store. Returns `None` if no read ends within `patience`.
     fn wait_for_readers(&self, patience: Duration) -> Option<WriteTurn<'_>> {
-        let turn = self.queue_writer();
+        let turn = WriteTurn { lock: self };
         // Dropping a waker may run any code, so these waiters have to outlive our lock on the
         // queue.
         let mut passed_over = BTreeMap::new();
         let mut queue = self.queue.lock();
-        let max_reading_time = self.max_reading_time.filter(|_| !queue.woken.is_empty());
-        let reading_ends_at = max_reading_time.map(|time| system::now() + time);
+        queue.has_writer = true;
         loop {
-            if reading_ends_at.is_some_and(|end| system::now() > end) {
-                passed_over.append(&mut queue.woken);
-            }
             if !queue.reading.is_empty() {
                 if !self.reader_left.wait(&mut queue, Some(system::now() + patience)) {
                     return None;
@@ -228,7 +204,6 @@ impl StateLock {
             // The oldest reader has missed the most turns.
             let Some(oldest) = queue.woken.values().next() else { return Some(turn) };
             let deadline = system::now() + oldest.grace;
-            let deadline = reading_ends_at.map_or(deadline, |end| end.min(deadline));
             if !self.reader_left.wait(&mut queue, Some(deadline)) && queue.reading.is_empty() {
                 passed_over.append(&mut queue.woken);
             }

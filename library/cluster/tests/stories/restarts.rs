@@ -106,7 +106,8 @@ fn a_small_state_keeps_a_small_directory() {
     }
     replica.stop().unwrap();
     let files = [files_with(&disks.dir(1), "segment"), files_with(&disks.dir(1), "state")].concat();
-    assert!(files.into_iter().map(size).sum::<u64>() < 6 << 20);
+    let sizes = Vec::from_iter(files.into_iter().map(size));
+    assert!(sizes.iter().sum::<u64>() < 6 << 20, "{sizes:?}");
 }
 
 /// A directory whose log is compacted, and its snapshot's file.

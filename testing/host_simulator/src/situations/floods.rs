@@ -226,8 +226,7 @@ pub(crate) fn load_beyond_the_guarantee() {
         _ => {
             count("floods of very slow commands");
             load.cost = millis(700);
-            // Such a command holds up the heartbeats of a `State`, and so causes an election.
-            scenario().kind != Kind::State
+            true
         }
     };
     load.offer();

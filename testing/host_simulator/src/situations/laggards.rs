@@ -339,8 +339,7 @@ pub(crate) fn diverged_follower() {
     }
     expect_diverged(victim);
     if chance(0.5) {
-        // With writes going on, the snapshot is older than the data that it replaces. A `State` that
-        // has been slow stays on a thread of its own, so the replica's thread can get in between.
+        // With writes going on, the snapshot is older than the data that it replaces.
         SLOW_ON.set(None);
         PREEMPTED_IN_RESTORES.set(Some(victim));
         let writer = dice::any((1..=3).filter(|it| *it != victim)).expect("two are left");

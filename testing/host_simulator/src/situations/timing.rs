@@ -582,7 +582,7 @@ pub(crate) fn awaited_reads() {
     scheduler::sleep(seconds(8));
 }
 
-/// The replica's own thread applies a `State`, and has heartbeats to send while readers queue up.
+/// The leader has heartbeats to send while readers queue up.
 pub(crate) fn many_readers() {
     const READS: usize = 1500;
     let leader = leader_of(0);

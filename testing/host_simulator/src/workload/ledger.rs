@@ -246,10 +246,6 @@ impl<'de> Deserialize<'de> for Ledger {
 impl Clone for Ledger {
     fn clone(&self) -> Ledger {
         dawdle();
-        // After a clone this slow, the library applies a `State` on a thread of its own.
-        if SLOW_ON.get() == Some(machine()) {
-            scheduler::sleep(scenario().election_timeout() / 4);
-        }
         Ledger { padding: self.padding.clone(), ..*self }
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::support::{wait_for_status, *};
 use little_raft::{LogUpdate, Storage};
+use little_raft_cluster::health::Phase;
 use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::transport::ChannelNetwork;
 use little_raft_cluster::{Config, Error, Handle, SnapshotData, State, Transition};
@@ -35,7 +36,7 @@ fn a_closure_may_call_its_replica_and_even_stop_it() {
     replica.submit(1).wait().unwrap();
     let stop_during_a_write = |_: &Sum| {
         let write = replica.submit(1);
-        wait_until("the replica to wait for us", || replica.status().unwrap().leader.is_none());
+        wait_until("the store to wait for us", || replica.health().phase == Phase::Stuck);
         replica.stop().unwrap();
         write.wait()
     };
