@@ -90,6 +90,14 @@ pub fn recover(dirs: &[PathBuf], recovery: Recovery, file: &Path) -> io::Result<
     Ok(Contents::of(recovered.store()))
 }
 
+/// Makes `recovery` use the store in this data directory, even if that has diverged.
+///
+/// # Errors
+/// Fails if `dir` is not a data directory.
+pub fn with_state_of(recovery: Recovery, dir: &Path) -> io::Result<Recovery> {
+    Ok(recovery.with_state_of(Directory::at(dir)?.raft()))
+}
+
 /// Copies the best node's store into `scratch`, and applies the rest of its log there.
 fn rebuild(dirs: &[PathBuf], recovery: Recovery, scratch: &Path) -> io::Result<DurableStore> {
     let logs: io::Result<Vec<_>> = dirs.iter().map(|dir| Ok(Directory::at(dir)?.raft())).collect();

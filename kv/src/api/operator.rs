@@ -124,13 +124,6 @@ impl Operator for Arc<Server> {
         Ok(Response::new(Empty {}))
     }
 
-    async fn keep_state(&self, request: Request<Empty>) -> RpcResult<Empty> {
-        self.check_root_locally(&request)?;
-        self.check_has_diverged()?;
-        self.database.keep_state().await?;
-        Ok(Response::new(Empty {}))
-    }
-
     async fn initial_members(&self, request: Request<Empty>) -> RpcResult<InitialMembersResponse> {
         Access::default().check_root(&client_of(&request)?.caller)?;
         let database = &self.database;

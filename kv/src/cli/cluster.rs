@@ -78,17 +78,6 @@ pub(crate) async fn replace_data(client: &Client, output: Output) -> Result<(), 
         .print(&json!({}), || "the node is fetching the leader's data; see `kv status`".into())?)
 }
 
-pub(crate) async fn keep_state(client: &Client, output: Output) -> Result<(), Failure> {
-    // If we went on to the next node after a timeout, two nodes could keep different data.
-    if client.addresses().len() > 1 {
-        return Err(Failure::usage("only one node may keep its data; name it alone with --nodes"));
-    }
-    client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::keep_state).await?;
-    Ok(output.print(&json!({}), || {
-        "the node keeps its data; run `kv replace-data` with the others".into()
-    })?)
-}
-
 /// Fails if the endpoints belong to different clusters. Each would look healthy by itself.
 async fn check_same_cluster(client: &Client) -> Result<(), Failure> {
     let answers = client.each().map(async |node| {

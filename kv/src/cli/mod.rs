@@ -160,8 +160,6 @@ enum Command {
     KeepCluster,
     /// Replace the data of a node that has diverged with that of the leader
     ReplaceData,
-    /// Let a node that has diverged serve its data again; the last resort if no node is healthy
-    KeepState,
     /// Save a backup of the cluster to a file
     Backup(cluster::Backup),
     /// Copy the keys and leases of a running etcd into a backup
@@ -267,7 +265,6 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Transfer(arguments) => cluster::transfer(&client()?, output, arguments).await,
         Command::KeepCluster => cluster::keep(&client()?, output).await,
         Command::ReplaceData => cluster::replace_data(&client()?, output).await,
-        Command::KeepState => cluster::keep_state(&client()?, output).await,
         Command::Backup(arguments) => cluster::backup(&client()?, output, arguments).await,
         Command::Import(arguments) => import::import(timeout, &tls, output, arguments).await,
         Command::Inspect(arguments) => offline::inspect(output, &arguments),

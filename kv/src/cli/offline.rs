@@ -85,6 +85,10 @@ pub(crate) struct Recover {
     /// Leave out the command that has killed all nodes twice, and everything after it
     #[arg(long)]
     before_fatal_command: bool,
+    /// Use the keys in this one of the directories, even if they have diverged; the last resort if no
+    /// node is healthy
+    #[arg(long, value_name = "DIR")]
+    use_state_of: Option<PathBuf>,
 }
 
 pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
@@ -92,6 +96,9 @@ pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> 
         if recover.quorum { Recovery::from_quorum() } else { Recovery::accepting_loss() };
     if recover.before_fatal_command {
         recovery = recovery.before_fatal_command();
+    }
+    if let Some(dir) = &recover.use_state_of {
+        recovery = offline::with_state_of(recovery, dir)?;
     }
     let file = recover.file.display();
     let contents = offline::recover(&recover.dirs, recovery, &recover.file)

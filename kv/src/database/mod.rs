@@ -329,14 +329,6 @@ impl Database {
         Ok(self.replica.call(Handle::replace_data).await?)
     }
 
-    /// Serves this node's data again, although it has diverged.
-    pub(crate) async fn keep_state(&self) -> Result<(), Failure> {
-        self.replica.call(Handle::keep_state).await.map_err(|error| match error {
-            Error::Invalid(reason) => Failure::Refused(reason),
-            error => error.into(),
-        })
-    }
-
     /// Subscribes to changes of the store from now on.
     pub fn follow(&self) -> Changes {
         let mut store = self.store.clone();

@@ -174,7 +174,7 @@ impl Database {
             (Phase::Diverged, _) => {
                 "has diverged, which means that its data differs from that of a quorum; run `kv \
                  replace-data` with this node. If no node is healthy, restore a backup, or as a last \
-                 resort, run `kv keep-state` with one of them"
+                 resort, make one with `kv recover --use-state-of`"
                     .into()
             }
             _ if health.fenced == Some(FenceReason::Removed) => format!(

@@ -91,10 +91,6 @@ impl Operator for ScriptedNode {
         Err(self.failure.clone())
     }
 
-    async fn keep_state(&self, _: Request<Empty>) -> RpcResult<Empty> {
-        Err(self.failure.clone())
-    }
-
     async fn keep_cluster(&self, _: Request<Empty>) -> RpcResult<Empty> {
         Err(self.failure.clone())
     }

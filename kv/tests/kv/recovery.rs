@@ -341,7 +341,8 @@ async fn a_node_that_has_diverged_stays_up_and_serves_again_once_its_data_is_rep
     drop(store);
     cluster.spawn(0);
 
-    let get = async |path| try_send(&cluster.http[0], "GET", path, &[], "", TIMEOUT).await;
+    let address = cluster.http[0].clone();
+    let get = async |path| try_send(&address, "GET", path, &[], "", TIMEOUT).await;
     let has_diverged = async || get("/readyz").await.is_ok_and(|it| it.text().contains("diverged"));
     eventually("it has diverged", has_diverged).await;
     // It closes the connections that are open at that moment.
@@ -350,7 +351,19 @@ async fn a_node_that_has_diverged_stays_up_and_serves_again_once_its_data_is_rep
             .await;
     }
     run(&cluster.http[1], &["replace-data"]).fails(1, "has not diverged");
-    run(&cluster.http.join(","), &["keep-state"]).fails(2, "only one node");
+
+    // Its directory only yields a backup on request.
+    cluster.signal(0, "-TERM");
+    cluster.wait(0);
+    let [dir, backup] =
+        ["data/node1", "backup"].map(|it| cluster.dir.path().join(it).display().to_string());
+    run("", &["recover", &dir, &backup]).fails(5, "has diverged");
+    assert_eq!(run("", &["recover", &dir, &backup, "--use-state-of", &dir]).code, 0);
+    let copy = restored(&backup).await;
+    assert!(send(&copy.http[0], "GET", "/kv/fruit", &[], "").await.text().starts_with("lemon"));
+    cluster.spawn(0);
+    eventually("it is still diverged", has_diverged).await;
+
     assert_eq!(run(&cluster.http[0], &["replace-data"]).code, 0);
     eventually("it is repaired", async || {
         get("/kv/fruit").await.is_ok_and(|it| it.text() == "apple")

@@ -66,12 +66,6 @@ enum Command {
     Check,
     /// Replaces this replica's data with that of a healthy member, after this replica has diverged
     ReplaceData,
-    /// Lets a diverged replica serve the state that it has, if no member is healthy
-    ///
-    /// This is the last resort, because that state may contradict answers that clients have
-    /// received. Try the previous build first. Run this at one replica, and `replace-data` at the
-    /// others.
-    KeepState,
     /// Lets an obsolete group serve again. First stop the restored group that replaced it
     KeepGroup,
     /// Writes the state of a group to a file on this machine, or with `-` to standard output
@@ -98,6 +92,10 @@ enum Command {
         /// Leaves out the command that kills every replica, and all later commands
         #[arg(long)]
         before_fatal_command: bool,
+        /// Uses the state in this one of the directories, even if it has diverged. That state may
+        /// contradict answers that clients have received
+        #[arg(long, value_name = "DIR")]
+        use_state_of: Option<PathBuf>,
     },
     /// Verifies a backup or the directory of a stopped host, without changing it
     Inspect { path: PathBuf },
@@ -171,20 +169,22 @@ fn carry_out<S: Store>(
         Command::MakeLeader { address } => change(Action::MakeLeader, address, "is the leader"),
         Command::Check => client()?.check(),
         Command::ReplaceData => client()?.replace_data(),
-        Command::KeepState => client()?.keep_state(),
         Command::KeepGroup => client()?.keep_group(),
         Command::Backup { file } if is_dash(file) => client()?.stream_backup(out),
         Command::Backup { file } => client()?.backup(file),
         Command::Restore { file } => {
             offline::restore(dir()?, group.ok_or("name the group with --group")?, file, open)
         }
-        Command::Recover { file, dirs, accept_loss, before_fatal_command } => {
+        Command::Recover { file, dirs, accept_loss, before_fatal_command, use_state_of } => {
             let mut recovery = Recovery::from_quorum();
             if *accept_loss {
                 recovery = Recovery::accepting_loss();
             }
             if *before_fatal_command {
                 recovery = recovery.before_fatal_command();
+            }
+            if let Some(dir) = use_state_of {
+                recovery = recovery.with_state_of(dir);
             }
             offline::recover(dirs, group, file, recovery, open)
         }

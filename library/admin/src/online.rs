@@ -28,9 +28,6 @@ const MAX_ABSENCE: Duration = Duration::from_secs(10);
 /// a while: a large `State` is silent while it loads, and an export may write nothing at first.
 const MAX_UNREACHABLE: Duration = Duration::from_secs(60);
 const MAX_IDLE: Duration = Duration::from_secs(600);
-/// A replica that has just started does not know yet whether another member is healthy. This is time
-/// enough for a few elections.
-const TIME_TO_VERIFY: Duration = Duration::from_secs(5);
 const NOT_COMPARED: &str = "this replica is still comparing its data: try again in a moment";
 const NOTHING_TO_DO: &str = "this replica has not diverged, so nothing was done";
 
@@ -302,30 +299,6 @@ impl Client<'_> {
             }
             thread::sleep(POLL_INTERVAL);
         }
-    }
-
-    pub(crate) fn keep_state(&self) -> StoreResult<Report> {
-        let began = Instant::now();
-        let is_settled = |it: &Health| matches!(it.phase, Phase::Diverged | Phase::Serving);
-        let mut healths = self.running_healths()?;
-        while !healths.values().all(is_settled) && began.elapsed() < TIME_TO_VERIFY {
-            thread::sleep(POLL_INTERVAL);
-            healths = self.running_healths()?;
-        }
-        if healths.values().any(|health| health.phase == Phase::Loading && health.is_verifying) {
-            return Err(NOT_COMPARED.into());
-        }
-        healths.retain(|_, health| health.phase == Phase::Diverged);
-        if healths.is_empty() {
-            return Ok(Report::done(NOTHING_TO_DO.into()));
-        }
-        for group in healths.keys() {
-            self.act(group, &Action::KeepState, None)
-                .map_err(|error| format!("{group}: {error}"))?;
-        }
-        Ok(Report::done(
-            "this replica keeps its state: run `replace-data` at the other replicas".into(),
-        ))
     }
 
     pub(crate) fn keep_group(&self) -> StoreResult<Report> {

@@ -41,7 +41,6 @@ pub(crate) enum Action {
     Probe,
     Check,
     ReplaceData,
-    KeepState,
     KeepGroup,
     Backup(PathBuf),
     /// With the backup to start from, if any.

@@ -494,7 +494,6 @@ impl<S: Store> DynHandle for Handle<S> {
             Action::Probe => self.probe_voters(),
             Action::Check => self.check_consistency(),
             Action::ReplaceData => self.replace_data(),
-            Action::KeepState => self.keep_state(),
             Action::KeepGroup => self.keep_group(),
             Action::Bootstrap(None) => return finish_bootstrap(self, self.bootstrap()),
             Action::Bootstrap(Some(file)) => {

@@ -2,7 +2,7 @@
 
 use little_raft_admin::{Admin, run_to};
 use little_raft_cluster::config::{Bootstrap, Consent};
-use little_raft_cluster::health::Phase;
+use little_raft_cluster::health::{Health, MemberHealth, Phase};
 use little_raft_cluster::{Config, Error, Handle, Host, State};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -181,7 +181,7 @@ fn wait_stops_a_bad_rule_under_load_and_the_operator_replaces_the_data() {
     let machines = Machines::new(3, 0);
     let [first, _second, third] = [0, 1, 2].map(|machine| machines.start(machine));
     machines.run(0, "wait 60");
-    assert!(machines.run(2, "keep-state").contains("nothing was done"));
+    assert!(machines.run(2, "replace-data").contains("nothing was done"));
     drop(third);
     let bad = start_greedy(&machines, 2);
     first.replica.submit(100).wait().unwrap();
@@ -190,11 +190,10 @@ fn wait_stops_a_bad_rule_under_load_and_the_operator_replaces_the_data() {
     machines.fail(2, "health");
     machines.run(2, "health --live");
     drop(bad);
-    let bad = start_greedy(&machines, 2);
-    // It has not heard from the others yet.
-    assert!(machines.fail(2, "keep-state").contains("is healthy"));
+    let (replica, _admin) = start_greedy(&machines, 2);
+    let hears_of_peer = |health: Health| health.members.iter().any(MemberHealth::is_ready);
+    wait_until(|| replica.health().phase == Phase::Diverged && hears_of_peer(replica.health()));
     assert!(machines.run(2, "replace-data").contains("is serving"));
-    let (replica, _admin) = bad;
     assert_eq!(replica.read(|it| it.value).wait(), Ok(100));
     machines.run(0, "wait 60");
 }

@@ -11,7 +11,6 @@ use crate::api::statistics::CallKind;
 use crate::api::store::Store;
 use crate::backup::file::write_from;
 use crate::calls::Calls;
-use crate::calls::decisions::Decision;
 use crate::calls::writes::Priority;
 use crate::monitor::notes::MAX_NOTE_BYTES;
 use crate::protocol::message::Change;
@@ -345,25 +344,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// The call is always safe to repeat.
     pub fn replace_data(&self) -> Pending<()> {
-        self.shared.decide(Decision::ReplaceData)
-    }
-
-    /// **Lets a [diverged](Error::Diverged) replica serve the state that it has,** although that
-    /// state is not what a quorum agreed on, and may contradict answers that callers have received.
-    /// This is the last resort for a group without a healthy member, and it needs no quorum. Call
-    /// this at one replica only, since calls at the same time can all succeed, and call
-    /// [`replace_data`](Self::replace_data) at the others.
-    ///
-    /// The call does nothing if the replica has not diverged. If a quorum has a different state,
-    /// the replica diverges again at the next check.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] if another member is healthy. The call waits a few seconds to hear of one,
-    /// and times out unless the replica has heard of none for five election timeouts.
-    /// [`Error::Outdated`] if the replica cannot apply the log to its state. The call is always safe to
-    /// repeat at the same replica.
-    pub fn keep_state(&self) -> Pending<()> {
-        self.shared.decide(Decision::KeepState)
+        self.shared.replace_data()
     }
 
     /// Lets all members of an [obsolete](Error::Obsolete) group serve again. The call needs a
@@ -614,10 +595,10 @@ impl Shared {
         })
     }
 
-    fn decide(&self, decision: Decision) -> Pending<()> {
+    fn replace_data(&self) -> Pending<()> {
         let pending = self.call(|calls, deadline| {
             self.lifecycle().admit_change()?;
-            calls.decisions.begin(decision, deadline)
+            calls.repairs.begin(deadline)
         });
         self.mailbox.wake();
         pending

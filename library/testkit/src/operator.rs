@@ -38,6 +38,10 @@ pub(crate) fn run(config: &Config) {
     scheduler::sleep(dice::around(plan().duration() / 6));
     if let Some(bad_release) = plan().bad_release {
         try_bad_release(bad_release);
+        if needs_restore() {
+            count("groups that need a restore");
+            return os::kill(scheduler::process());
+        }
     } else if plan().has_upgrade() {
         upgrade();
     } else {
@@ -222,7 +226,7 @@ fn wait_until_all_agree(look_after: fn(MachineID)) {
     let is_recent = |check: &LastCheck| check.index > last_committed && check.agrees;
     insist("the members agree", story::ALL, || {
         let mut result = Ok(());
-        for machine in all_machines() {
+        for machine in all_machines().filter(|_| !needs_restore()) {
             if !last_check_of(machine).is_some_and(|check| is_recent(&check)) {
                 look_after(machine);
                 let _ = ask(machine, |replica| Ok(replica.check_consistency()));
@@ -233,6 +237,15 @@ fn wait_until_all_agree(look_after: fn(MachineID)) {
     });
 }
 
+/// Whether all voters have diverged. The runbook then calls for a new group, which ends our run.
+fn needs_restore() -> bool {
+    (1..=plan().last_voter()).all(has_diverged)
+}
+
+fn has_diverged(machine: MachineID) -> bool {
+    health_of(machine).is_ok_and(|health| health.phase == Phase::Diverged)
+}
+
 /// `None` unless the machine is serving.
 fn last_check_of(machine: MachineID) -> Option<LastCheck> {
     let health = health_of(machine).ok().filter(|health| health.phase == Phase::Serving)?;
@@ -241,15 +254,8 @@ fn last_check_of(machine: MachineID) -> Option<LastCheck> {
 
 /// Does what the runbook says about a replica that has diverged, or that is in a dispute.
 fn repair(machine: MachineID) {
-    let phase_of = |id| health_of(id).map(|health| health.phase);
-    let voters = || 1..=plan().last_voter();
     let is_disputed = last_check_of(machine).is_some_and(|check| check.differs);
-    let has_diverged = phase_of(machine) == Ok(Phase::Diverged);
-    if voters().all(|id| phase_of(id) == Ok(Phase::Diverged)) && voters().contains(&machine) {
-        count("states that were kept");
-        story::add_event(machine, "keeps its state".into());
-        let _ = ask(machine, |replica| Ok(replica.keep_state()));
-    } else if has_diverged
+    if has_diverged(machine)
         || (is_disputed && observer::leader() != Some(machine) && is_leader_disputed())
     {
         count("replicas whose data was replaced");

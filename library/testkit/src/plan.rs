@@ -93,7 +93,6 @@ pub(crate) trait Replica {
     fn probe_voters(&self) -> Result<(), Error>;
     fn check_consistency(&self) -> Result<(), Error>;
     fn replace_data(&self) -> Result<(), Error>;
-    fn keep_state(&self) -> Result<(), Error>;
     fn write_backup(&self) -> io::Result<()>;
     fn stop(&self);
     fn wait_until_stopped(&self) -> io::Result<()>;
@@ -209,10 +208,6 @@ impl<R: 'static, S: Store> Replica for Running<R, S> {
 
     fn replace_data(&self) -> Result<(), Error> {
         self.handle().replace_data().wait()
-    }
-
-    fn keep_state(&self) -> Result<(), Error> {
-        self.handle().keep_state().wait()
     }
 
     fn write_backup(&self) -> io::Result<()> {

@@ -40,22 +40,23 @@ pub struct Recovered<S> {
     pub last: LogId,
 }
 
-/// Which writes [`recover`] may give up.
+/// Which writes [`recover`] may give up, and whose state it uses.
 ///
 /// ```
 /// let recovery = little_raft_cluster::backup::Recovery::from_quorum().before_fatal_command();
 /// ```
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Recovery {
     needs_quorum: bool,
     stops_at_fatal_command: bool,
+    state_dir: Option<PathBuf>,
 }
 
 impl Recovery {
     /// Needs the directories of a quorum, and keeps every write that was ever acknowledged. Use it
     /// if that quorum has new addresses.
     pub fn from_quorum() -> Recovery {
-        Recovery { needs_quorum: true, stops_at_fatal_command: false }
+        Recovery { needs_quorum: true, stops_at_fatal_command: false, state_dir: None }
     }
 
     /// For when a quorum is lost for good. Recovery takes the most up-to-date log among the
@@ -72,6 +73,17 @@ impl Recovery {
     #[must_use]
     pub fn before_fatal_command(self) -> Recovery {
         Recovery { stops_at_fatal_command: true, ..self }
+    }
+
+    /// Uses the state in `dir`, **even if that has [diverged](Error::Diverged),** and never falls back
+    /// to another. `dir` must be spelled like one of the directories that you give to [`recover`].
+    /// The rest of the log is applied as usual.
+    ///
+    /// This is for a group without a healthy member, and for a replica that is right although the
+    /// others have outvoted it. The result may contradict answers that callers have received.
+    #[must_use]
+    pub fn with_state_of(self, dir: impl Into<PathBuf>) -> Recovery {
+        Recovery { state_dir: Some(dir.into()), ..self }
     }
 }
 
@@ -94,7 +106,8 @@ pub(super) struct Survivor {
 ///
 /// `open` gets one of the directories, and returns the store that goes with it. If that store is of
 /// no use, we try another directory. We use the log of a replica that has
-/// [diverged](Error::Diverged), but never its state. Run the build that the group ran last, because
+/// [diverged](Error::Diverged), but not its state, unless you [ask for that](Recovery::with_state_of).
+/// Run the build that the group ran last, because
 /// nothing checks the result. For a [`State`](crate::State), any value will do. **We apply the rest
 /// of the log to that store,** so if the store keeps a position, its old replica can no longer use
 /// it. Give us a copy if you may want to go back.
@@ -118,8 +131,22 @@ pub fn recover<S: Store>(
 ) -> io::Result<Recovered<S>> {
     let dirs = Vec::from_iter(dirs.into_iter().map(|dir| dir.as_ref().to_path_buf()));
     let survivors = read_survivors(&dirs, group)?;
-    let winner = elect(&survivors, group, recovery)?;
-    let fatal = find_fatal_command(&survivors, recovery)?;
+    let winner = elect(&survivors, group, &recovery)?;
+    let fatal = find_fatal_command(&survivors, &recovery)?;
+    if let Some(dir) = &recovery.state_dir {
+        let refuse =
+            |reason| io::Error::new(ErrorKind::InvalidInput, format!("{} {reason}", dir.display()));
+        let source = survivors.iter().find(|survivor| survivor.host_dir == *dir);
+        let source = source.ok_or_else(|| refuse("is not among the directories that have data"))?;
+        let mut state = open(dir).map_err(to_io)?;
+        if winner.rebuild(source, &source.snapshot()?, fatal, &mut state)? {
+            return Ok(Recovered { state, last: winner.last });
+        }
+        return Err(refuse(
+            "has no state that reaches the most up-to-date log. If it is only too far behind, \
+             recover from that directory alone, and accept the loss",
+        ));
+    }
     // The winner's own store may have been deleted, or may have diverged.
     let others = survivors.iter().filter(|survivor| !ptr::eq(*survivor, winner));
     for source in [winner].into_iter().chain(others).filter(|it| !it.has_diverged()) {
@@ -135,7 +162,8 @@ pub fn recover<S: Store>(
     if winner.has_diverged() {
         let text = format!(
             "the state in {} has diverged: add the directory of a healthy replica, or start the \
-             diverged replica with the previous build first",
+             diverged replica with the previous build first. As a last resort, `--use-state-of` \
+             uses a diverged state",
             winner.host_dir.display()
         );
         return Err(io::Error::new(ErrorKind::InvalidInput, text));
@@ -165,7 +193,7 @@ fn read_survivors(dirs: &[PathBuf], group: &str) -> io::Result<Vec<Survivor>> {
 }
 
 fn elect<'a>(
-    survivors: &'a [Survivor], group: &str, recovery: Recovery,
+    survivors: &'a [Survivor], group: &str, recovery: &Recovery,
 ) -> io::Result<&'a Survivor> {
     // A repeated call has to pick the same one, whatever the order of its directories.
     let newest = survivors.iter().max_by_key(|survivor| (survivor.last, survivor.member_meta.id));
@@ -177,9 +205,9 @@ fn elect<'a>(
 }
 
 /// Returns the command to stop at, if `recovery` wants one.
-fn find_fatal_command(
-    survivors: &[Survivor], recovery: Recovery,
-) -> io::Result<Option<&CommandPlace>> {
+fn find_fatal_command<'a>(
+    survivors: &'a [Survivor], recovery: &Recovery,
+) -> io::Result<Option<&'a CommandPlace>> {
     if !recovery.stops_at_fatal_command {
         return Ok(None);
     }

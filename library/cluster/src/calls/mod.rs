@@ -14,7 +14,7 @@
 //! | a change of members or of leader | `changes`         | `reconfigure`     |
 //! | a bootstrap                      | `bootstrap`       | none              |
 //! | a snapshot                       | `snapshots`       | none              |
-//! | a decision about diverged data   | `decisions`       | none              |
+//! | a repair of diverged data        | `repairs`         | none              |
 //!
 //! `window` decides how many writes a caller's side sends at once. Two more files make writes fast
 //! at the leader. `batcher` decides when to propose the next entry, and `commit_notifier` tells a
@@ -24,10 +24,10 @@ pub(crate) mod batcher;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod commit_notifier;
-pub(crate) mod decisions;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 pub(crate) mod reconfigure;
+pub(crate) mod repairs;
 pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -39,8 +39,8 @@ use crate::api::error::Error;
 use crate::api::pending::Wakers;
 use bootstrap::BootstrapCall;
 use changes::Changes;
-use decisions::Decisions;
 use reads::Reads;
+use repairs::RepairCalls;
 use snapshots::SnapshotCalls;
 use std::time::Instant;
 use writes::Writes;
@@ -51,7 +51,7 @@ pub(crate) struct Calls {
     pub(crate) reads: Reads,
     pub(crate) changes: Changes,
     pub(crate) snapshots: SnapshotCalls,
-    pub(crate) decisions: Decisions,
+    pub(crate) repairs: RepairCalls,
     pub(crate) bootstrap: BootstrapCall,
 }
 
@@ -62,7 +62,7 @@ impl Calls {
             reads: Reads::new(config),
             changes: Changes::new(config),
             snapshots: SnapshotCalls::default(),
-            decisions: Decisions::default(),
+            repairs: RepairCalls::default(),
             bootstrap: BootstrapCall::default(),
         }
     }
@@ -80,6 +80,6 @@ impl Calls {
         self.reads.expire(now, timeout, wakers);
         self.changes.expire(now, timeout, wakers);
         self.snapshots.expire(now, wakers);
-        self.decisions.expire(now, timeout, wakers);
+        self.repairs.expire(now, timeout, wakers);
     }
 }

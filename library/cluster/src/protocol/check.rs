@@ -10,8 +10,7 @@ pub(crate) struct CheckMeta {
     pub(crate) is_copy: bool,
     /// The entry after which our state was found to differ.
     pub(crate) diverged_at: Option<Index>,
-    /// The rounds before this index don't bind us, because the leader has sent us a later state, or
-    /// the operator has decided to keep ours.
+    /// The rounds before this index don't bind us, because the leader has sent us a later state.
     pub(crate) bound_from: Index,
 }
 

@@ -140,7 +140,7 @@ impl Lifecycle {
             calls.fail_store_calls(&error, wakers);
         }
         if let Err(error) = self.check_running() {
-            calls.decisions.fail_all(&error, wakers);
+            calls.repairs.fail_all(&error, wakers);
             calls.bootstrap.fail(error, wakers);
         }
         // A replica that has asked for its own removal may be fenced before it gets the answer.

@@ -91,7 +91,7 @@ fn the_release_after_next_can_delete_an_old_rule() {
 
 #[test]
 fn the_command_line_has_the_commands_for_a_divergence() {
-    for command in ["check", "replace-data", "keep-state"] {
+    for command in ["check", "replace-data", "recover"] {
         let code = cli::main::<two::Seats>(["seats", command, "--help"], |_| Ok(()));
         assert_eq!(code, std::process::ExitCode::SUCCESS);
     }

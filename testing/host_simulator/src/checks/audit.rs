@@ -114,14 +114,13 @@ fn are_healthy_quorum(machines: &[MachineID], group: GroupID) -> bool {
         && memberships.iter().all(|membership| membership.reached_by_quorum(is_given))
 }
 
-/// Recovers the first group from copies of all disks. `None` unless they name a fatal command.
-pub(crate) fn recover_before_fatal_command() -> Option<Summary> {
+/// Recovers the first group from copies of all disks. `None` if that fails.
+pub(crate) fn recover_from_all(recovery: Recovery) -> Option<Summary> {
     let (volume, dirs) = gather(&Vec::from_iter(scenario().machines()), 0, Volume::clone);
     let recovered = Rc::new(Cell::new(None));
     let slot = recovered.clone();
     run_on_spare(move || {
         disk::with(machine(), |disk| disk.volume = volume);
-        let recovery = Recovery::from_quorum().before_fatal_command();
         let result = for_release!(true, recover(&dirs, 0, recovery));
         trace!("recovers {result:?}");
         slot.set(result.ok().map(|(state, _)| state));
@@ -132,14 +131,19 @@ pub(crate) fn recover_before_fatal_command() -> Option<Summary> {
     recovered.take()
 }
 
+/// Where a recovery finds the copy of this machine's directory.
+pub(crate) fn copy_of(machine: MachineID) -> String {
+    format!("/m{machine}")
+}
+
 /// Copies the directories and stores of these machines onto one volume, and returns their paths.
 fn gather(
-    machines: &[MachineID], group: GroupID, copy_of: fn(&Volume) -> Volume,
+    machines: &[MachineID], group: GroupID, take_image: fn(&Volume) -> Volume,
 ) -> (Volume, Vec<String>) {
-    let dirs = Vec::from_iter(machines.iter().map(|machine| format!("/m{machine}")));
+    let dirs = Vec::from_iter(machines.iter().copied().map(copy_of));
     let mut volume = Volume::default();
     for (machine, dir) in machines.iter().zip(&dirs) {
-        let original = disk::with(*machine, |disk| copy_of(&disk.volume));
+        let original = disk::with(*machine, |disk| take_image(&disk.volume));
         let copy = Path::new(dir).join("groups").join(group_name(group));
         volume.copy_from(&original, &group_dir(group), &copy).expect("the volume is empty");
         let copy = store_dir(Path::new(dir), group);

@@ -46,7 +46,7 @@ pub(crate) struct Saving {
     has_old_release: bool,
     /// How many errors we had injected into its process at the start. Another may break its store.
     errors_at_start: usize,
-    /// The entry after which its store began this run, or the operator has kept its state.
+    /// The entry after which its store began this run.
     started_at: Option<Index>,
     applied: Index,
     /// What its core knew to be committed at the end of the previous iteration.
@@ -169,13 +169,6 @@ impl Saving {
         {
             self.files.push((last, content.hash));
         }
-    }
-
-    /// The operator is about to keep the state of this replica, which has diverged.
-    pub(crate) fn on_keeping_state(&mut self) {
-        self.digests.clear();
-        self.started_at = Some(self.applied);
-        self.excuse_snapshot();
     }
 
     fn on_action(&mut self, group: GroupID, action: Action<'_>) {

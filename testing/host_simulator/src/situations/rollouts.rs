@@ -18,6 +18,7 @@ use crate::situations::stories::{
 use crate::workload::database::RETIRED_BEFORE;
 use crate::workload::ledger::{ALWAYS_PANICS_ON, ROTS_ON, SLOW_ON};
 use crate::workload::program;
+use little_raft_cluster::backup::Recovery;
 use little_raft_testkit::engine::faults::{keep_off, trap};
 use std::collections::BTreeSet;
 
@@ -145,7 +146,7 @@ fn upgrade_and_stop_while_verifying(machine: MachineID) {
     switch_on(machine);
 }
 
-/// The operator then either goes back, or keeps the state of machine 1.
+/// The operator tries to recover a state, and then goes back.
 pub(crate) fn bad_release_everywhere() {
     time_of_write(1);
     scheduler::sleep(seconds(12));
@@ -162,28 +163,20 @@ pub(crate) fn bad_release_everywhere() {
         expect_diverged(machine);
         switch_off(machine);
     }
-    if chance(0.5) {
-        (1..=3).for_each(change_release);
-        expect_service(&BTreeSet::new());
-        return check!(!(1..=3).any(is_rotten), MISTAKES, "going back has not repaired all");
-    }
-    for machine in 1..=3 {
-        ROTS_ON.set(Some(machine));
-        switch_on(machine);
-        expect_diverged(machine);
-        if machine == 1 {
-            count("states that were kept");
-            time_of(1, 0, |client| client.keep_state());
-            scheduler::sleep(seconds(2));
-            crash_now_and_then(1);
-        }
-    }
-    for machine in 2..=3 {
-        replace_data(machine);
-        crash_now_and_then(machine);
-    }
+    let recovered = audit::recover_from_all(Recovery::from_quorum());
+    check!(recovered.is_none(), MISTAKES, "we recover a state that is known to have diverged");
+    let recovery = Recovery::from_quorum().with_state_of(audit::copy_of(dice::within(1..=3)));
+    let recovered = audit::recover_from_all(recovery);
+    let applied = history::with(0, |history| history.applied);
+    check!(
+        recovered.is_some_and(|it| it.count >= applied),
+        FOLLOWS_LOG,
+        "we recover {recovered:?}"
+    );
+    count("diverged states that were recovered");
+    (1..=3).for_each(change_release);
     expect_service(&BTreeSet::new());
-    check!((1..=3).all(is_rotten), MISTAKES, "not all have the state that was kept");
+    check!(!(1..=3).any(is_rotten), MISTAKES, "going back has not repaired all");
 }
 
 pub(crate) fn panic_after_divergence() {

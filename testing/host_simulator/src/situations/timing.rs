@@ -19,6 +19,7 @@ use crate::workload::database::{COMMIT_FAILS_ON, COMMIT_TIME};
 use crate::workload::ledger::{FATAL_FROM, HANGS_ON};
 use crate::workload::program::{self, group_dir};
 use little_raft::Term;
+use little_raft_cluster::backup::Recovery;
 use little_raft_cluster::health::Phase;
 use little_raft_testkit::engine::faults::cut_links;
 use std::cell::RefCell;
@@ -453,7 +454,8 @@ pub(crate) fn fatal_command() {
     expect("a healthy quorum can be repaired", || {
         program::call(dice::within(1..=3), 0, "client", |client| _ = client.write_one());
         let applied = history::with(0, |history| history.applied);
-        let Some(state) = audit::recover_before_fatal_command() else {
+        let Some(state) = audit::recover_from_all(Recovery::from_quorum().before_fatal_command())
+        else {
             return vec!["the replicas name no fatal command".into()];
         };
         check!(state.count == applied && applied >= acknowledged, DURABLE, "we recover {state:?}");

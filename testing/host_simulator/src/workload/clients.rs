@@ -83,7 +83,6 @@ pub(crate) trait AnyClient {
     fn read_locally_for(&self, time: Duration);
     fn is_rotten(&self) -> bool;
     fn replace_data(&self) -> bool;
-    fn keep_state(&self) -> bool;
 
     /// Whether a backup succeeds.
     fn write_backup(&self) -> bool;
@@ -526,13 +525,6 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn replace_data(&self) -> bool {
         self.handle.replace_data().wait().is_ok()
-    }
-
-    fn keep_state(&self) -> bool {
-        if self.handle.health().phase == Phase::Diverged {
-            saving::with(self.group, scheduler::machine(), Saving::on_keeping_state);
-        }
-        self.handle.keep_state().wait().is_ok()
     }
 
     fn write_backup(&self) -> bool {

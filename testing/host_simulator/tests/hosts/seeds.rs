@@ -438,7 +438,7 @@ fn a_bad_release_spreads_nothing_and_leaves_nobody_stuck() {
     survive(Situation::LaggardInRollout, 2);
     survive(Situation::BadRelease, 2);
     let events = survive(Situation::BadReleaseEverywhere, 8);
-    assert!(events.contains("states that were kept"));
+    assert!(events.contains("diverged states that were recovered"));
     assert!(events.contains("stops of a replica that differs, while it verifies"));
     survive(Situation::PanicAfterDivergence, 2);
     assert!(survive(Situation::RetiredCommands, 8).contains("clean stops"));

@@ -8,6 +8,7 @@ use little_raft_cluster::store::outdated;
 use little_raft_cluster::{Batch, Error, Handle, Position, SnapshotWriter, Store};
 use parking_lot::Mutex;
 use std::io::{ErrorKind, Read};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
@@ -315,44 +316,42 @@ fn a_release_that_misreads_the_data_diverges_although_it_replays_nothing() {
 }
 
 #[test]
-fn the_operator_can_keep_a_state_without_a_quorum_and_give_it_to_the_others() {
-    let bank = Bank::large(3);
-    (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
-    let first = bank.start(1, Release::HigherFee);
-    wait_until_diverged(&first);
-    first.keep_state().wait().unwrap();
-    wait_until_eq(|| first.read_stale(|account| account.balance), Ok(98));
-    let _first = bank.restart(1, first, Release::Original);
-    for (id, replica) in [2, 3].map(|id| (id, bank.start(id, Release::HigherFee))) {
-        wait_until_diverged(&replica);
-        replica.replace_data().wait().unwrap();
-        assert_eq!(insist(|| balance(&replica)), 98);
-        assert_eq!(balance(&bank.restart(id, replica, Release::Original)), Ok(98));
-    }
-}
-
-#[test]
-fn a_second_replica_cannot_keep_its_state_right_after_the_first() {
-    let mut bank = Bank::large(3);
-    (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
-    bank.disks.config.election_timeout_range = (Duration::from_millis(500), Duration::from_secs(1));
-    let [first, second] = [1, 2].map(|id| bank.start(id, Release::HigherFee));
-    wait_until_diverged(&first);
+fn a_recovery_only_uses_a_diverged_state_that_it_is_told_to_use() {
+    let bank = Bank::on_disk(3);
+    let [first, second, third] = bank.open();
+    let second = bank.restart(2, second, Release::HigherFee);
+    assert_eq!(first.submit(100).wait(), Ok(198));
     wait_until_diverged(&second);
-    first.keep_state().wait().unwrap();
-    assert!(matches!(second.keep_state().wait(), Err(Error::Invalid(_))));
+    drop([first, second, third]);
+    let dirs = [1, 2, 3].map(|id| bank.disks.dir(id));
+    let recovery = Recovery::from_quorum().with_state_of(&dirs[1]);
+    let open = |dir: &Path| {
+        assert_eq!(dir, dirs[1]);
+        Ok(bank.account(2, Release::Original))
+    };
+    let error = recover([&dirs[0], &dirs[2]], "main", recovery.clone(), open).err().unwrap();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+    assert_eq!(recover(&dirs, "main", recovery, open).unwrap().state.balance, 197);
 }
 
 #[test]
-fn a_call_that_ends_before_a_healthy_peer_could_be_heard_does_not_keep_the_state() {
-    let mut bank = Bank::large(3);
-    (1..).zip(bank.open::<3>()).for_each(|(id, replica)| bank.disks.kill(id, replica));
-    bank.disks.config.election_timeout_range = (DEADLINE, 2 * DEADLINE);
-    bank.disks.config.call_timeout = Duration::from_millis(300);
-    let first = bank.start(1, Release::HigherFee);
-    wait_until_diverged(&first);
-    assert!(first.keep_state().wait().is_err());
-    assert_eq!(first.health().phase, Phase::Diverged);
+fn a_recovery_uses_the_state_of_a_healthy_learner_if_the_only_voter_has_diverged() {
+    let bank = Bank::large(1);
+    let learner = bank.start(2, Release::Original);
+    let [voter] = bank.open();
+    insist(|| voter.add_learner(learner.address()).wait());
+    assert_eq!(voter.submit(100).wait(), Ok(198));
+    wait_for_agreement(&voter);
+    bank.disks.kill(1, voter);
+    let voter = bank.start(1, Release::HigherFee);
+    wait_until_diverged(&voter);
+    drop([voter, learner]);
+    let recovered =
+        recover([1, 2].map(|id| bank.disks.dir(id)), "main", Recovery::from_quorum(), |dir| {
+            assert_eq!(dir, bank.disks.dir(2));
+            Ok(bank.account(2, Release::Original))
+        });
+    assert_eq!(recovered.unwrap().state.balance, 198);
 }
 
 #[test]

@@ -111,8 +111,11 @@ fn a_field_with_data_is_only_dropped_on_request() {
     assert!(is_outdated(disks.start::<first::Account>(1).read(|_| ()).wait()));
     let new = disks.start::<third::Account>(1);
     wait_until_diverged(&new);
-    new.keep_state().wait().unwrap();
-    wait_until_eq(|| new.read(|account| account.balance).wait(), Ok(9));
+    drop(new);
+    let recovery = backup::Recovery::from_quorum().with_state_of(disks.dir(1));
+    let recovered =
+        backup::recover([disks.dir(1)], "main", recovery, |_| Ok(third::Account::default()));
+    assert_eq!(recovered.unwrap().state.balance, 9);
 }
 
 #[test]

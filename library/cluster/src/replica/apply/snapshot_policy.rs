@@ -312,11 +312,6 @@ impl SnapshotPolicy {
         self.to_repeat.take()
     }
 
-    /// Makes the next snapshot due at once.
-    pub(crate) fn hurry(&mut self) {
-        self.is_urgent = true;
-    }
-
     /// Our snapshot has to be written again, even if nothing has changed since.
     pub(crate) fn on_lost(&mut self, now: Instant) {
         if !self.is_taking && self.urgent_again_at.is_none_or(|at| now >= at) {
