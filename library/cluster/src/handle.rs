@@ -4,12 +4,12 @@ use crate::api::address::Address;
 use crate::api::bookmark::Bookmark;
 use crate::api::command::Encode;
 use crate::api::error::{AddressError, Error, to_io};
-use crate::api::health::{Health, Note};
+use crate::api::health::{Health, Note, SnapshotTask};
 use crate::api::pending::Pending;
-use crate::api::snapshot_writer::Encoder;
+use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::statistics::CallKind;
 use crate::api::store::Store;
-use crate::backup::file::write_from;
+use crate::backup::file::{encode_in_memory, write_from};
 use crate::calls::Calls;
 use crate::calls::writes::Priority;
 use crate::monitor::notes::MAX_NOTE_BYTES;
@@ -374,22 +374,42 @@ impl<S: Store> Handle<S> {
     /// [progress](Health::progress). An existing backup is replaced atomically, but two calls for
     /// one path must not overlap.
     ///
+    /// If the state is in memory, the backup first waits for a snapshot, a consistency check or
+    /// another backup that has a copy of it.
+    ///
     /// # Errors
     /// As for [`backup::write`](crate::backup::write). If the replica cannot be [read](Self::read),
     /// the error [contains](io::Error::downcast) that [`Error`].
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
         Encoder::try_both(|encoder| {
-            let view = self.read(S::snapshot);
             let path = file.as_ref().to_path_buf();
             let meters = self.shared.mailbox.meters.clone();
-            self.shared.copiers.run_and_wait(move || {
-                let writer = view.wait().map_err(io::Error::other)?.map_err(to_io)?;
-                write_from(&path, writer, encoder, &meters)
-            })?
+            let Some(turns) = &self.shared.copy_turns else {
+                return self.with_view(move |writer| write_from(&path, writer, encoder, &meters));
+            };
+            // We encode the copy in memory, so that a slow target does not make our turn longer.
+            let turn = turns.join();
+            while !turn.wait_until(system::now() + self.shared.config.longest_election_timeout()) {
+                self.read_barrier().wait().map_err(io::Error::other)?;
+            }
+            let meter = meters.start(SnapshotTask::BackingUp, None);
+            let encoded = self.with_view(move |writer| encode_in_memory(writer, encoder, meter));
+            drop(turn);
+            self.shared.mailbox.wake();
+            write_from(&path, encoded?, encoder, &meters)
         })?;
         let name = self.shared.mailbox.logger.name();
         log::info!(target: BACKUPS, "{name} has written a backup to {}", file.as_ref().display());
         Ok(())
+    }
+
+    /// Takes a view of the latest state, and passes it to `write` on a thread with a large stack.
+    fn with_view<R: Send + 'static>(
+        &self, write: impl FnOnce(SnapshotWriter) -> io::Result<R> + Send + 'static,
+    ) -> io::Result<R> {
+        let view = self.read(S::snapshot);
+        let work = move || write(view.wait().map_err(io::Error::other)?.map_err(to_io)?);
+        self.shared.copiers.run_and_wait(work)?
     }
 
     /// Tells an operator how this replica and its group are doing. This method only uses local

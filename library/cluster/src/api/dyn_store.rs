@@ -30,6 +30,7 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn scan_directly(&self, in_place: bool) -> io::Result<Option<Scan>>;
     /// Whether it is a [`State`](crate::State).
     fn is_value(&self) -> bool;
+    fn is_in_memory(&self) -> bool;
 }
 
 impl<S: Store> DynStore for S {
@@ -83,6 +84,10 @@ impl<S: Store> DynStore for S {
 
     fn is_value(&self) -> bool {
         S::IS_VALUE
+    }
+
+    fn is_in_memory(&self) -> bool {
+        S::IS_IN_MEMORY
     }
 }
 

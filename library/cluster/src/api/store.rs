@@ -102,6 +102,10 @@ pub trait Store: Send + Sync + 'static {
     #[doc(hidden)]
     const IS_VALUE: bool = false;
 
+    /// Not part of the public API. It is set if each view of the store is a copy of all its data.
+    #[doc(hidden)]
+    const IS_IN_MEMORY: bool = Self::IS_VALUE;
+
     /// Applies the commands that are waiting. Begin a transaction, call [`Batch::for_each`], and commit.
     /// Nobody reads the store meanwhile, and callers only get their outcomes once this has succeeded.
     ///

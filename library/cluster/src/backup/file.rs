@@ -3,12 +3,12 @@
 use crate::api::dyn_store::DynStore;
 use crate::api::health::SnapshotTask;
 use crate::api::loss_mark::LossMark;
-use crate::api::progress::Meters;
+use crate::api::progress::{Meter, Meters};
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
 use crate::api::store::{Position, Store};
 use crate::protocol::packet::encode_sized;
-use crate::protocol::snapshot::{SnapshotData, write_to_file};
+use crate::protocol::snapshot::{SnapshotData, write_to_file, write_to_memory};
 use crate::storage::files::write_atomically;
 use crate::storage::format::{read_header, strip_format_line};
 use crate::storage::paced::Paced;
@@ -75,7 +75,19 @@ pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     })
 }
 
-/// The calling thread needs a large stack.
+/// Returns a writer with the same bytes, which no longer holds the view.
+pub(crate) fn encode_in_memory(
+    writer: SnapshotWriter, encoder: Encoder, meter: Meter,
+) -> io::Result<SnapshotWriter> {
+    let version = writer.version;
+    let (data, _) = write_to_memory(writer, encoder, meter)?;
+    let mut encoded =
+        SnapshotWriter::new(move |to| Ok(io::copy(&mut data.reader(0), to).map(drop)?));
+    encoded.version = version;
+    Ok(encoded)
+}
+
+/// The calling thread needs a large stack, unless the view is encoded already.
 pub(crate) fn write_from(
     path: &Path, writer: SnapshotWriter, encoder: Encoder, meters: &Meters,
 ) -> io::Result<()> {

@@ -20,6 +20,7 @@ use crate::transport::mailbox::Mailbox;
 use crate::util::copiers::Copiers;
 use crate::util::subjects::{BACKUPS, CONSISTENCY, MEMBERS, REPLICA};
 use crate::util::ticker::{TICK, Timed, set_alarm};
+use crate::util::turns::Turns;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::Index;
@@ -51,6 +52,8 @@ pub(crate) struct Shared {
     pub(crate) counters: Arc<Counters>,
     pub(crate) state: StateLock,
     pub(crate) copiers: Copiers,
+    /// If the state is in memory, backups and the replica take turns at copying it.
+    pub(crate) copy_turns: Option<Arc<Turns>>,
     /// The calls that are waiting. They are only ever locked for a moment, so that a call returns
     /// at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls>,
@@ -95,6 +98,7 @@ impl Shared {
         let status = StatusWatch::default();
         Ok(Shared {
             is_value: store.is_value(),
+            copy_turns: store.is_in_memory().then(Arc::default),
             has_restored_backup: AtomicBool::new(false),
             seeds: config.check()?,
             notes: Mutex::new(Notes::new(mailbox.id())),

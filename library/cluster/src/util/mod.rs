@@ -4,6 +4,7 @@
 //! * `logger`: warnings that don't flood the log.
 //! * `stack`: threads with enough stack for the user's values.
 //! * `ticker`: the thread that keeps time for all replicas of a process.
+//! * `turns`: a queue in which threads take turns.
 
 pub(crate) mod background;
 pub(crate) mod copiers;
@@ -11,3 +12,4 @@ pub(crate) mod logger;
 pub(crate) mod stack;
 pub(crate) mod subjects;
 pub(crate) mod ticker;
+pub(crate) mod turns;

@@ -214,6 +214,8 @@ impl<S: Service> Store for ServiceStore<S> {
     type Command = Command;
     type Outcome = Outcome;
 
+    const IS_IN_MEMORY: bool = !S::Kind::IS_DURABLE;
+
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
         let position = batch.for_each(|command, term| self.execute(command, term))?;
         self.commit(position)

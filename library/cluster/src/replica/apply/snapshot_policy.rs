@@ -16,24 +16,15 @@
 //! short however large the store is. Its data is only written out when a follower needs it. The
 //! core never sees such a snapshot, and checkpoints go on while it is being written.
 
-use super::mode::ApplyMode;
-use crate::api::error::Error;
+use crate::api::config::Config;
 use crate::api::snapshot_writer::Encoder;
-use crate::consistency::replica::DigestVerifier;
 use crate::protocol::snapshot::SnapshotData;
-use crate::replica::lifecycle::ReplicaStage;
-use crate::replica::shared::Shared;
 use crate::snapshot::sender::Supply;
-use crate::storage::deleter::Deleter;
-use crate::util::subjects::SNAPSHOTS;
 use little_raft::{Index, LogId, Snapshot};
 use little_raft_system as system;
 use little_raft_system::Limit;
-use little_raft_system::simulator::Action;
 use std::io::{self, ErrorKind};
-use std::mem::take;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::time::Instant;
 
 /// The least interval between snapshots while a follower catches up. It has to reach the start of
@@ -61,11 +52,10 @@ const LONG_LOG_BYTES: usize = 64 << 20;
 const MAX_DOUBLINGS: u32 = 6;
 
 pub(crate) struct SnapshotPolicy {
-    shared: Arc<Shared>,
-    deleter: Deleter,
-    /// When we began our latest snapshot, and the latest one for a follower.
-    began_at: Instant,
-    began_for_follower_at: Instant,
+    config: Config,
+    has_disk: bool,
+    /// Whether a snapshot needs a copy of the whole state in memory.
+    is_in_memory: bool,
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
@@ -137,13 +127,42 @@ pub(crate) enum Taken {
     Failed(io::Error),
 }
 
+/// What follows from an attempt to take a snapshot.
+#[derive(Debug)]
+pub(crate) enum Consequence {
+    /// The core or the follower has to get this snapshot.
+    Use(Snapshot<SnapshotData>),
+    /// The latest snapshot has a new file. The core has no use for a second snapshot at the same
+    /// entry, but a start would find that file.
+    Rewritten(Snapshot<SnapshotData>),
+    /// The operator has to hear of this error.
+    Report(io::Error),
+    Nothing,
+}
+
+/// What the rest of the replica knows when it asks whether a snapshot is due.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Circumstances {
+    /// The entry after which the snapshot would be taken.
+    pub(crate) queued: LogId,
+    /// Whether a caller is waiting for a newer snapshot.
+    pub(crate) is_requested: bool,
+    /// Whether a follower is getting old entries or a snapshot.
+    pub(crate) is_catching_up: bool,
+    /// Whether the state has yet to be compared since the start.
+    pub(crate) awaits_first_round: bool,
+    /// The entry that has last changed the state, provided that a quorum agrees with that state.
+    pub(crate) quiet_since: Option<Index>,
+    /// Whether the disk has yet to free the space of an old snapshot.
+    pub(crate) is_freeing_space: bool,
+}
+
 impl SnapshotPolicy {
-    pub(crate) fn new(shared: Arc<Shared>, deleter: Deleter) -> Self {
+    pub(crate) fn new(config: Config, has_disk: bool, is_in_memory: bool) -> Self {
         SnapshotPolicy {
-            shared,
-            deleter,
-            began_at: system::now(),
-            began_for_follower_at: system::now(),
+            config,
+            has_disk,
+            is_in_memory,
             latest: LogId::default(),
             latest_size: 0,
             to_repeat: None,
@@ -181,15 +200,19 @@ impl SnapshotPolicy {
         self.is_digesting = is_digesting;
     }
 
-    /// Whether a `State` may have a copy already. Digests and both kinds of snapshots take turns.
+    /// Whether a state in memory may have a copy already. Digests and both kinds of snapshots take turns.
     fn has_copy(&self) -> bool {
         let is_taking = self.is_taking || self.for_follower == ForFollower::Taking;
-        self.shared.apply_mode == ApplyMode::Inline && (is_taking || self.is_digesting)
+        self.is_in_memory && (is_taking || self.is_digesting)
+    }
+
+    /// Whether a backup has to wait for that copy. It does not wait for one that is getting nowhere.
+    pub(crate) fn holds_up_backups(&self) -> bool {
+        self.has_copy() && !self.is_stalled
     }
 
     pub(crate) fn set_durable(&mut self, is_durable: bool) {
         self.is_durable = is_durable;
-        self.shared.status.edit(|status| status.space_estimate.is_durable = is_durable);
     }
 
     /// Counts the log from the snapshot that we start with, or from one that the leader has sent.
@@ -210,9 +233,7 @@ impl SnapshotPolicy {
     }
 
     fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
-        self.record_success(snapshot);
         self.latest = snapshot.last();
-        self.shared.status.edit(|status| status.snapshot_index = self.latest.index);
         self.to_repeat = Some(snapshot.clone());
         self.earlier_bytes = self.uncompacted_bytes - self.log_bytes;
         self.uncompacted_bytes = self.log_bytes;
@@ -225,61 +246,44 @@ impl SnapshotPolicy {
     /// its large snapshot and its long log.
     pub(crate) fn on_measured(&mut self, state_bytes: usize) {
         self.state_size = self.latest_size.min(state_bytes);
-        self.shared.status.edit(|status| status.space_estimate.measured = state_bytes as u64);
     }
 
-    fn record_success(&self, snapshot: &Snapshot<SnapshotData>) {
-        self.shared.status.edit(|status| status.snapshot_error = None);
-        if snapshot.data.has_bytes() {
-            self.shared.status.edit(|status| status.space_estimate.measured = snapshot.data.size);
-        }
+    /// Whether nothing that we have begun stands in the way of another snapshot for the core.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.is_taking && !self.has_copy()
     }
 
-    fn record_failure(&self, text: String) {
-        log::error!(target: SNAPSHOTS, "{} {text}", self.shared.mailbox.logger.name());
-        self.shared.status.edit(|status| status.snapshot_error = Some(text));
-        self.shared.counters.snapshots_failed.add(1);
-        Action::ReportsFailedSnapshot.observe();
-    }
-
-    /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued
-    /// right after the entry `queued`.
-    pub(crate) fn begin_snapshot(
-        &mut self, queued: LogId, verifier: &DigestVerifier, is_catching_up: bool, now: Instant,
-    ) -> Option<Encoder> {
-        let stage = self.shared.status.stage();
-        if self.is_taking || self.has_copy() || queued.index == 0 || !stage.is_applying() {
-            return None;
-        }
-        let is_wanted = self.shared.update_calls(|calls, wakers| {
-            // After a restart, a caller may have seen commands that we have yet to apply again.
-            if stage == ReplicaStage::Current {
-                calls.snapshots.set_goals(queued.index, wakers);
-            }
-            calls.snapshots.has_goal_after(self.latest.index)
-        });
-        let due_at = (self.interval(is_catching_up) / 100).saturating_mul(self.due_percent);
-        let can_wait =
-            verifier.awaits_first_round() && !self.is_durable && self.excess_bytes().is_none();
-        let is_long = self.log_bytes >= due_at || self.is_oversized(is_catching_up, now);
-        let has_room = !self.deleter.is_freeing_snapshot();
-        let has_grown = is_long && queued > self.latest && !can_wait && has_room;
+    pub(crate) fn is_due(&self, circumstances: Circumstances, now: Instant) -> bool {
         let is_small = !self.is_durable && self.state_size <= SMALL_STATE_BYTES;
         let is_unsaved = |changed_at| changed_at > self.latest.index.max(self.begun_at);
-        let is_quiet = is_small && verifier.quiet_since().is_some_and(is_unsaved);
-        let is_urgent = take(&mut self.is_urgent);
-        if !is_urgent && !has_grown && !is_wanted && !is_quiet {
-            return None;
+        let is_quiet = is_small && circumstances.quiet_since.is_some_and(is_unsaved);
+        self.is_urgent
+            || circumstances.is_requested
+            || is_quiet
+            || self.has_grown(circumstances, now)
+    }
+
+    /// Whether the length of the log calls for a snapshot.
+    fn has_grown(&self, circumstances: Circumstances, now: Instant) -> bool {
+        let Circumstances { queued, is_catching_up, is_freeing_space, .. } = circumstances;
+        let due_at = (self.interval(is_catching_up) / 100).saturating_mul(self.due_percent);
+        let is_long = self.log_bytes >= due_at || self.is_oversized(is_catching_up, now);
+        let can_wait =
+            circumstances.awaits_first_round && !self.is_durable && self.excess_bytes().is_none();
+        is_long && queued > self.latest && !can_wait && !is_freeing_space
+    }
+
+    /// Returns the encoder for a snapshot that is about to be queued.
+    pub(crate) fn begin_snapshot(&mut self, circumstances: Circumstances) -> Encoder {
+        self.begun_at = circumstances.queued.index;
+        if circumstances.is_requested {
+            self.requested_at = self.begun_at;
         }
-        self.begun_at = queued.index;
         self.due_percent = draw(88..=112);
-        if is_wanted {
-            self.requested_at = queued.index;
-        }
         self.log_bytes = 0;
+        self.is_urgent = false;
         self.is_taking = true;
-        self.began_at = now;
-        Some(self.encoder)
+        self.encoder
     }
 
     fn is_oversized(&self, is_catching_up: bool, now: Instant) -> bool {
@@ -296,14 +300,13 @@ impl SnapshotPolicy {
             self.ask_at = None;
             return false;
         }
-        self.ask_at.get_or_insert(now + self.shared.config.shortest_election_timeout());
+        self.ask_at.get_or_insert(now + self.config.shortest_election_timeout());
         self.ask_at.take_if(|at| now >= *at).is_some()
     }
 
     /// Whether the core should drop the log before the latest snapshot.
     pub(crate) fn has_long_earlier_log(&self) -> bool {
-        let has_disk = self.shared.dir.is_some();
-        has_disk && self.to_repeat.is_some() && self.earlier_bytes > MAX_EARLIER_BYTES.get()
+        self.has_disk && self.to_repeat.is_some() && self.earlier_bytes > MAX_EARLIER_BYTES.get()
     }
 
     /// Returns the latest snapshot. If the core gets that a second time, it drops the log before it.
@@ -316,7 +319,7 @@ impl SnapshotPolicy {
     pub(crate) fn on_lost(&mut self, now: Instant) {
         if !self.is_taking && self.urgent_again_at.is_none_or(|at| now >= at) {
             self.is_urgent = true;
-            self.urgent_again_at = Some(now + self.shared.config.longest_election_timeout() * 4);
+            self.urgent_again_at = Some(now + self.config.longest_election_timeout() * 4);
         }
     }
 
@@ -324,27 +327,22 @@ impl SnapshotPolicy {
         self.latest
     }
 
-    /// What we can offer to followers. `is_in_use` says whether a transfer may be under way.
-    pub(crate) fn supply(&self, verifier: &DigestVerifier, is_in_use: bool) -> Supply {
-        if !verifier.trusts_state() {
-            return Supply { floor: Index::MAX, can_take_one: false, expected_bytes: 0 };
-        }
+    /// What a state that we trust can offer to followers, if this run began after `started_at`.
+    /// `is_in_use` says whether a transfer may be under way.
+    pub(crate) fn supply(&self, started_at: Index, is_in_use: bool, now: Instant) -> Supply {
         // A caller asks for a snapshot to be rid of the entries before it, so a new member should
         // not get an older one. But that is no reason to restart a transfer.
         let requested_at = if is_in_use { 0 } else { self.requested_at };
-        let has_failed = self.for_follower.is_pausing(system::now());
         Supply {
-            floor: verifier.started_at().max(requested_at),
-            can_take_one: !has_failed
-                && !self.is_stalled
-                && self.shared.status.stage().is_applying(),
+            floor: started_at.max(requested_at),
+            can_take_one: !self.for_follower.is_pausing(now) && !self.is_stalled,
             expected_bytes: self.latest_size as u64,
         }
     }
 
     /// How much of the compacted log may be of use to a member that is down.
     pub(crate) fn bytes_for_absent_members(&self) -> usize {
-        let bytes = self.shared.config.catch_up_bytes;
+        let bytes = self.config.catch_up_bytes;
         if self.is_durable {
             return bytes;
         }
@@ -359,13 +357,13 @@ impl SnapshotPolicy {
 
     /// By how many bytes the log may grow between two snapshots.
     fn interval(&self, is_catching_up: bool) -> usize {
-        let config = &self.shared.config;
+        let config = &self.config;
         let mut interval = config.snapshot_bytes;
         if !self.is_durable {
             interval = interval.max(self.state_size);
         }
         // Without a disk, we cannot keep any entries that we compact.
-        if is_catching_up && self.shared.dir.is_none() {
+        if is_catching_up && !self.has_disk {
             interval = interval.max(LONG_LOG_BYTES);
         } else if is_catching_up {
             interval = interval.max(CATCH_UP_INTERVAL_BYTES.min(config.catch_up_bytes));
@@ -373,51 +371,37 @@ impl SnapshotPolicy {
         interval
     }
 
-    /// Returns the new snapshot, unless it has failed or one from the leader has overtaken it.
-    pub(crate) fn on_taken(&mut self, taken: Taken) -> Option<Snapshot<SnapshotData>> {
+    /// A snapshot from the leader may have overtaken this one, which is then of no use.
+    pub(crate) fn on_taken(&mut self, taken: Taken, now: Instant) -> Consequence {
         self.is_taking = false;
-        let pause = self.shared.config.longest_election_timeout() * RETRY_IN_ELECTIONS;
-        let now = system::now();
-        self.paused_until = Some(now + pause);
-        if let Taken::Done(_) = taken {
-            self.shared.counters.snapshots_taken.add(now - self.began_at);
-        }
+        self.paused_until = Some(now + self.config.longest_election_timeout() * RETRY_IN_ELECTIONS);
         match taken {
             Taken::Done(snapshot) if snapshot.last() > self.latest => {
                 self.set_latest(&snapshot);
-                return Some(snapshot);
+                Consequence::Use(snapshot)
             }
-            // The core has no use for a second snapshot at the same entry, but a start would find
-            // its file.
             Taken::Done(snapshot)
                 if snapshot.last() == self.latest && snapshot.data.has_bytes() =>
             {
-                self.record_success(&snapshot);
-                self.shared.log.lock().set_snapshot_file(self.latest);
                 if let Some(to_repeat) = &mut self.to_repeat {
-                    *to_repeat = snapshot;
+                    *to_repeat = snapshot.clone();
                 }
+                Consequence::Rewritten(snapshot)
             }
-            Taken::Done(_) | Taken::Skipped | Taken::TooLarge => {}
+            Taken::Done(_) | Taken::Skipped | Taken::TooLarge => Consequence::Nothing,
             Taken::Failed(error) if self.needs_buffered_encoder(&error) => {
                 self.encoder = Encoder::Buffered;
                 self.is_urgent = true;
+                Consequence::Nothing
             }
-            // The log is intact, so all we lose is the space that it takes.
-            Taken::Failed(error) => {
-                let text = format!("keeps its whole log, because a snapshot has failed: {error}");
-                self.record_failure(text);
-                let error = Error::SnapshotFailed;
-                self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
-            }
+            Taken::Failed(error) => Consequence::Report(error),
         }
-        None
     }
 
     /// Whether the streaming encoder has failed on the state itself. A full disk is no reason to
     /// use more memory for all later snapshots.
     fn needs_buffered_encoder(&self, error: &io::Error) -> bool {
-        self.shared.apply_mode == ApplyMode::Inline
+        self.is_in_memory
             && self.encoder == Encoder::Streaming
             && error.kind() == ErrorKind::Unsupported
     }
@@ -427,46 +411,135 @@ impl SnapshotPolicy {
         self.failures > 1
     }
 
-    /// Returns an encoder if we may begin the snapshot that a follower is waiting for.
-    pub(crate) fn begin_for_follower(&mut self, now: Instant) -> Option<Encoder> {
+    /// Whether we may begin the snapshot that a follower is waiting for.
+    pub(crate) fn can_begin_for_follower(&self, now: Instant) -> bool {
         let is_taking = self.for_follower == ForFollower::Taking;
-        let is_pausing = self.for_follower.is_pausing(now);
-        if is_taking || is_pausing || self.has_copy() || !self.shared.status.stage().is_applying() {
-            return None;
-        }
-        self.for_follower = ForFollower::Taking;
-        self.began_for_follower_at = now;
-        Some(self.encoder)
+        !is_taking && !self.for_follower.is_pausing(now) && !self.has_copy()
     }
 
-    pub(crate) fn on_taken_for_follower(
-        &mut self, taken: Taken, now: Instant,
-    ) -> Option<Snapshot<SnapshotData>> {
+    pub(crate) fn begin_for_follower(&mut self) -> Encoder {
+        self.for_follower = ForFollower::Taking;
+        self.encoder
+    }
+
+    pub(crate) fn on_taken_for_follower(&mut self, taken: Taken, now: Instant) -> Consequence {
         self.for_follower = ForFollower::Idle;
         match taken {
             Taken::Done(snapshot) => {
                 self.failures = 0;
-                self.shared.counters.snapshots_taken.add(now - self.began_for_follower_at);
-                self.record_success(&snapshot);
-                return Some(snapshot);
+                Consequence::Use(snapshot)
             }
-            Taken::Skipped | Taken::TooLarge => {}
+            Taken::Skipped | Taken::TooLarge => Consequence::Nothing,
             Taken::Failed(error) if self.needs_buffered_encoder(&error) => {
                 self.encoder = Encoder::Buffered;
+                Consequence::Nothing
             }
             Taken::Failed(error) => {
-                self.record_failure(format!("cannot take a snapshot for a follower: {error}"));
-                let pause = self.shared.config.longest_election_timeout() * (1 << self.failures);
+                let pause = self.config.longest_election_timeout() * (1 << self.failures);
                 if let Some(retry_at) = now.checked_add(pause) {
                     self.for_follower = ForFollower::Failed { retry_at };
                 }
                 self.failures = MAX_DOUBLINGS.min(self.failures + 1);
+                Consequence::Report(error)
             }
         }
-        None
     }
 }
 
 fn draw(range: RangeInclusive<usize>) -> usize {
     range.start() + system::random() as usize % (range.end() - range.start() + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::entry::snapshot_at;
+
+    const MB: usize = 1 << 20;
+
+    fn snapshot(index: Index, bytes: usize) -> Snapshot<SnapshotData> {
+        snapshot_at(LogId { term: 1, index }, SnapshotData::in_memory(vec![0; bytes]))
+    }
+
+    /// The policy of a state in memory, whose latest snapshot ends at index 10.
+    fn policy(state_bytes: usize) -> SnapshotPolicy {
+        let config = Config { snapshot_bytes: MB, ..Config::new(["a"]) };
+        let mut policy = SnapshotPolicy::new(config, true, true);
+        policy.on_restored(&snapshot(10, state_bytes));
+        policy
+    }
+
+    fn at(index: Index) -> Circumstances {
+        Circumstances { queued: LogId { term: 1, index }, ..Circumstances::default() }
+    }
+
+    #[test]
+    fn a_snapshot_is_due_in_these_cases_and_not_in_those() {
+        let requested = Circumstances { is_requested: true, ..at(20) };
+        let quiet = |index| Circumstances { quiet_since: Some(index), ..at(20) };
+        let catching_up = Circumstances { is_catching_up: true, ..at(20) };
+        let starting = Circumstances { awaits_first_round: true, ..at(20) };
+        let freeing = Circumstances { is_freeing_space: true, ..at(20) };
+        // Each case has the size of the state, the log since its snapshot, and whether one is due.
+        for (case, state, log, circumstances, is_due) in [
+            ("a short log", 1, MB / 3, at(20), false),
+            ("a log of one interval", 1, MB, at(20), true),
+            ("a log that is shorter than the state", 8 * MB, 3 * MB, at(20), false),
+            ("a log as long as the state", 8 * MB, 8 * MB, at(20), true),
+            ("no entry since the snapshot", 1, MB, at(10), false),
+            ("a caller asks", 1, 0, requested, true),
+            ("a small state is quiet", 1, 0, quiet(15), true),
+            ("a quiet state is saved already", 1, 0, quiet(10), false),
+            ("a large state is quiet", 2 * MB, 0, quiet(15), false),
+            ("a follower catches up", 1, MB, catching_up, false),
+            ("a follower has had its time", 1, 4 * MB, catching_up, true),
+            ("the first round is yet to come", 1, 8 * MB, starting, false),
+            ("that round takes far too long", 1, 65 * MB, starting, true),
+            ("an old snapshot is being freed", 1, 8 * MB, freeing, false),
+        ] {
+            let mut policy = policy(state);
+            policy.count_bytes(log);
+            assert_eq!(policy.is_due(circumstances, Instant::now()), is_due, "{case}");
+        }
+    }
+
+    #[test]
+    fn only_a_failure_that_another_encoder_cannot_cure_is_reported() {
+        let now = Instant::now();
+        let mut policy = policy(1);
+        let mut fail = |kind: ErrorKind| {
+            let encoder = policy.begin_snapshot(at(20));
+            let consequence = policy.on_taken(Taken::Failed(kind.into()), now);
+            let is_reported = matches!(consequence, Consequence::Report(_));
+            (encoder == Encoder::Buffered, is_reported, policy.is_due(at(20), now))
+        };
+        assert_eq!(fail(ErrorKind::StorageFull), (false, true, false));
+        assert_eq!(fail(ErrorKind::Unsupported), (false, false, true));
+        assert_eq!(fail(ErrorKind::Unsupported), (true, true, false));
+    }
+
+    #[test]
+    fn a_snapshot_is_only_used_if_it_is_newer_than_the_latest() {
+        let take = |index| policy(1).on_taken(Taken::Done(snapshot(index, 1)), Instant::now());
+        assert!(matches!(take(9), Consequence::Nothing));
+        assert!(matches!(take(10), Consequence::Rewritten(_)));
+        assert!(matches!(take(11), Consequence::Use(_)));
+    }
+
+    #[test]
+    fn a_state_in_memory_has_one_copy_at_a_time() {
+        let beginnings: [fn(&mut SnapshotPolicy); 3] = [
+            |policy| policy.set_digesting(true),
+            |policy| _ = policy.begin_for_follower(),
+            |policy| _ = policy.begin_snapshot(at(20)),
+        ];
+        for begin in beginnings {
+            let mut policy = policy(1);
+            begin(&mut policy);
+            assert!(!policy.is_idle() && !policy.can_begin_for_follower(Instant::now()));
+            assert!(policy.holds_up_backups());
+            policy.set_stalled(true);
+            assert!(!policy.holds_up_backups());
+        }
+    }
 }
