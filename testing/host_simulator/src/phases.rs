@@ -1,12 +1,12 @@
 //! The course of a run.
 //!
 //! 1. Faults come and go from the very first moment, and we only demand safety.
-//! 2. They end, and the cluster has to recover.
+//! 2. They end, and the cluster has to recover. In some runs, it first has to catch up without any load.
 //! 3. A cluster can sit out short faults, which would hide a useless leader that stays in office.
 //!    So some runs go on with a minority that stays faulty for good. Others end with one of the
 //!    `stories` or `floods`, or skip the faults and play one of the `situations`.
 
-use crate::checks::liveness::{expect_repair, expect_service, is_lost};
+use crate::checks::liveness::{expect_catch_up, expect_repair, expect_service, is_lost};
 use crate::checks::replicas;
 use crate::checks::{audit, logs, members};
 use crate::faults::nemesis::{self, inject};
@@ -14,8 +14,9 @@ use crate::faults::{bootstrap, mistakes, moments, operator};
 use crate::os::dice::{self, chance, one_of};
 use crate::os::scheduler::{self, NEVER, count, trace};
 use crate::os::{self, disk, network};
-use crate::scenario::{Fault, scenario};
+use crate::scenario::{Fault, scenario, set_quiet};
 use crate::situations::{self, floods, stories};
+use crate::workload::ledger::ROTS_ON;
 use crate::workload::program;
 use little_raft_cluster::config::Joining;
 use std::collections::BTreeSet;
@@ -31,11 +32,19 @@ pub(crate) fn run() {
     set_up();
     scheduler::sleep_until(scenario.faults_end);
     end_faults();
+    let has_checks = scenario.config.consistency_check_interval.is_some();
+    if scenario.situation.is_none() && !has_checks && chance(0.7) {
+        set_quiet(true);
+        expect_catch_up();
+        set_quiet(false);
+    }
     expect_repair();
     expect_service(&BTreeSet::new());
     match scenario.situation {
         Some(situation) => situations::play(situation),
         _ if scenario.is_recorded => {}
+        // A difference may yet be found, and would upset the later phases.
+        _ if replicas::is_any_rotten() => {}
         // Few runs have a group that has grown from one member, so those should not miss their
         // story.
         _ if scenario.initial_members == 1 && scenario.spares > 0 && scenario.groups == 1 => {
@@ -96,6 +105,7 @@ fn set_up() {
 
 fn end_faults() {
     trace!("the faults end");
+    ROTS_ON.take();
     for id in scenario().machines() {
         disk::with(id, |disk| disk.traps.clear());
         disk::with(id, |disk| disk.fails_next = false);

@@ -212,6 +212,8 @@ pub(crate) enum Fault {
     CopiedDisk,
     MistypedAddress,
     Clones,
+    WrongState,
+    DamagedFile,
 }
 
 /// What the programs replicate.
@@ -300,7 +302,8 @@ pub(crate) fn draw(seed: u64, situation: Option<Situation>, is_recorded: bool) {
         scenario.is_recorded = true;
         scenario.groups = 1;
         scenario.has_stranger = false;
-        scenario.faults.retain(|fault| !matches!(fault, Fault::CopiedDisk | Fault::Clones));
+        use Fault::{Clones, CopiedDisk, DamagedFile};
+        scenario.faults.retain(|fault| !matches!(fault, CopiedDisk | Clones | DamagedFile));
     }
     SCENARIO.with(|cell| cell.set(Rc::new(scenario))).expect("each run has its own thread");
 }
@@ -381,6 +384,8 @@ impl Scenario {
         if faults.is_empty() {
             faults.push(Fault::PowerCut);
         }
+        // Few runs have the settings that these two need, so they get more than their share.
+        faults.extend(sample([Fault::WrongState, Fault::DamagedFile], 0.3));
         let groups = one_of([1, 1, 1, 1, 2, 3]);
         let clients = within(1..=3);
         let operators = one_of([0, 0, 1, 3]);

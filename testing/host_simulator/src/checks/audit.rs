@@ -31,9 +31,6 @@ use std::time::Duration;
 
 thread_local! {
     static LAST_MACHINE: Cell<MachineID> = const { Cell::new(STRANGER) };
-    /// The machine from which we have just taken a file. Until its replica has noticed, an audit would
-    /// rightly fail.
-    pub(crate) static HAS_LOST_A_FILE: Cell<Option<MachineID>> = const { Cell::new(None) };
 }
 
 /// The copy of one replica.
@@ -54,7 +51,8 @@ pub(crate) fn begin(original: MachineID) {
 }
 
 pub(crate) fn begin_for(original: MachineID, group: GroupID) {
-    if HAS_LOST_A_FILE.get() == Some(original) {
+    // Until its replica has repaired the damage, an audit would rightly fail.
+    if replicas::dir(group, original).is_damaged() {
         return;
     }
     let audit = Audit {
@@ -77,7 +75,9 @@ pub(crate) fn begin_recovery() {
     // Nothing can tell an old copy from its original, so `recover` must not be given one.
     let is_original = |machine: &MachineID| !replicas::dir(group, *machine).is_idle_copy;
     let has_started = |machine: &MachineID| replicas::dir(group, *machine).id.is_some();
-    let machines = dice::sample(scenario().machines().filter(is_original).filter(has_started), 0.7);
+    let is_whole = |machine: &MachineID| !replicas::dir(group, *machine).is_damaged();
+    let machines = scenario().machines().filter(is_original).filter(has_started).filter(is_whole);
+    let machines = dice::sample(machines, 0.7);
     begin_recovery_from(machines, group);
 }
 
@@ -251,8 +251,8 @@ impl Audit {
         let handle = host.start(&group_name(self.group), config, open()?)?;
         let client = Client::new(handle, self.group, self.is_new);
         let result = client.read_stale(0);
-        let has_returned = self.dir.may_return(self.group) && client.handle.group_id().is_some();
-        if self.dir.is_initialized && self.dir.id != Some(client.handle.id()) && !has_returned {
+        let has_returned = self.dir.may_return(self.group) && client.is_member();
+        if self.dir.is_initialized && self.dir.id != Some(client.id()) && !has_returned {
             let is_noticed = is_damaged && result == Err(Error::NotMember(NotMemberReason::Lost));
             check!(is_noticed, DURABLE, "a replica has lost its identity, and reads {result:?}");
         }

@@ -10,6 +10,7 @@ use crate::scenario::{GroupID, scenario};
 use crate::workload::program::{self, group_dir};
 use little_raft::{Membership, ReplicaID};
 use little_raft_cluster::config::Joining;
+use little_raft_cluster::health::{Health, Phase};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -32,6 +33,28 @@ pub(crate) fn expect(invariant: &'static str, mut complaints: impl FnMut() -> Ve
     }
 }
 
+/// Waits until all intact members have applied all that is committed. We make no call that adds an
+/// entry, because that would get many a stuck member going again.
+pub(crate) fn expect_catch_up() {
+    count("runs that end without any load");
+    expect("members catch up by themselves", || {
+        let mut complaints = Vec::new();
+        for group in (0..scenario().groups).filter(|group| !is_lost(*group)) {
+            let membership = logs::with(group, |logs| logs.membership()).unwrap_or_default();
+            for machine in machines(group, membership.members()) {
+                let committed = logs::with(group, |logs| logs.last_committed().index);
+                let health = program::ask(machine, group, |client| client.health());
+                let is_ready = |it: &Health| it.applied >= committed && it.phase == Phase::Serving;
+                if !health.as_ref().is_some_and(is_ready) {
+                    complaints
+                        .push(format!("m{machine} of g{group} shows {health:?} at {committed}"));
+                }
+            }
+        }
+        complaints
+    });
+}
+
 /// Waits until every group has only intact members, and those who should have joined or left have.
 pub(crate) fn expect_repair() {
     // Each thread that is still repairing holds a clone.
@@ -49,7 +72,9 @@ pub(crate) fn expect_repair() {
                 repair(group, id, &members, &repairing);
             }
             for machine in scenario().machines() {
-                if should_join(group, machine, &membership) {
+                if replicas::dir(group, machine).is_damaged() {
+                    complaints.push(format!("m{machine} has not repaired its files"));
+                } else if should_join(group, machine, &membership) {
                     complaints.push(format!("m{machine} has not joined g{group}"));
                 } else if should_be_fenced(group, machine, &members) {
                     complaints.push(format!("m{machine} does not know that it has left g{group}"));
@@ -143,6 +168,14 @@ fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
     if !is_still_trying {
         let is_served = is_served.clone();
         program::call(id, group, "health check", move |client| {
+            // A situation has its own plans for a state that differs.
+            let differs = matches!(client.health().phase, Phase::Diverged | Phase::Outdated);
+            if differs && scenario().situation.is_none() && replicas::is_any_rotten() {
+                count("states that were replaced after random faults");
+                // In a dispute, even a replica that is right counts as diverged from now on.
+                replicas::with(group, |replicas| replicas.dir(id).is_rotten = true);
+                client.replace_data();
+            }
             is_served.set(client.is_served() && is_compact(id, group));
         });
     }

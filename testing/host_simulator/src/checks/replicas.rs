@@ -18,6 +18,7 @@ pub(crate) struct Replicas {
     dirs: BTreeMap<MachineID, ReplicaDir>,
     /// The replicas whose disks we have destroyed.
     wiped: BTreeSet<ReplicaID>,
+    pub(crate) has_had_wrong_state: bool,
 }
 
 struct Replica {
@@ -39,6 +40,8 @@ pub(crate) struct ReplicaDir {
     pub(crate) is_rolled_back: bool,
     /// Whether we have made its state differ from the others.
     pub(crate) is_rotten: bool,
+    /// How many files we have damaged since its replica has last shown that it has repaired them all.
+    pub(crate) damaged_files: usize,
 }
 
 thread_local! {
@@ -53,6 +56,11 @@ pub(crate) fn dir(group: GroupID, machine: MachineID) -> ReplicaDir {
     with(group, |replicas| replicas.dir(machine).clone())
 }
 
+/// Whether the nemesis has made any state differ. That only ever happens in the first group.
+pub(crate) fn is_any_rotten() -> bool {
+    with(0, |replicas| replicas.has_had_wrong_state)
+}
+
 /// `None` if the replica's process died before it could tell us its ID.
 pub(crate) fn machine_of(group: GroupID, id: ReplicaID) -> Option<MachineID> {
     with(group, |replicas| Some(replicas.known.get(&id)?.machine))
@@ -64,6 +72,10 @@ pub(crate) fn is_intact(group: GroupID, id: ReplicaID) -> bool {
 }
 
 impl ReplicaDir {
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.damaged_files > 0
+    }
+
     /// Whether it may take a new ID without having moved.
     pub(crate) fn may_return(&self, group: GroupID) -> bool {
         let was_removed = |id| logs::with(group, |logs| logs.was_removed(id));

@@ -58,7 +58,7 @@ impl Image {
 }
 
 /// Whether the group can do without a machine's data.
-fn is_expendable(victim: MachineID, group: GroupID) -> bool {
+pub(crate) fn is_expendable(victim: MachineID, group: GroupID) -> bool {
     let Some(membership) = logs::with(group, |logs| logs.membership()) else {
         // The first machine may have the only copy of the initial state.
         return victim != 1
@@ -66,7 +66,11 @@ fn is_expendable(victim: MachineID, group: GroupID) -> bool {
             && scheduler::counted("wiped disks") == 0;
     };
     membership.reached_by_quorum(|id| {
-        replicas::is_intact(group, id) && replicas::machine_of(group, id) != Some(victim)
+        let is_sound = |machine| {
+            let dir = replicas::dir(group, machine);
+            machine != victim && !dir.is_rotten && !dir.is_damaged()
+        };
+        replicas::is_intact(group, id) && replicas::machine_of(group, id).is_some_and(is_sound)
     })
 }
 
@@ -76,19 +80,14 @@ fn is_disk_expendable(victim: MachineID) -> bool {
 
 pub(crate) fn wipe(victim: MachineID) {
     if is_disk_expendable(victim) {
-        trace!("m{victim} gets an empty disk");
-        count("wiped disks");
-        os::cut_power(victim);
-        disk::with(victim, |disk| disk.volume = Volume::default());
-        for group in 0..scenario().groups {
-            program::forget_data(victim, group);
-            history::with(group, |history| history.floors.remove(&victim));
-        }
+        program::replace_disk(victim);
     }
 }
 
 pub(crate) fn lose_dir(victim: MachineID, group: GroupID) {
-    if logs::with(group, |logs| logs.membership()).is_some() && is_expendable(victim, group) {
+    let has_members = logs::with(group, |logs| logs.membership()).is_some();
+    // The damage may be outside of that directory.
+    if has_members && is_expendable(victim, group) && !replicas::dir(group, victim).is_damaged() {
         trace!("m{victim} loses the directory of g{group}");
         count("lost directories");
         os::cut_power(victim);
@@ -105,7 +104,8 @@ pub(crate) fn copy(from: MachineID) {
     let to = dice::within(scenario().machines());
     let is_initialized =
         (0..scenario().groups).all(|group| replicas::dir(group, from).is_initialized);
-    if from == to || !is_initialized || !is_disk_expendable(to) || !has_all_groups() {
+    let is_damaged = replicas::dir(0, from).is_damaged();
+    if from == to || is_damaged || !is_initialized || !is_disk_expendable(to) || !has_all_groups() {
         return;
     }
     trace!("m{to} gets a copy of the disk of m{from}");
@@ -115,7 +115,8 @@ pub(crate) fn copy(from: MachineID) {
     }
     Image::of(from).put_on(to, |mut original| {
         original.former_ids.extend(original.id);
-        ReplicaDir { former_ids: original.former_ids, is_idle_copy: true, ..ReplicaDir::default() }
+        let ReplicaDir { former_ids, is_rotten, .. } = original;
+        ReplicaDir { former_ids, is_rotten, is_idle_copy: true, ..ReplicaDir::default() }
     });
     if chance(0.5) {
         wipe(from);
@@ -142,7 +143,7 @@ pub(crate) fn start_clones(until: Time) {
     let left_out = dice::within(scenario().machines());
     let originals = Vec::from_iter(scenario().machines().filter(|it| *it != left_out));
     let is_running = |it: MachineID| !scheduler::processes_on(FIRST_CLONE + it).is_empty();
-    if scenario().machines().any(is_running) {
+    if scenario().machines().any(|it| is_running(it) || replicas::dir(0, it).is_damaged()) {
         return;
     }
     count("cloned clusters");

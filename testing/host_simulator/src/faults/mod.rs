@@ -6,6 +6,7 @@
 //! * `mistakes`: what a careless operator does to disks and addresses.
 
 pub(crate) mod bootstrap;
+pub(crate) mod damage;
 pub(crate) mod mistakes;
 pub(crate) mod moments;
 pub(crate) mod nemesis;

@@ -3,7 +3,7 @@
 use crate::checks::history::MISTAKES;
 use crate::checks::{audit, logs};
 use crate::faults::moments::Moment;
-use crate::faults::{mistakes, operator};
+use crate::faults::{damage, mistakes, operator};
 use crate::os;
 use crate::os::dice::{self, chance, one_of};
 use crate::os::disk::{self, Call};
@@ -154,6 +154,8 @@ pub(crate) fn inject(fault: Fault, victim: MachineID, until: Time) {
         Fault::CopiedDisk => mistakes::copy(victim),
         Fault::MistypedAddress => mistakes::mistype_address(victim, until),
         Fault::Clones => mistakes::start_clones(until),
+        Fault::WrongState => damage::make_state_differ(victim, until),
+        Fault::DamagedFile => damage::damage_any_file(victim),
     }
 }
 

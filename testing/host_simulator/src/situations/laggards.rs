@@ -4,7 +4,8 @@
 use crate::checks::history::MISTAKES;
 use crate::checks::liveness::{expect, expect_service};
 use crate::checks::members::Change;
-use crate::checks::{audit, logs, replicas, rules, saving};
+use crate::checks::{audit, logs, replicas, rules};
+use crate::faults::damage::{Damage, damage_file, expect_intact_files};
 use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::disk::{self, Call};
@@ -288,36 +289,18 @@ pub(crate) fn lost_files() {
         if is_idle {
             snapshot_when_idle(victim);
         }
-        let ending = dice::one_of([
-            ".segment", ".segment", ".state", ".state", "meta", "identity", "g0/data", "manifest",
-        ]);
-        let mut files = disk::with(victim, |disk| disk.volume.files(Path::new("/")));
-        files.retain(|(path, _)| path.to_string_lossy().ends_with(ending));
-        let newest = files.last().map(|(_, file)| *file);
-        let Some((path, file)) = dice::any(files) else { continue };
+        let Some(Damage { is_corrupted, is_newest_segment }) = damage_file(victim) else {
+            continue;
+        };
         count("files that were lost under a running replica");
-        audit::HAS_LOST_A_FILE.set(Some(victim));
-        saving::on_damage(0, victim);
-        let is_corrupted = !ending.starts_with("g0") && chance(0.4);
-        disk::with(victim, |disk| {
-            if is_corrupted {
-                let middle = disk.volume.bytes(file).len() / 2;
-                let offset = if ending == ".segment" { 0 } else { dice::one_of([0, middle]) };
-                disk.volume.write(file, offset, &[0xff]);
-            } else {
-                disk.volume.remove(&path).expect("we have just seen it");
-            }
-            disk.volume.sync_all();
-        });
         if is_idle && !is_corrupted {
             scheduler::sleep(seconds(5));
-        } else if ending == ".segment" && Some(file) == newest && !is_corrupted {
+        } else if is_newest_segment && !is_corrupted {
             time_of_write(victim);
         } else {
             time_of(victim, 0, |client| client.passes_probe());
         }
-        audit::HAS_LOST_A_FILE.take();
-        audit::begin(victim);
+        expect_intact_files(victim);
     }
 }
 

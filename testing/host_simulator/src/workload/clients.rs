@@ -16,6 +16,7 @@ use little_raft_cluster::{Error, Handle, Pending};
 use little_raft_system::thread::block_on;
 use std::cell::Cell;
 use std::future::poll_fn;
+use std::io;
 use std::mem::take;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
@@ -28,7 +29,8 @@ const TIMEOUT_SLACK: Duration = Duration::from_millis(50);
 
 /// A running replica, with its clients' view of it.
 pub(crate) struct Client<S: Release> {
-    pub(crate) handle: Handle<S>,
+    /// Every call that has a deadline goes through a [`Stopwatch`].
+    handle: Handle<S>,
     group: GroupID,
     process: ProcessID,
     is_new: bool,
@@ -120,25 +122,38 @@ pub(crate) fn spell(machine: MachineID) -> String {
 struct Stopwatch {
     began_at: Time,
     delays: Duration,
+    timeout: Duration,
+    has_stopped: Cell<bool>,
 }
 
 impl Stopwatch {
     fn start() -> Stopwatch {
+        Stopwatch::with_timeout(scenario().config.call_timeout)
+    }
+
+    fn with_timeout(timeout: Duration) -> Stopwatch {
         let delays = scheduler::with_process(scheduler::process(), |process| {
             // Another thread may have lost its core already, and can still hold our call up.
             process.delays - process.preempted_until.saturating_sub(now())
         });
-        Stopwatch { began_at: now(), delays }
+        Stopwatch { began_at: now(), delays, timeout, has_stopped: false.into() }
     }
 
-    fn check(&self) {
-        self.check_against(scenario().config.call_timeout);
+    /// Checks that `call` keeps its deadline.
+    fn time<R>(&self, call: impl FnOnce() -> R) -> R {
+        let result = call();
+        self.stop();
+        result
     }
 
-    fn check_against(&self, timeout: Duration) {
+    /// A read calls this early, because the time that its own closure takes does not count.
+    fn stop(&self) {
+        if self.has_stopped.replace(true) || !is_alive() {
+            return;
+        }
         let delays = scheduler::with_process(scheduler::process(), |it| it.delays) - self.delays;
         let taken = (now() - self.began_at).saturating_sub(delays);
-        let is_in_time = taken <= timeout + TIMEOUT_SLACK;
+        let is_in_time = taken <= self.timeout + TIMEOUT_SLACK;
         check!(is_in_time, "calls end in time", "a call has taken {taken:?}");
     }
 }
@@ -167,6 +182,22 @@ impl<S: Release> Client<S> {
         }
     }
 
+    fn call<V: 'static>(&self, begin: impl FnOnce(&Handle<S>) -> Pending<V>) -> Result<V, Error> {
+        Stopwatch::start().time(|| begin(&self.handle).wait())
+    }
+
+    pub(crate) fn id(&self) -> ReplicaID {
+        self.handle.id()
+    }
+
+    pub(crate) fn is_member(&self) -> bool {
+        self.handle.group_id().is_some()
+    }
+
+    pub(crate) fn wait_until_stopped(&self) -> io::Result<()> {
+        self.handle.wait_until_stopped()
+    }
+
     /// Makes random calls until the replica is gone.
     pub(crate) fn run(&self) {
         while is_alive() && !self.is_retired.get() {
@@ -175,7 +206,7 @@ impl<S: Release> Client<S> {
                 0..45 => _ = self.write(dice::within(1..=scenario().max_burst)),
                 45..73 => _ = self.read(),
                 73..78 => self.read_at_bookmark(),
-                78..93 => _ = self.read_stale(self.handle.health().applied),
+                78..93 => _ = self.read_stale(self.health().applied),
                 93..96 => self.snapshot(),
                 96..99 => _ = self.back_up(),
                 _ => self.flood(),
@@ -198,7 +229,7 @@ impl<S: Release> Client<S> {
             // A replica that has just started hides its state again if it finds a digest to match.
             // That may be over by the time we ask, and then a second read succeeds.
             let is_verifying = || {
-                self.handle.health().is_verifying
+                self.health().is_verifying
                     || self.read_stale(update.applied) != Err(Error::NotCurrent)
             };
             check!(
@@ -237,8 +268,7 @@ impl<S: Release> Client<S> {
         let mut successes = 0;
         let mut previous = 0;
         for Write { id, pending, stopwatch } in writes {
-            let result = pending.wait();
-            stopwatch.check();
+            let result = stopwatch.time(|| pending.wait());
             if let Some(Summary { count, .. }) = self.settle(id, result) {
                 self.set_bookmark(count);
                 check!(count > previous, OWN_OUTCOME, "command {id} has overtaken an earlier one");
@@ -257,7 +287,7 @@ impl<S: Release> Client<S> {
     /// Acts as a client that comes from another replica.
     fn read_at_bookmark(&self) {
         let (seen, bookmark) = history::with(self.group, |history| history.bookmark);
-        let result = self.handle.read_at(bookmark, S::summary).wait();
+        let result = Stopwatch::start().time(|| self.handle.read_at(bookmark, S::summary).wait());
         if let Some(Ok(state)) = self.accept(result, "reads at an index") {
             let is_recent = state.count >= seen;
             check!(is_recent, "local reads never go back", "{seen} were seen, and now {state:?}");
@@ -317,7 +347,12 @@ impl<S: Release> Client<S> {
         }
         if let Err(Error::Outdated(reason)) = &result {
             let has_cause = !self.is_new && history::with(self.group, |it| it.has_bonuses());
-            check!(has_cause, HEALTHY, "the replica is outdated: {reason}");
+            // While states differ, a replica takes any failure of its store for a consequence of that.
+            check!(
+                has_cause || replicas::is_any_rotten(),
+                HEALTHY,
+                "the replica is outdated: {reason}"
+            );
         }
         Some(result)
     }
@@ -326,16 +361,13 @@ impl<S: Release> Client<S> {
         let floor = history::with(self.group, |history| history.applied);
         let stopwatch = Stopwatch::start();
         let pending = self.handle.read(|state| {
-            stopwatch.check();
+            stopwatch.stop();
             dawdle();
             state.summary()
         });
-        let result = pending.wait();
+        let result = stopwatch.time(|| pending.wait());
         trace!("read of g{} since {:.6?}: {result:?}", self.group, stopwatch.began_at);
-        let Some(Ok(state)) = self.accept(result, "reads") else {
-            stopwatch.check();
-            return false;
-        };
+        let Some(Ok(state)) = self.accept(result, "reads") else { return false };
         rules::with(self.group, |evidence| {
             evidence.check_read(self.handle.id(), stopwatch.began_at)
         });
@@ -348,7 +380,7 @@ impl<S: Release> Client<S> {
     /// `applied` is an index that the replica has claimed to have applied.
     pub(crate) fn read_stale(&self, applied: Index) -> Result<Summary, Error> {
         let shown = if self.is_retired.get() { 0 } else { history::floors(self.group).shown };
-        let result = self.handle.read_stale(S::summary);
+        let result = Stopwatch::start().time(|| self.handle.read_stale(S::summary));
         let state = self.accept(result, "local reads").ok_or(Error::Stopped)??;
         let is_recent = state.count >= shown;
         check!(is_recent, "local reads never go back", "{shown} were shown, and now {state:?}");
@@ -360,10 +392,8 @@ impl<S: Release> Client<S> {
 
     fn snapshot(&self) {
         let shown = history::floors(self.group).shown;
-        let stopwatch = Stopwatch::start();
         saving::with(self.group, scheduler::machine(), Saving::excuse_snapshot);
-        let result = self.handle.snapshot().wait();
-        stopwatch.check();
+        let result = self.call(Handle::snapshot);
         trace!("snapshot of g{}: {result:?}", self.group);
         if self.accept(result, "snapshots on request") == Some(Ok(()))
             && history::floors(self.group).erasures == self.erasures
@@ -437,22 +467,19 @@ impl<S: Release> AnyClient for Client<S> {
     fn change(&self, change: &Change) {
         trace!("asks g{} for {change:?}", self.group);
         members::record(self.group, change, || {
-            let stopwatch = Stopwatch::start();
-            let pending = match change {
-                Change::Add(machine) => self.handle.add_voter(&spell(*machine)),
-                Change::AddLearner(machine) => self.handle.add_learner(&spell(*machine)),
-                Change::Remove(machine) => self.handle.remove_member(&spell(*machine)),
+            let result = self.call(|handle| match change {
+                Change::Add(machine) => handle.add_voter(&spell(*machine)),
+                Change::AddLearner(machine) => handle.add_learner(&spell(*machine)),
+                Change::Remove(machine) => handle.remove_member(&spell(*machine)),
                 Change::Set { voters, learners } => {
                     let names =
                         [voters, learners].map(|it| Vec::from_iter(it.iter().copied().map(spell)));
                     let [voters, learners] =
                         names.each_ref().map(|it| Vec::from_iter(it.iter().map(String::as_str)));
-                    self.handle.change_members(&voters, &learners)
+                    handle.change_members(&voters, &learners)
                 }
-                Change::Transfer(machine) => self.handle.transfer_leadership(&spell(*machine)),
-            };
-            let result = pending.wait();
-            stopwatch.check();
+                Change::Transfer(machine) => handle.transfer_leadership(&spell(*machine)),
+            });
             trace!("{change:?} of g{}: {result:?}", self.group);
             self.accept(result, "changes")
         });
@@ -464,7 +491,7 @@ impl<S: Release> AnyClient for Client<S> {
     }
 
     fn is_served(&self) -> bool {
-        self.write(1) && self.read() && self.handle.health().phase == Phase::Serving
+        self.write(1) && self.read() && self.health().phase == Phase::Serving
     }
 
     fn write_one(&self) -> bool {
@@ -485,8 +512,8 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn write_as_operator(&self) -> bool {
         let id = history::with(self.group, |history| history.submit(0));
-        let pending = self.handle.submit_essential(S::command(Item::new(self.group, id), 0));
-        self.settle(id, pending.wait()).is_some()
+        let command = S::command(Item::new(self.group, id), 0);
+        self.settle(id, self.call(|handle| handle.submit_essential(command))).is_some()
     }
 
     fn read_one(&self) -> bool {
@@ -520,11 +547,11 @@ impl<S: Release> AnyClient for Client<S> {
     }
 
     fn is_rotten(&self) -> bool {
-        self.handle.read_stale(S::is_rotten) == Ok(true)
+        Stopwatch::start().time(|| self.handle.read_stale(S::is_rotten)) == Ok(true)
     }
 
     fn replace_data(&self) -> bool {
-        self.handle.replace_data().wait().is_ok()
+        self.call(Handle::replace_data).is_ok()
     }
 
     fn write_backup(&self) -> bool {
@@ -536,15 +563,15 @@ impl<S: Release> AnyClient for Client<S> {
     }
 
     fn health(&self) -> Health {
-        self.handle.health()
+        Stopwatch::with_timeout(Duration::ZERO).time(|| self.handle.health())
     }
 
     fn keep_group(&self) {
-        self.accept(self.handle.keep_group().wait(), "kept groups");
+        self.accept(self.call(Handle::keep_group), "kept groups");
     }
 
     fn passes_probe(&self) -> bool {
-        self.handle.probe_voters().wait().is_ok()
+        self.call(Handle::probe_voters).is_ok()
     }
 
     fn write_or_read(&self) {
@@ -557,13 +584,13 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn stop_and_save(&self) -> bool {
         let shown = history::floors(self.group).shown;
-        let stopwatch = Stopwatch::start();
+        let stopwatch = Stopwatch::with_timeout(scenario().config.stop_timeout);
         // The thread that has started the replica looks at its error.
         let has_saved = self.handle.stop().is_ok_and(|stopped| stopped.has_saved);
         if !is_alive() || self.is_retired.get() {
             return has_saved;
         }
-        stopwatch.check_against(scenario().config.stop_timeout);
+        stopwatch.stop();
         if has_saved {
             count("clean stops");
             self.expect_in_snapshot(shown);

@@ -8,10 +8,11 @@ use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::trace;
 use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, machine, now};
+use crate::os::volume::Volume;
 use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use crate::workload::clients::{AnyClient, Client, spell};
 use crate::workload::database::for_release;
-use crate::workload::ledger::{Ledger, Release};
+use crate::workload::ledger::{Ledger, ROTS_ON, Release};
 use little_raft::ReplicaID;
 use little_raft_cluster::config::{Bootstrap, Consent, Joining};
 use little_raft_cluster::error::FenceReason;
@@ -83,6 +84,10 @@ pub(crate) fn shut_down(machine: MachineID) {
 /// Keeps the program running until the caller's own process ends.
 pub(crate) fn supervise(id: MachineID) {
     os::machines::supervise(id, scenario().election_timeout(), || {
+        // The audits check what a start makes of damaged files.
+        if replicas::dir(0, id).is_damaged() {
+            replace_disk(id);
+        }
         let is_new = with(id, |machine| {
             machine.is_shutting_down = false;
             machine.runs_new_release = machine.has_new_release;
@@ -121,6 +126,9 @@ fn main<S: Release>(is_new: bool) {
 /// Starts a group again whenever it has stopped, or else ends the process.
 fn keep_running<S: Release>(host: Rc<Host>, group: GroupID, is_new: bool, is_mistyped: bool) {
     while is_alive() && !with(machine(), |machine| machine.is_shutting_down) {
+        if replicas::dir(group, machine()).is_damaged() {
+            return os::kill(scheduler::process());
+        }
         let earlier_errors = scheduler::errors();
         if let Err(error) = run_replica::<S>(&host, group, is_new, is_mistyped) {
             // A stop has given up on a disk or a store that hangs, so the process has to end.
@@ -231,14 +239,14 @@ fn run_replica<S: Release>(
         scheduler::spawn("client", move || client.run());
     }
     client.subscribe();
-    let result = client.handle.wait_until_stopped();
+    let result = client.wait_until_stopped();
     let _ = client.read_stale(0);
     client.is_retired.set(true);
     scheduler::watch(NEVER, || !client.is_backing_up.get());
     match result.map_err(io::Error::downcast) {
         Err(Ok(Error::Fenced(reason))) => {
             if is_alive() {
-                on_fenced(host, group, client.handle.id(), reason)
+                on_fenced(host, group, client.id(), reason)
             } else {
                 Ok(())
             }
@@ -282,9 +290,21 @@ fn erase(host: &Host, group: GroupID) -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn replace_disk(victim: MachineID) {
+    trace!("m{victim} gets an empty disk");
+    count("wiped disks");
+    os::cut_power(victim);
+    os::disk::with(victim, |disk| disk.volume = Volume::default());
+    for group in 0..scenario().groups {
+        forget_data(victim, group);
+        history::with(group, |history| history.floors.remove(&victim));
+    }
+}
+
 /// Call this when a machine's directory of a group is gone.
 pub(crate) fn forget_data(machine: MachineID, group: GroupID) {
     replicas::with(group, |replicas| replicas.wipe(machine));
+    ROTS_ON.set(ROTS_ON.get().filter(|victim| *victim != machine));
     forget_promises(machine, group);
 }
 
@@ -299,8 +319,10 @@ fn forget_promises(machine: MachineID, group: GroupID) {
 
 fn check_excused(error: &io::Error, earlier_errors: usize) {
     trace!("fails: {error}");
-    // None of our faults damages the files of a live machine.
-    let is_excused = scheduler::errors() > earlier_errors && error.kind() != ErrorKind::InvalidData;
+    // An error of the disk must never look like damage.
+    let is_injected =
+        scheduler::errors() > earlier_errors && error.kind() != ErrorKind::InvalidData;
+    let is_excused = is_injected || replicas::dir(0, machine()).is_damaged();
     // At a stop, a snapshot must leave the reserve alone.
     let low_until = os::disk::with(machine(), |disk| disk.low_until);
     let was_low = !low_until.is_zero() && now() < low_until + scenario().config.stop_timeout;
