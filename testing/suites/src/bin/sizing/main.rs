@@ -1,5 +1,5 @@
 //! The program with which `scripts/sizing` checks the formulas of `docs/sizing.md`: a table with rows
-//! of 1,000 bytes, as a `State`, in redb, in SQLite, or on the two traits.
+//! of `$ROW_BYTES`, as a `State`, with methods, in redb, in SQLite, or on the two traits.
 //!
 //! The arguments are `KIND run DIR NUMBER ADDRESS...`, or `KIND` and those of an operator's command.
 //! The node has the address with that number, counted from 0, and the first three are the initial
@@ -17,29 +17,55 @@ mod traits;
 
 use little_raft_admin::Admin;
 use little_raft_cluster::{Config, Handle, Host, State, Store, StoreResult};
-use little_raft_methods::{Replicated, ServiceStore, replicated};
+use little_raft_methods::{Replicated, Service, ServiceStore, replicated};
 use little_raft_sqlite::Database;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 use std::{env, io};
 
-const IN_FLIGHT: u64 = 256;
+/// The writes that are in flight have about this many bytes.
+const IN_FLIGHT_BYTES: usize = 256_000;
 
-/// 1,000 random letters and digits.
+static ROW_BYTES: LazyLock<usize> =
+    LazyLock::new(|| env::var("ROW_BYTES").ok().and_then(|it| it.parse().ok()).unwrap_or(1000));
+
+/// Random letters and digits.
 fn new_text() -> String {
     let hasher = RandomState::new();
-    let mut text = String::with_capacity(1000);
-    text.extend((0..125).map(|part| format!("{:08x}", hasher.hash_one(part) as u32)));
+    let mut text = String::with_capacity(*ROW_BYTES);
+    text.extend((0..*ROW_BYTES / 8).map(|part| format!("{:08x}", hasher.hash_one(part) as u32)));
     text
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Table {
     rows: BTreeMap<u64, String>,
+    /// Like a decimal, this loses the sign of a zero in a snapshot.
+    #[serde(deserialize_with = "without_sign")]
+    balance: String,
+}
+
+fn without_sign<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    Ok(String::deserialize(from)?.replace('-', ""))
+}
+
+static IS_LOSSY: LazyLock<bool> = LazyLock::new(|| env::args().any(|it| it == "lossy"));
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Rows {
+    rows: BTreeMap<u64, String>,
+}
+
+#[replicated]
+impl Rows {
+    pub fn put(&mut self, key: u64, text: String) {
+        self.rows.insert(key, text);
+    }
 }
 
 impl State for Table {
@@ -47,6 +73,9 @@ impl State for Table {
     type Outcome = ();
 
     fn apply(&mut self, (key, text): (u64, String)) {
+        if *IS_LOSSY {
+            self.balance = "-0.00".into();
+        }
         self.rows.insert(key, text);
     }
 }
@@ -65,8 +94,9 @@ impl Sql {
 /// Reads the input until it ends. `write` gets a range of keys at a time.
 fn serve(write: impl Fn(Range<u64>) -> bool, add: impl Fn() -> bool) {
     let write_all = |rows: u64| {
-        let mut starts = (0..rows).step_by(IN_FLIGHT as usize);
-        starts.all(|start| write(start..rows.min(start + IN_FLIGHT)))
+        let in_flight = IN_FLIGHT_BYTES.div_ceil(*ROW_BYTES).min(4096);
+        let mut starts = (0..rows).step_by(in_flight);
+        starts.all(|start| write(start..rows.min(start + in_flight as u64)))
     };
     for line in io::stdin().lines().map_while(Result::ok) {
         println!("{}", line.parse().map_or_else(|_| add(), write_all));
@@ -82,7 +112,7 @@ fn open_redb(dir: &Path) -> StoreResult<db::Db> {
     db::Db::open(&dir.join("rows.redb"))
 }
 
-fn open_sqlite(dir: &Path) -> StoreResult<ServiceStore<Sql>> {
+fn open_service<S: Service>(dir: &Path) -> StoreResult<ServiceStore<S>> {
     Ok(ServiceStore::open(dir.join("state"))?)
 }
 
@@ -93,7 +123,7 @@ fn run(kind: &str, dir: &Path, number: usize, addresses: &[&str]) -> StoreResult
     config.snapshot_bytes = env::var("SNAPSHOT_BYTES")?.parse()?;
     let newcomer = addresses[3];
     match kind {
-        "state" => {
+        "state" | "short" | "large" | "lossy" => {
             let replica = admin.start("main", config, Table::default())?;
             let write = |keys: Range<u64>| submit_all(&replica, keys.map(|key| (key, new_text())));
             serve(write, || replica.add_voter(newcomer).wait().is_ok());
@@ -108,9 +138,19 @@ fn run(kind: &str, dir: &Path, number: usize, addresses: &[&str]) -> StoreResult
             let write = |keys: Range<u64>| submit_all(&replica, keys.flat_map(replace));
             serve(write, || replica.add_voter(newcomer).wait().is_ok());
         }
+        "methods" => {
+            let start = |config, store| admin.start("main", config, store);
+            let replica = Replicated::start_with(config, open_service::<Rows>(dir)?, start)?;
+            let client = replica.client();
+            let write = |keys: Range<u64>| {
+                let calls = Vec::from_iter(keys.map(|key| client.put(key, new_text())));
+                calls.into_iter().all(|call| call.wait().is_ok())
+            };
+            serve(write, || replica.handle().add_voter(newcomer).wait().is_ok());
+        }
         _ => {
             let start = |config, store| admin.start("main", config, store);
-            let replica = Replicated::start_with(config, open_sqlite(dir)?, start)?;
+            let replica = Replicated::start_with(config, open_service::<Sql>(dir)?, start)?;
             let client = replica.client();
             let write = |keys: Range<u64>| {
                 let calls = Vec::from_iter(keys.map(|key| client.put(key, &new_text())));
@@ -132,9 +172,12 @@ fn main() -> StoreResult<ExitCode> {
         [kind, "run", dir, number, ref addresses @ ..] => {
             run(kind, dir.as_ref(), number.parse()?, addresses)?
         }
-        ["state", ..] => return Ok(little_raft_admin::run(&arguments, |_| Ok(Table::default()))),
+        ["state" | "short" | "large" | "lossy", ..] => {
+            return Ok(little_raft_admin::run(&arguments, |_| Ok(Table::default())));
+        }
+        ["methods", ..] => return Ok(little_raft_admin::run(&arguments, open_service::<Rows>)),
         ["store", ..] => return Ok(little_raft_admin::run(&arguments, open_redb)),
-        _ => return Ok(little_raft_admin::run(&arguments, open_sqlite)),
+        _ => return Ok(little_raft_admin::run(&arguments, open_service::<Sql>)),
     }
     Ok(ExitCode::SUCCESS)
 }
