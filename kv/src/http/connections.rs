@@ -431,10 +431,7 @@ async fn check_regularly(server: Arc<Server>, connections: Arc<Connections>) {
         connections.close_idle();
         server.budget.evict_slow_connections();
         let database = server.database.clone();
-        tokio::task::spawn_blocking(move || {
-            database.metrics().report(|| Some(database.node_status()?.health));
-            database.metrics().run_upkeep();
-        });
+        tokio::task::spawn_blocking(move || database.metrics().run_upkeep());
         tokio::time::sleep(10 * TICK).await;
     }
 }

@@ -2,7 +2,7 @@
 //! its dashboards and alerts work. `docs/operations.md` explains the few whose meaning differs.
 
 use crate::api::Server;
-use crate::database::Database;
+use crate::database::{Database, OUT_OF_SPACE};
 use crate::http::gateway::grpc_methods;
 use crate::http::{Response, response};
 use crate::metrics::Metrics;
@@ -10,7 +10,7 @@ use crate::store::Store;
 use bytes::Bytes;
 use hyper::body::Frame;
 use hyper::{HeaderMap, StatusCode};
-use little_raft_cluster::health::Phase;
+use little_raft_cluster::health::{Health, Phase};
 use metrics::{Counter, Histogram, Label, counter, describe_gauge, gauge, histogram};
 use prost_reflect::MethodDescriptor;
 use std::collections::HashMap;
@@ -158,7 +158,20 @@ pub(super) fn handle(server: &Server) -> Response {
         set_replication_gauges(&server.database);
         set_process_gauges();
     });
-    response("text/plain; version=0.0.4; charset=utf-8", metrics.render())
+    response(
+        "text/plain; version=0.0.4; charset=utf-8",
+        metrics.render(health_of(&server.database)),
+    )
+}
+
+/// `kv status` shows an alarm, so that counts among the warnings.
+fn health_of(database: &Database) -> Health {
+    let mut stopped = Health::default();
+    stopped.address.clone_from(&database.own().raft);
+    stopped.phase = Phase::Stopped;
+    let mut health = database.node_status().map_or(stopped, |node| node.health);
+    health.warnings.extend(database.is_out_of_space().then(|| OUT_OF_SPACE.into()));
+    health
 }
 
 fn set_node_gauges(server: &Server) {
@@ -208,7 +221,6 @@ fn set_replication_gauges(database: &Database) {
         "the time until the certificate expires"
     );
     gauge!("little_raft_unreachable_members").set(unreachable as f64);
-    database.metrics().report(|| Some(database.node_status()?.health));
     if let Some(expiry) = database.certificate_expiry() {
         let left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
         gauge!("little_raft_certificate_seconds_left").set(left);

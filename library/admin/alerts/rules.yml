@@ -7,10 +7,17 @@ groups:
   - name: little_raft
     rules:
       # We remember the groups for a day, so that this also fires if all of their processes are dead.
+      # A group was deleted on purpose if all processes that had it are up, and none reports it.
       - alert: RaftGroupUnavailable
         expr: |
           max by (job, group) (max_over_time(little_raft_phase{phase="serving"}[1d])) == 1
           unless max by (job, group) (little_raft_phase{phase="serving"}) == 1
+          and (
+            count by (job, group) (little_raft_phase)
+            or count by (job, group) (
+              max_over_time(little_raft_phase{phase="serving"}[1d]) unless on (job, instance) up == 1
+            )
+          )
         for: 30s
         labels: { severity: critical }
         annotations:

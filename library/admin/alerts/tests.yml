@@ -72,6 +72,21 @@ tests:
         exp_samples:
           - { labels: '{alertname="RaftMetricsAbsent"}', value: 1 }
 
+  - name: one group is deleted, and the other stops without being erased
+    interval: 1m
+    input_series:
+      - series: 'up{job="j", instance="i"}'
+        values: 1x10
+      - series: 'little_raft_phase{job="j", instance="i", group="deleted", phase="serving"}'
+        values: 1x2 stale
+      - series: 'little_raft_phase{job="j", instance="i", group="stopped", phase="serving"}'
+        values: 1x2 0x7
+    promql_expr_test:
+      - expr: count by (alertname, group) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="RaftGroupUnavailable", group="stopped"}', value: 1 }
+
   - name: a replica diverges
     interval: 1m
     input_series:

@@ -77,6 +77,10 @@ impl AdminDir {
         File::create(self.backup_record(group))?.set_modified(taken_at)
     }
 
+    pub(crate) fn forget_backup(&self, group: &str) {
+        let _ = fs::remove_file(self.backup_record(group));
+    }
+
     pub(crate) fn last_backup(&self, group: &str) -> Option<SystemTime> {
         self.backup_record(group).metadata().ok()?.modified().ok()
     }

@@ -133,6 +133,8 @@ impl Client<'_> {
         let is_fine = |health: &Health| match only_liveness {
             // A restart would not bring a removed replica back.
             true if health.fenced == Some(FenceReason::Removed) => true,
+            // The program has dropped this replica on purpose, or is about to start it again.
+            true if health.reason == NOT_RUNNING => true,
             true => !matches!(health.phase, Phase::Stuck | Phase::Stopped),
             false => health.phase == Phase::Serving,
         };

@@ -2,7 +2,8 @@
 
 use crate::admin_dir::{AdminDir, has_data};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
-use crate::reporter::Reporter;
+#[cfg(feature = "prometheus")]
+use crate::{metrics::metrics_of, metrics_port::MetricsPort};
 use little_raft_cluster::backup::{self, inspect, list_groups};
 use little_raft_cluster::config::Bootstrap;
 use little_raft_cluster::health::{Health, Phase};
@@ -22,7 +23,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, fs};
 
-/// How often we update the metrics. Prometheus usually asks far less often.
+/// How often we look for groups that were erased or restored. Prometheus usually asks far less often.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client may take to send its request or to read our response. It is arbitrary.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,13 +42,18 @@ pub struct Admin {
     server: Arc<Server>,
     listener: Option<JoinHandle<()>>,
     watcher: Option<JoinHandle<()>>,
+    #[cfg(feature = "prometheus")]
+    metrics_ports: Mutex<Vec<MetricsPort>>,
 }
 
 struct Server {
     dir: PathBuf,
     address: String,
     admin_dir: AdminDir,
-    /// They are weak, so that the program can stop a replica by dropping its handle.
+    /// The groups that had a directory when we last looked.
+    on_disk: Mutex<BTreeSet<String>>,
+    /// They are weak, so that the program can stop a replica by dropping its handle. A group stays in
+    /// here until it is erased.
     groups: Mutex<BTreeMap<String, Weak<dyn DynHandle>>>,
     /// The groups that were started from a backup, and have not served yet.
     restoring: Mutex<BTreeSet<String>>,
@@ -89,6 +95,7 @@ impl Admin {
             dir: host.dir().into(),
             address: host.address().into(),
             admin_dir,
+            on_disk: Mutex::default(),
             groups: Mutex::default(),
             restoring: Mutex::default(),
             backup: Mutex::default(),
@@ -98,10 +105,18 @@ impl Admin {
             stopping: Mutex::default(),
             is_closing: AtomicBool::new(false),
         });
-        let mut admin = Admin { host, server: server.clone(), listener: None, watcher: None };
+        server.look_at_disk();
+        let mut admin = Admin {
+            host,
+            server: server.clone(),
+            listener: None,
+            watcher: None,
+            #[cfg(feature = "prometheus")]
+            metrics_ports: Mutex::default(),
+        };
         let for_listener = server.clone();
         admin.listener = Some(spawn("raft admin", move || for_listener.accept(&listener))?);
-        admin.watcher = Some(spawn("raft metrics", move || server.watch())?);
+        admin.watcher = Some(spawn("raft watcher", move || server.watch())?);
         Ok(admin)
     }
 
@@ -126,25 +141,28 @@ impl Admin {
         spawn("raft signals", stop).map(drop)
     }
 
+    /// Returns the [metrics](crate#metrics) in Prometheus' text format, for a web server of your own.
+    /// You can append your own metrics to that text. The call never waits for a disk or a store.
+    #[cfg(feature = "prometheus")]
+    pub fn metrics(&self) -> String {
+        metrics_of(&self.server.healths())
+    }
+
     /// Serves the [metrics](crate#metrics) to Prometheus over HTTP, at an address such as
-    /// `"0.0.0.0:9000"`, for as long as the process runs. They include any that your program reports
-    /// through the `metrics` crate. This needs the feature `prometheus`.
+    /// `"0.0.0.0:9000"`, until this `Admin` is dropped. The port keeps 16 connections at most, and
+    /// closes those that are idle for 10 s.
     ///
     /// # Errors
-    /// If we cannot listen at that address, or the process has a recorder already. That recorder gets
-    /// our metrics anyway, so you do not need this call.
+    /// If we cannot listen at that address, or start a thread.
     #[cfg(feature = "prometheus")]
     pub fn serve_metrics(&self, address: &str) -> io::Result<()> {
-        use little_raft_cluster::health::Histogram;
-        use metrics_exporter_prometheus::PrometheusBuilder;
-        use std::net::ToSocketAddrs;
-
-        let serve = || -> StoreResult<()> {
-            let socket = address.to_socket_addrs()?.next().ok_or("that name has no address")?;
-            let builder = PrometheusBuilder::new().set_buckets(&Histogram::BOUNDS)?;
-            Ok(builder.with_http_listener(socket).install()?)
-        };
-        serve().map_err(|it| io::Error::other(format!("cannot serve metrics at {address}: {it}")))
+        let server = self.server.clone();
+        let render = Arc::new(move || metrics_of(&server.healths()));
+        let port = MetricsPort::open(address, render).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot serve metrics at {address}: {error}"))
+        })?;
+        lock(&self.metrics_ports).push(port);
+        Ok(())
     }
 
     /// The host that this `Admin` was opened with.
@@ -206,18 +224,18 @@ impl Admin {
         } else if config.bootstrap != Bootstrap::Never {
             self.server.check_not_forgotten(group)?;
         }
+        if !has_data(self.host.dir(), group)? {
+            self.server.forget_backup(group);
+        }
         let replica = Arc::new(self.host.start(group, config, store)?);
         if let Some(taken_at) = self.server.admin_dir.last_backup(group) {
             lock(&self.server.last_backups).insert(group.into(), taken_at);
         }
         let weak = Arc::downgrade(&replica);
         lock(&self.server.groups).insert(group.into(), weak);
+        self.server.look_at_disk();
         if is_restoring {
             lock(&self.server.restoring).insert(group.into());
-        }
-        // The group's metrics should be there at the next scrape.
-        if let Some(watcher) = &self.watcher {
-            watcher.thread().unpark();
         }
         Ok(replica)
     }
@@ -299,7 +317,10 @@ impl Server {
         stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
         let response = match receive(&mut BufReader::new(stream)) {
-            Ok(AdminRequest::Health) => AdminResponse::Health(self.healths()),
+            Ok(AdminRequest::Health) => {
+                self.look_at_disk();
+                AdminResponse::Health(self.healths())
+            }
             Ok(AdminRequest::Act { group, action: Action::Backup(file) }) => {
                 self.back_up(&group, file)
             }
@@ -386,19 +407,43 @@ impl Server {
         check.map_or(Ok(()), |check| check(group, backup))
     }
 
-    /// This includes the groups that have data here, but no replica yet. Otherwise, `wait` could
-    /// let the next host go down while one of them is still loading.
+    /// Finds out which groups have a directory, and forgets those that have been erased.
+    fn look_at_disk(&self) {
+        // A group that is started after this has its directory, even if our list lacks it.
+        let groups = lock(&self.groups).clone();
+        let Ok(names) = list_groups(&self.dir) else { return };
+        for (name, replica) in groups.iter().filter(|(name, _)| !names.contains(name)) {
+            let has_stopped =
+                replica.upgrade().is_none_or(|it| it.health().phase == Phase::Stopped);
+            let is_same = |key: &String, it: &mut Weak<_>| key == name && it.ptr_eq(replica);
+            if has_stopped && lock(&self.groups).extract_if(.., is_same).count() > 0 {
+                self.forget_backup(name);
+            }
+        }
+        *lock(&self.on_disk) = BTreeSet::from_iter(names);
+    }
+
+    fn forget_backup(&self, group: &str) {
+        lock(&self.last_backups).remove(group);
+        self.admin_dir.forget_backup(group);
+    }
+
+    /// This only reads what is in memory. It includes the groups that have data here, but no
+    /// replica. Otherwise, `wait` could let the next host go down while one of them is still loading.
     fn healths(&self) -> Healths {
-        let mut absent = Health::default();
-        absent.address.clone_from(&self.address);
-        absent.phase = Phase::Loading;
-        absent.reason = NOT_RUNNING.into();
-        let names = list_groups(&self.dir).unwrap_or_default();
-        let mut healths = Healths::from_iter(names.into_iter().map(|name| (name, absent.clone())));
-        lock(&self.groups).retain(|_, replica| replica.strong_count() > 0);
+        let not_running = |phase| {
+            let mut health = Health::default();
+            health.address.clone_from(&self.address);
+            health.phase = phase;
+            health.reason = NOT_RUNNING.into();
+            health
+        };
+        let names = lock(&self.on_disk).clone().into_iter();
+        let mut healths = Healths::from_iter(names.map(|name| (name, not_running(Phase::Loading))));
         let groups = lock(&self.groups).clone();
         for (name, replica) in groups {
-            healths.extend(replica.upgrade().map(|replica| (name, replica.health())));
+            let health = replica.upgrade().map(|replica| replica.health());
+            healths.insert(name, health.unwrap_or_else(|| not_running(Phase::Stopped)));
         }
         for (name, taken_at) in &*lock(&self.last_backups) {
             let Some(health) = healths.get_mut(name) else { continue };
@@ -410,17 +455,19 @@ impl Server {
     }
 
     fn watch(&self) {
-        let mut reporter = Reporter::default();
         while !self.is_closing.load(SeqCst) {
-            let healths = self.healths();
-            reporter.update(&healths);
-            self.finish_restores(&healths);
+            self.look_at_disk();
+            self.finish_restores();
             thread::park_timeout(WATCH_INTERVAL);
         }
     }
 
     /// If we kept a backup, it would be restored once more after the replica was erased.
-    fn finish_restores(&self, healths: &Healths) {
+    fn finish_restores(&self) {
+        if lock(&self.restoring).is_empty() {
+            return;
+        }
+        let healths = self.healths();
         let is_serving = |it: &String| healths.get(it).is_some_and(|it| it.phase == Phase::Serving);
         for group in lock(&self.restoring).extract_if(.., is_serving) {
             let backup = self.admin_dir.backup(&group);
@@ -432,9 +479,7 @@ impl Server {
 
     /// Fails if this group has no data, while a backup of another one is waiting.
     fn check_not_forgotten(&self, group: &str) -> io::Result<()> {
-        if !lock(&self.restoring).is_empty() {
-            self.finish_restores(&self.healths());
-        }
+        self.finish_restores();
         let Some(other) = self.admin_dir.groups_with_backups()?.pop() else { return Ok(()) };
         if !has_data(&self.dir, group)? {
             let text = format!(

@@ -412,9 +412,9 @@ impl<S: Store> Handle<S> {
         self.shared.copiers.run_and_wait(work)?
     }
 
-    /// Tells an operator how this replica and its group are doing. This method only uses local
-    /// information, so it also answers while the replica is stuck, and after the replica has
-    /// stopped.
+    /// Tells an operator how this replica and its group are doing. This method only reads
+    /// what is in memory, so it also answers while the disk or the store hangs, and after the
+    /// replica has stopped.
     pub fn health(&self) -> Health {
         let mut health = self.shared.health();
         let hook = self.shared.health_hook.lock().clone();

@@ -68,18 +68,14 @@ impl Histogram {
         self.buckets.iter().map(|(count, _)| count).sum()
     }
 
-    /// The durations that `earlier` lacks. For each bucket that has any, this yields their mean in
-    /// seconds, and their number.
-    pub fn since(&self, earlier: &Histogram) -> impl Iterator<Item = (f64, u64)> {
-        let pairs = self.buckets.into_iter().zip(earlier.buckets).enumerate();
-        pairs.filter_map(|(bucket, ((count, micros), (old_count, old_micros)))| {
-            let count = count.checked_sub(old_count).filter(|count| *count > 0)?;
-            let mean = micros.saturating_sub(old_micros) as f64 / 1e6 / count as f64;
-            // We may have copied the bucket between the updates of its two numbers.
-            let lower = bucket.checked_sub(1).map_or(0.0, |it| Self::BOUNDS[it].next_up());
-            let upper = Self::BOUNDS.get(bucket).copied().unwrap_or(f64::MAX);
-            Some((mean.clamp(lower, upper), count))
-        })
+    /// The sum of all durations, in whole microseconds.
+    pub fn sum(&self) -> Duration {
+        Duration::from_micros(self.buckets.iter().map(|(_, micros)| micros).sum())
+    }
+
+    /// How many durations each bucket has, in the order of [`BOUNDS`](Self::BOUNDS), and then the rest.
+    pub fn counts(&self) -> impl Iterator<Item = u64> {
+        self.buckets.into_iter().map(|(count, _)| count)
     }
 }
 
@@ -191,14 +187,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_histogram_yields_what_is_new_in_each_bucket() {
+    fn a_bucket_includes_its_upper_bound() {
         let durations = Durations::default();
-        durations.add(Duration::from_millis(7));
-        let earlier = durations.read();
         for milliseconds in [6, 10, 11, 100_000] {
             durations.add(Duration::from_millis(milliseconds));
         }
-        let new = Vec::from_iter(durations.read().since(&earlier));
-        assert_eq!(new, [(0.008, 2), (0.011, 1), (100.0, 1)]);
+        let histogram = durations.read();
+        let used = histogram.counts().enumerate().filter(|(_, count)| *count > 0);
+        assert_eq!(Vec::from_iter(used), [(4, 2), (5, 1), (16, 1)]);
+        assert_eq!(histogram.sum(), Duration::from_millis(100_027));
     }
 }

@@ -56,6 +56,20 @@ impl Shared {
             > self.config.longest_election_timeout() * STUCK_IN_ELECTIONS
     }
 
+    /// Measures the free space, unless we have done that within an election timeout. If the disk
+    /// hangs, this holds up the replica's thread, which then shows as stuck.
+    pub(super) fn measure_space(&self, now: Instant) {
+        let Some(dir) = &self.dir else { return };
+        if self.status.read(|status| status.measure_space_at.is_none_or(|at| now >= at)) {
+            let space = system::files().space(dir);
+            self.status.edit(|status| {
+                status.space = space;
+                status.measure_space_at = Some(now + self.config.shortest_election_timeout());
+            });
+        }
+    }
+
+    /// Only reads what is in memory.
     pub(crate) fn health(&self) -> Health {
         let now = system::now();
         let published = self.status.read(ReplicaStatus::clone);
@@ -84,7 +98,7 @@ impl Shared {
             Some(Phase::Serving) if is_behind || is_verifying => Phase::Loading,
             Some(phase) => phase,
         };
-        let space = self.dir.as_ref().and_then(|dir| system::files().space(dir));
+        let space = published.space;
         // If we are stuck or have no data yet, the log mostly repeats the reason.
         let mut warnings = self.warnings(&published, phase != Phase::Stuck && !has_no_data);
         let room = space.map(|it| (it.free, needed_space(it, published.space_estimate, &progress)));

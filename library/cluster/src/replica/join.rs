@@ -325,6 +325,7 @@ impl Join<'_> {
         let shared = self.shared;
         shared.mailbox.logger.warn_if_lasting(WAITING, &format!("is not a member yet: {reason}"));
         shared.enter(ReplicaStage::NotMember(reason));
+        shared.measure_space(now);
         let timeout = shared.config.shortest_election_timeout();
         shared.status.edit(|status| status.set_core(Status::default(), now, timeout));
     }

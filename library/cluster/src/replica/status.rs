@@ -12,6 +12,7 @@ use crate::protocol::stats::GroupHealth;
 use crate::storage::crash_marker::CommandPlace;
 use crate::storage::space::SpaceEstimate;
 use little_raft::{Index, ReplicaID, Role, Status};
+use little_raft_system::files::Space;
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::block_on;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +48,9 @@ pub(crate) struct ReplicaStatus {
     /// Whether a start would fail, because the snapshot is missing or corrupt.
     pub(super) has_lost_snapshot: bool,
     pub(super) space_estimate: SpaceEstimate,
+    /// The space on our disk, and when to measure it again.
+    pub(super) space: Option<Space>,
+    pub(super) measure_space_at: Option<Instant>,
     /// The last entry in the latest snapshot or checkpoint.
     pub(super) snapshot_index: Index,
     /// The size of the log's files, once we have looked.
@@ -96,6 +100,7 @@ impl ReplicaStatus {
     pub(super) fn clear_core(&mut self) {
         self.core = None;
         self.stuck_at = None;
+        self.space = None;
     }
 
     /// The core's status, or `None` unless the replica is running.

@@ -154,7 +154,10 @@ fn a_backup_has_room_unless_the_node_warns() {
 
     let warns = || node.handle().health().warnings.iter().any(|it| it.contains("of free space"));
     while warns() {
+        let free_bytes = || node.handle().health().free_bytes;
+        let before = free_bytes();
         release(&filler, MIB);
+        wait_for("a new measurement", || (free_bytes() != before).then_some(()));
     }
     backup().unwrap();
 }
