@@ -24,8 +24,8 @@ mod tasks;
 mod tests;
 mod writes;
 
-pub(crate) use status::NOT_CURRENT;
 pub use status::{Member, NodeStatus};
+pub(crate) use status::{NOT_CURRENT, OUT_OF_SPACE};
 
 use crate::budget::{Charge, is_large_write};
 use crate::config::{Config, NodeConfig};
@@ -234,6 +234,7 @@ impl Database {
         database.spawn(members::carry_out_plans(database.clone()));
         database.spawn(tasks::stop_if_damaged(database.clone()));
         database.spawn(tasks::detect_stalls(database.clone()));
+        database.spawn(tasks::log_lack_of_space(database.clone()));
         database.spawn(tasks::give_advice(database.clone()));
         database.spawn(tasks::expire_leases(database.clone()));
         database.spawn(tasks::maintain_store(database.clone()));

@@ -15,6 +15,8 @@ use std::time::SystemTime;
 
 pub(crate) const NOT_CURRENT: &str =
     "this node is not current yet; try another node, or wait for this one to catch up";
+pub(crate) const OUT_OF_SPACE: &str = "refuses puts and new leases, because the store has reached \
+     its quota or a member has a NOSPACE alarm; see `kv status`, and delete keys or make room";
 
 /// How a node and its cluster are doing.
 #[derive(Clone, Debug, Default)]
@@ -102,6 +104,11 @@ impl Database {
         node.leader = leader.map(|leader| leader.id);
         node.is_leader = status.leader == Some(own);
         Some(node)
+    }
+
+    /// Whether the store refuses puts, because of its quota or an alarm.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.store().is_ok_and(|store| store.check_space(self.config.limits.quota_bytes).is_err())
     }
 
     /// The ID of the member at a Raft address.

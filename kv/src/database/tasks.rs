@@ -2,7 +2,7 @@
 //! does not matter if leadership changes halfway through.
 
 use crate::database::stall::StallDetector;
-use crate::database::{Database, TICK, retention};
+use crate::database::{Database, OUT_OF_SPACE, TICK, retention};
 use crate::locks::expiry::is_due;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Call, Expiry};
@@ -42,6 +42,20 @@ pub(super) async fn detect_stalls(database: Arc<Database>) {
             database.has_stalled.send_replace(has_stalled);
         }
         sleep(TICK).await;
+    }
+}
+
+/// Logs once when the store begins to refuse puts, and once when that ends.
+pub(super) async fn log_lack_of_space(database: Arc<Database>) {
+    loop {
+        while !database.is_out_of_space() {
+            sleep(TICK).await;
+        }
+        log::warn!("this node {OUT_OF_SPACE}");
+        while database.is_out_of_space() || database.store().is_err() {
+            sleep(TICK).await;
+        }
+        log::info!("this node accepts puts again");
     }
 }
 

@@ -370,3 +370,23 @@ async fn a_node_that_has_diverged_stays_up_and_serves_again_once_its_data_is_rep
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_node_at_its_quota_logs_that_once_and_has_a_warning_in_its_metrics() {
+    let cluster = Processes::start(1, "limits: { quota_bytes: 2000 }\n").await;
+    let node = &cluster.http[0];
+    let has_warning = async || {
+        let metrics = send(node, "GET", "/metrics", &[], "").await.text();
+        metrics
+            .lines()
+            .any(|line| line.starts_with("little_raft_warnings") && !line.ends_with(" 0"))
+    };
+    eventually("a start without warnings", async || !has_warning().await).await;
+    send(node, "PUT", "/kv/large", &[], "x".repeat(3000)).await.ok();
+    eventually("the log", async || cluster.logs().contains("refuses puts")).await;
+    assert_ne!(send(node, "PUT", "/kv/small", &[], "x").await.status, 200);
+    assert!(has_warning().await);
+    send(node, "DELETE", "/kv/large", &[], "").await.ok();
+    eventually("the end of the warning", async || !has_warning().await).await;
+    assert_eq!(cluster.logs().matches("refuses puts").count(), 1);
+}

@@ -22,9 +22,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `bootstrap` waits for a program that is still starting its groups. It is arbitrary.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// `add-voter` stops watching if it sees no promotion for this long, which is enough for an election.
+/// `add-voter` stops watching if it sees no promotion for this long, and `check` if a member does not
+/// serve. It is enough for an election.
 const MAX_ABSENCE: Duration = Duration::from_secs(10);
-/// It also does if the learner is unreachable, or makes no progress, for this long. Both are normal for
+/// `add-voter` also stops if the learner is unreachable, or makes no progress, for this long. Both are normal for
 /// a while: a large `State` is silent while it loads, and an export may write nothing at first.
 const MAX_UNREACHABLE: Duration = Duration::from_secs(60);
 const MAX_IDLE: Duration = Duration::from_secs(600);
@@ -321,10 +322,12 @@ impl Client<'_> {
             let agrees = |it: &&MemberHealth| {
                 it.last_check.is_some_and(|it| it.requested > before.commit && it.agrees)
             };
-            if let Some(MemberHealth { address, .. }) = health.members.iter().find(|it| !agrees(it))
-            {
+            if let Some(member) = health.members.iter().find(|it| !agrees(it)) {
+                let differs = member.phase == Phase::Diverged
+                    || member.last_check.is_some_and(|it| it.differs);
+                let verdict = if differs { "differs" } else { "could not be compared" };
                 let status = describe_health(&group, &health);
-                return Err(format!("{address} differs, or could not be compared\n{status}").into());
+                return Err(format!("{} {verdict}\n{status}", member.address).into());
             }
         }
         Ok(Report::done("all members have the same data".into()))
@@ -335,15 +338,24 @@ impl Client<'_> {
     fn compare(&self, group: &str, index: Index) -> StoreResult<Health> {
         let _bar = Bar::new(format!("{group}: comparing"));
         let mut ask_at = Instant::now();
+        let mut term = None;
+        let mut term_began = Instant::now();
         loop {
+            let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
             // A request is lost if the leader changes, or a member restarts.
+            if term.replace(health.term) != Some(health.term) {
+                term_began = Instant::now();
+                ask_at = term_began;
+            }
             if Instant::now() >= ask_at {
                 self.act(group, &Action::Check, None)?;
                 ask_at += Duration::from_secs(30);
             }
-            let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
+            // A new leader needs a moment to hear how its members are doing.
+            let is_early = term_began.elapsed() < MAX_ABSENCE;
             let is_pending = |it: &MemberHealth| {
-                it.is_ready() && it.last_check.is_none_or(|it| it.requested <= index)
+                let may_answer = it.is_ready() || (is_early && !it.phase.needs_operator());
+                may_answer && it.last_check.is_none_or(|it| it.requested <= index)
             };
             if !health.members.iter().any(is_pending) {
                 return Ok(health);

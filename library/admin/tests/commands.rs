@@ -617,3 +617,15 @@ fn a_command_that_gets_no_answer_says_that_its_outcome_is_unknown() {
     let error = little_raft_admin::ask(dir.path(), &()).unwrap_err();
     assert!(error.to_string().contains("may or may not"), "{error}");
 }
+
+#[test]
+fn check_passes_just_after_an_election() {
+    let machines = Machines::new(3, 0);
+    let programs = [0, 1, 2].map(|machine| machines.start(machine));
+    machines.run(0, "wait 60");
+    for turn in 0..12 {
+        let Program { replica, .. } = &programs[turn % 3];
+        test_support::insist(|| replica.transfer_leadership(replica.address()).wait());
+        machines.run((turn + turn / 3) % 3, "check");
+    }
+}
