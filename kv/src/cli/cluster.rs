@@ -14,12 +14,12 @@ use kv::proto::etcdserverpb::{
     StatusResponse,
 };
 use kv::proto::kv::operator_client::OperatorClient;
+use little_raft_cluster::backup::BackupTarget;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tempfile::NamedTempFile;
 
 /// How long we wait for a node's status. We ask the nodes in turn, so a dead one must not hold us
 /// up for long.
@@ -381,6 +381,8 @@ pub(crate) struct Backup {
 }
 
 pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> Result<(), Failure> {
+    let failed = |error: std::io::Error| Failure::other(error.to_string());
+    let mut file = BackupTarget::create(&backup.file).map_err(failed)?;
     // A node only answers once it has written the whole backup, so we have to be patient. A quick
     // request first finds a node that is alive.
     list(client).await?;
@@ -390,21 +392,10 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
         pieces = asking => pieces?,
         obstacle = report_progress(client, None) => return Err(obstacle),
     };
-    let failed = |error: std::io::Error| {
-        Failure::other(format!("cannot write {}: {error}", backup.file.display()))
-    };
     let cut = |reason: &str| {
         let message = format!("the backup is truncated ({reason}); try again");
         Failure::new(Kind::Unavailable, "backup_cut", message)
     };
-    // Download to a temporary file, so that a partial backup never has the final name. Renaming
-    // that would replace a symbolic link or a device, instead of writing to it.
-    if backup.file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(failed(std::io::Error::other("it is not a regular file; choose another name")));
-    }
-    let dir = backup.file.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let dir = dir.unwrap_or(Path::new("."));
-    let mut file = NamedTempFile::new_in(dir).map_err(failed)?;
     let progress = spinner("{spinner} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
     let mut context = Context::new(&SHA256);
     let mut is_complete = false;
@@ -422,10 +413,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     if !is_complete {
         return Err(cut("its checksum is missing"));
     }
-    file.as_file().sync_all().map_err(failed)?;
-    file.persist(&backup.file).map_err(|error| failed(error.error))?;
-    // Without this, a power failure could undo the rename after we have reported success.
-    little_raft_cluster::store::sync_dir(dir).map_err(failed)?;
+    file.finish().map_err(failed)?;
     progress.finish_and_clear();
     let bytes = progress.position();
     let report = json!({ "file": backup.file, "bytes": bytes });

@@ -3,6 +3,8 @@
 use crate::cli::{program, run};
 use crate::common::processes::Processes;
 use crate::common::{eventually, send};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::json;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
 use std::process::{Command, Stdio};

@@ -68,6 +68,11 @@ impl AdminDir {
         TempDir::new_in(self.path.join("scratch"))
     }
 
+    /// A temporary file on the data's disk, which is gone once it is closed.
+    pub(crate) fn nameless_file(&self) -> io::Result<File> {
+        tempfile::tempfile_in(&self.path)
+    }
+
     /// Deletes what a killed process has left behind. If that fails, we only lose some space.
     pub(crate) fn clear_scratch(&self) {
         let _ = fs::remove_dir_all(self.path.join("scratch"));

@@ -2,14 +2,17 @@
 
 use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline};
-use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
+use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING};
+use crate::protocol::{receive, send, send_file};
 use indicatif::DecimalBytes;
+use little_raft_cluster::backup::BackupTarget;
 use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::{Health, LastCheck, MemberHealth, Phase, SnapshotTask};
 use little_raft_cluster::{Error, Index, StoreResult};
 use serde::Serialize;
 use serde_json::json;
-use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::fs::File;
+use std::io::{self, BufReader, ErrorKind, Seek, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, absolute};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -392,30 +395,49 @@ impl Client<'_> {
         Ok(healths.into_keys().collect())
     }
 
-    pub(crate) fn backup(&self, file: &Path) -> StoreResult<Report> {
-        self.act(&self.only_group()?, &Action::Backup(absolute(file)?), None)?;
-        Ok(Report::done(format!("wrote {}", file.display())))
+    pub(crate) fn backup(&self, path: &Path) -> StoreResult<Report> {
+        let group = self.only_group()?;
+        let target = BackupTarget::create(path)?;
+        let file = File::options().read(true).write(true).open(target.partial_path())?;
+        self.back_up_to(&group, &file, || target.finish())?;
+        Ok(Report::done(format!("wrote {}", path.display())))
     }
 
+    /// The backup goes to a file first, so that a slow reader does not keep the store's view open.
     pub(crate) fn stream_backup(&self, out: &mut dyn Write) -> StoreResult<Report> {
-        let request = AdminRequest::StreamBackup { group: self.only_group()? };
-        let (bytes, mut connection) = match self.exchange(&request)? {
-            (AdminResponse::Stream(bytes), connection) => (bytes, connection),
-            (AdminResponse::Failed(reason), _) => return Err(reason.into()),
-            (other, _) => {
-                return Err(format!("the program sent the unexpected response {other:?}").into());
-            }
+        let group = self.only_group()?;
+        let file = AdminDir::open(self.dir)?.nameless_file()?;
+        self.back_up_to(&group, &file, || {
+            (&file).rewind()?;
+            let copied = io::copy(&mut &file, out).and_then(|_| out.flush());
+            copied.map_err(|error| io::Error::other(format!("the backup is incomplete: {error}")))
+        })?;
+        Ok(Report::done(format!("wrote a backup of {}", DecimalBytes(file.metadata()?.len()))))
+    }
+
+    /// Has the program write a backup to `file`, and then calls `deliver`.
+    fn back_up_to(
+        &self, group: &str, file: &File, deliver: impl FnOnce() -> io::Result<()>,
+    ) -> StoreResult<()> {
+        let check = |response| match response {
+            AdminResponse::Ready | AdminResponse::Done => Ok(()),
+            AdminResponse::Failed(reason) => Err(format!("cannot write the backup: {reason}")),
+            other => Err(format!("the program sent the unexpected response {other:?}")),
         };
-        let mut rest = connection.by_ref().take(bytes);
-        let copied = io::copy(&mut rest, out).and_then(|_| out.flush());
-        copied.map_err(|error| format!("the backup is incomplete: {error}"))?;
-        if rest.limit() > 0 {
-            return Err("the backup is incomplete: check that the program is still running".into());
-        }
+        let (response, mut connection) =
+            self.exchange(&AdminRequest::Backup { group: group.into() })?;
+        check(response)?;
+        send_file(connection.get_ref(), file)?;
+        let response = self.show_progress_during(group, None, || receive(&mut connection));
+        check(
+            response
+                .map_err(|_| "the backup is incomplete: check that the program is still running")?,
+        )?;
+        deliver()?;
         // The backup is good even if the program does not get to record it.
         let confirmed = send(connection.get_ref(), &AdminResponse::Done);
         let _ = confirmed.and_then(|()| receive::<AdminResponse>(&mut connection));
-        Ok(Report::done(format!("wrote a backup of {}", DecimalBytes(bytes))))
+        Ok(())
     }
 
     fn only_group(&self) -> StoreResult<String> {
@@ -436,20 +458,25 @@ impl Client<'_> {
         Err(format!("the command is not done yet, and is safe to repeat\n{status}").into())
     }
 
-    /// Shows the progress meanwhile. Returns false if the call has timed out.
-    fn try_act(&self, group: &str, action: &Action, address: Option<&str>) -> StoreResult<bool> {
+    fn show_progress_during<R: Send>(
+        &self, group: &str, address: Option<&str>, wait: impl FnOnce() -> R + Send,
+    ) -> R {
         let bar = Bar::new(format!("{group}: waiting"));
-        let request = AdminRequest::Act { group: group.into(), action: action.clone() };
-        let look = || {
+        while_polling(wait, || {
             if let Some(health) = self.healths().unwrap_or_default().get(group) {
                 show_progress(&bar, group, health, address);
             }
-        };
-        match while_polling(|| self.request(&request), look)? {
+        })
+    }
+
+    /// Returns false if the call has timed out.
+    fn try_act(&self, group: &str, action: &Action, address: Option<&str>) -> StoreResult<bool> {
+        let request = AdminRequest::Act { group: group.into(), action: action.clone() };
+        match self.show_progress_during(group, address, || self.request(&request))? {
             AdminResponse::Done => Ok(true),
             AdminResponse::Unfinished(_) => Ok(false),
             AdminResponse::Failed(reason) => Err(reason.into()),
-            AdminResponse::Health(_) | AdminResponse::Answer(_) | AdminResponse::Stream(_) => {
+            AdminResponse::Health(_) | AdminResponse::Answer(_) | AdminResponse::Ready => {
                 Err("the program sent an unexpected response".into())
             }
         }

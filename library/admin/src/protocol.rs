@@ -1,10 +1,16 @@
-//! A connection carries one request and one response, each as a line of JSON. Only a streamed
-//! backup has more: its bytes follow the response, and the client confirms them with a `Done`.
+//! A connection carries one request and one response, each as a line of JSON. Only a backup
+//! has more. The program answers with `Ready`, and the client passes it an open file. Once the program
+//! has written that, and the client has put the backup in its place, the client sends a `Done`.
 
 use little_raft_cluster::health::Health;
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, Read, Write};
+use std::fs::File;
+use std::io::{self, BufRead, IoSlice, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
@@ -25,7 +31,7 @@ pub(crate) enum AdminRequest {
         group: String,
         action: Action,
     },
-    StreamBackup {
+    Backup {
         group: String,
     },
     /// A request that the program itself understands.
@@ -42,7 +48,6 @@ pub(crate) enum Action {
     Check,
     ReplaceData,
     KeepGroup,
-    Backup(PathBuf),
     /// With the backup to start from, if any.
     Bootstrap(Option<PathBuf>),
 }
@@ -51,8 +56,8 @@ pub(crate) enum Action {
 pub(crate) enum AdminResponse {
     Health(Healths),
     Done,
-    /// This many bytes follow.
-    Stream(u64),
+    /// The program is waiting for the file of a backup.
+    Ready,
     /// The program's answer to a custom request.
     Answer(String),
     /// The call has timed out with this error, and is safe to repeat.
@@ -68,4 +73,29 @@ pub(crate) fn receive<V: DeserializeOwned>(from: &mut impl BufRead) -> io::Resul
     let mut line = String::new();
     from.take(MAX_LINE_BYTES).read_line(&mut line)?;
     Ok(serde_json::from_str(&line)?)
+}
+
+/// Passes an open file to the other process. That only works along with a byte.
+pub(crate) fn send_file(stream: &UnixStream, file: &File) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    let files = [file.as_fd()];
+    control.push(SendAncillaryMessage::ScmRights(&files));
+    sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
+    Ok(())
+}
+
+pub(crate) fn receive_file(stream: &UnixStream) -> io::Result<File> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
+    let file = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
+        _ => None,
+    });
+    let text = "the program has not got the backup's file, and may have too many files open";
+    let file = file.ok_or_else(|| io::Error::other(text))?;
+    // The program's child processes should not inherit it.
+    rustix::io::fcntl_setfd(&file, rustix::io::FdFlags::CLOEXEC)?;
+    Ok(file.into())
 }

@@ -1,7 +1,8 @@
 //! The program's side: one thread accepts commands, and another keeps an eye on the replicas.
 
 use crate::admin_dir::{AdminDir, has_data};
-use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING, receive, send};
+use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING};
+use crate::protocol::{receive, receive_file, send};
 #[cfg(feature = "prometheus")]
 use crate::{metrics::metrics_of, metrics_port::MetricsPort};
 use little_raft_cluster::backup::{self, inspect, list_groups};
@@ -14,7 +15,6 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, ErrorKind};
-use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -57,8 +57,6 @@ struct Server {
     groups: Mutex<BTreeMap<String, Weak<dyn DynHandle>>>,
     /// The groups that were started from a backup, and have not served yet.
     restoring: Mutex<BTreeSet<String>>,
-    /// Held during a backup, because two for the same file must not overlap.
-    backup: Mutex<()>,
     /// When each group last had a backup here.
     last_backups: Mutex<BTreeMap<String, SystemTime>>,
     handler: Mutex<Option<Handler>>,
@@ -76,6 +74,8 @@ trait DynHandle: Send + Sync {
     fn health(&self) -> Health;
 
     fn act(&self, action: Action) -> AdminResponse;
+
+    fn write_backup_to(&self, file: fs::File) -> io::Result<()>;
 
     fn stop(&self) -> io::Result<Stopped>;
 }
@@ -98,7 +98,6 @@ impl Admin {
             on_disk: Mutex::default(),
             groups: Mutex::default(),
             restoring: Mutex::default(),
-            backup: Mutex::default(),
             last_backups: Mutex::default(),
             handler: Mutex::default(),
             bootstrap_check: Mutex::default(),
@@ -321,12 +320,9 @@ impl Server {
                 self.look_at_disk();
                 AdminResponse::Health(self.healths())
             }
-            Ok(AdminRequest::Act { group, action: Action::Backup(file) }) => {
-                self.back_up(&group, file)
-            }
             Ok(AdminRequest::Act { group, action }) => self.act(&group, action),
-            Ok(AdminRequest::StreamBackup { group }) => self
-                .stream_backup(&group, stream)
+            Ok(AdminRequest::Backup { group }) => self
+                .back_up(&group, stream)
                 .unwrap_or_else(|error| AdminResponse::Failed(error.to_string())),
             Ok(AdminRequest::Custom(request)) => self.answer(request),
             Err(error) => AdminResponse::Failed(format!(
@@ -336,33 +332,23 @@ impl Server {
         send(stream, &response)
     }
 
-    fn back_up(&self, group: &str, file: PathBuf) -> AdminResponse {
+    /// The client opens the file, because a path may lead somewhere else for us. The backup only counts
+    /// once the client has it where the operator wants it.
+    fn back_up(&self, group: &str, stream: &UnixStream) -> io::Result<AdminResponse> {
         let taken_at = SystemTime::now();
-        let response = self.act(group, Action::Backup(file));
-        if matches!(response, AdminResponse::Done) {
-            self.record_backup(group, taken_at);
-        }
-        response
-    }
-
-    /// The backup goes to a file first, so that a slow reader does not keep the store's view open.
-    fn stream_backup(&self, group: &str, mut stream: &UnixStream) -> io::Result<AdminResponse> {
-        let taken_at = SystemTime::now();
-        let scratch = self.admin_dir.scratch()?;
-        let path = scratch.path().join("backup");
-        let response = self.act(group, Action::Backup(path.clone()));
-        if !matches!(response, AdminResponse::Done) {
-            return Ok(response);
-        }
-        let mut file = fs::File::open(path)?;
-        stream.set_write_timeout(None)?;
+        send(stream, &AdminResponse::Ready)?;
+        let file = receive_file(stream)?;
+        self.replica_of(group)?.write_backup_to(file)?;
+        send(stream, &AdminResponse::Done)?;
         stream.set_read_timeout(None)?;
-        send(stream, &AdminResponse::Stream(file.metadata()?.len()))?;
-        // The client would take our error message for more of the backup.
-        io::copy(&mut file, &mut stream).inspect_err(|_| drop(stream.shutdown(Shutdown::Both)))?;
         receive::<AdminResponse>(&mut BufReader::new(stream))?;
         self.record_backup(group, taken_at);
-        Ok(response)
+        Ok(AdminResponse::Done)
+    }
+
+    fn replica_of(&self, group: &str) -> io::Result<Arc<dyn DynHandle>> {
+        let replica = lock(&self.groups).get(group).and_then(Weak::upgrade);
+        replica.ok_or_else(|| io::Error::other(format!("the group {group} is not running here")))
     }
 
     fn record_backup(&self, group: &str, taken_at: SystemTime) {
@@ -383,15 +369,15 @@ impl Server {
     }
 
     fn act(&self, group: &str, action: Action) -> AdminResponse {
-        let Some(replica) = lock(&self.groups).get(group).and_then(Weak::upgrade) else {
-            return AdminResponse::Failed(format!("the group {group} is not running here"));
+        let replica = match self.replica_of(group) {
+            Ok(replica) => replica,
+            Err(error) => return AdminResponse::Failed(error.to_string()),
         };
         if let Action::Bootstrap(backup) = &action
             && let Err(error) = self.check_bootstrap(group, backup.as_deref())
         {
             return AdminResponse::Failed(error.to_string());
         }
-        let _backup = matches!(action, Action::Backup(_)).then(|| lock(&self.backup));
         replica.act(action)
     }
 
@@ -526,6 +512,10 @@ impl<S: Store> DynHandle for Handle<S> {
         Handle::health(self)
     }
 
+    fn write_backup_to(&self, file: fs::File) -> io::Result<()> {
+        Handle::write_backup_to(self, file)
+    }
+
     fn stop(&self) -> io::Result<Stopped> {
         Handle::stop(self)
     }
@@ -543,10 +533,6 @@ impl<S: Store> DynHandle for Handle<S> {
             Action::Bootstrap(None) => return finish_bootstrap(self, self.bootstrap()),
             Action::Bootstrap(Some(file)) => {
                 return finish_bootstrap(self, self.bootstrap_from(file));
-            }
-            Action::Backup(file) => {
-                let failed = |error: io::Error| AdminResponse::Failed(error.to_string());
-                return self.write_backup(file).map_or_else(failed, |()| AdminResponse::Done);
             }
         };
         match call.wait() {

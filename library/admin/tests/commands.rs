@@ -3,12 +3,12 @@
 use little_raft_admin::{Admin, run_to};
 use little_raft_cluster::config::{Bootstrap, Consent};
 use little_raft_cluster::health::{Health, MemberHealth, Phase};
-use little_raft_cluster::{Config, Error, Handle, Host, State};
+use little_raft_cluster::{Config, Error, Handle, Host, State, backup};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
@@ -341,7 +341,7 @@ fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
         for _ in 0..8 {
             scope.spawn(|| {
                 machines.run(0, &format!("backup {backup}"));
-                assert_eq!(little_raft_cluster::backup::read::<Sum>(&backup).unwrap().value, 42);
+                assert_eq!(backup::read::<Sum>(&backup).unwrap().value, 42);
             });
         }
     });
@@ -351,7 +351,7 @@ fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
 fn a_restore_that_would_be_ignored_is_refused() {
     let machines = Machines::new(2, 0);
     let backup = machines.path("backup");
-    little_raft_cluster::backup::write(&backup, &Sum { value: 42 }).unwrap();
+    backup::write(&backup, &Sum { value: 42 }).unwrap();
     let restore = format!("restore {backup} --group main");
     let waiting = machines.start(0);
     assert!(machines.fail(0, &restore).contains("stop its program"));
@@ -399,7 +399,7 @@ fn a_fatal_command_is_named_and_left_out_but_not_those_before_it_in_its_entry() 
     assert!(is_warning_of_a_death(&program.replica));
     drop(program);
     machines.run(0, &recover);
-    assert_eq!(little_raft_cluster::backup::read::<Sum>(&backup).unwrap().value, 1);
+    assert_eq!(backup::read::<Sum>(&backup).unwrap().value, 1);
 }
 
 /// A release that dies in a command which [`Sum`] survives.
@@ -505,8 +505,6 @@ fn prometheus_gets_the_metrics_that_the_readme_lists_even_from_a_replica_that_ha
     let Program { replica, admin } = machines.start(0);
     let address = test_support::free_address();
     admin.serve_metrics(&address).unwrap();
-    let error = admin.serve_metrics(&test_support::free_address()).unwrap_err();
-    assert!(error.to_string().contains("recorder"), "{error}");
     let lines = || scrape(&address, &machines.addresses[0]);
     let expect = |wanted: &[&str]| {
         let is_missing = |line: &&&str| !lines().contains(&format!("little_raft_{line}"));
@@ -548,7 +546,36 @@ fn prometheus_gets_the_metrics_that_the_readme_lists_even_from_a_replica_that_ha
     test_support::wait_until_eq(known, listed);
 
     drop(replica);
-    expect(&["phase{phase=\"serving\"} 0", "is_leader 0", "commit_index NaN"]);
+    expect(&[
+        "phase{phase=\"serving\"} 0",
+        "phase{phase=\"stopped\"} 1",
+        "is_leader 0",
+        "commit_index NaN",
+    ]);
+    admin.host().erase("main").unwrap();
+    wait_until(|| lines().is_empty() && admin.metrics().is_empty());
+
+    // A new group of that name has had no backup.
+    let _replica = admin.start("main", machines.config.clone(), Sum::default()).unwrap();
+    assert!(!admin.metrics().contains("backup_age"));
+    drop(admin);
+    assert!(TcpStream::connect(&address).is_err());
+}
+
+#[test]
+fn a_scrape_gets_through_beside_silent_connections_of_which_few_stay_open() {
+    let machines = Machines::new(1, 0);
+    let program = machines.start(0);
+    let address = test_support::free_address();
+    program.admin.serve_metrics(&address).unwrap();
+    let silent = Vec::from_iter((0..100).map(|_| TcpStream::connect(&address).unwrap()));
+    assert!(!scrape(&address, &machines.addresses[0]).is_empty());
+    let is_open = |stream: &&TcpStream| {
+        stream.set_nonblocking(true).unwrap();
+        stream.peek(&mut [0]).is_err_and(|it| it.kind() == ErrorKind::WouldBlock)
+    };
+    assert!(silent.iter().filter(is_open).count() <= 17);
+    wait_until(|| !silent.iter().any(|stream| is_open(&stream)));
 }
 
 #[test]
@@ -567,7 +594,7 @@ fn a_streamed_backup_only_counts_once_it_has_arrived_and_then_outlasts_a_restart
 
     let file = machines.path("backup");
     assert_eq!(stream(&mut fs::File::create(&file).unwrap()), ExitCode::SUCCESS);
-    assert_eq!(little_raft_cluster::backup::read::<Sum>(&file).unwrap().value, 42);
+    assert_eq!(backup::read::<Sum>(&file).unwrap().value, 42);
     let found = machines.json(0, &format!("inspect {file}"));
     assert_eq!(found["bytes"], fs::metadata(&file).unwrap().len());
     assert!(found["taken_at"].as_str().unwrap() > "2020");
@@ -587,7 +614,7 @@ fn bootstrap_creates_the_groups_that_are_waiting() {
         |it: &Program| it.admin.start("other", machines.config.clone(), Sum::default()).unwrap();
     let others = programs.each_ref().map(start_other);
     let file = machines.path("backup");
-    little_raft_cluster::backup::write(&file, &Sum { value: 40 }).unwrap();
+    backup::write(&file, &Sum { value: 40 }).unwrap();
     programs[1].admin.before_bootstrap(|_, _| Err("not here".into()));
     assert!(machines.fail(1, "bootstrap").contains("not here"));
 
@@ -628,4 +655,28 @@ fn check_passes_just_after_an_election() {
         test_support::insist(|| replica.transfer_leadership(replica.address()).wait());
         machines.run((turn + turn / 3) % 3, "check");
     }
+}
+
+#[test]
+fn a_backup_harms_no_link_no_neighbour_and_no_backup_that_is_being_written() {
+    let machines = Machines::new(1, 0);
+    let program = machines.start(0);
+    program.replica.submit(1).wait().unwrap();
+    let [file, link, neighbour] = ["backup", "link", "backup.new"].map(|name| machines.path(name));
+    fs::write(&neighbour, "mine").unwrap();
+    machines.run(0, &format!("backup {file}"));
+    std::os::unix::fs::symlink(&file, &link).unwrap();
+    assert!(machines.fail(0, &format!("backup {link}")).contains("symbolic link"));
+
+    program.replica.submit(1).wait().unwrap();
+    let running = backup::BackupTarget::create(&file).unwrap();
+    assert!(machines.fail(0, &format!("backup {file}")).contains("another backup"));
+    assert_eq!(backup::read::<Sum>(&link).unwrap().value, 1);
+    // A backup that was killed has left its file behind.
+    let partial = running.partial_path().to_path_buf();
+    drop(running);
+    fs::write(&partial, "half").unwrap();
+    machines.run(0, &format!("backup {file}"));
+    assert_eq!(backup::read::<Sum>(&link).unwrap().value, 2);
+    assert!(!partial.exists() && fs::read(&neighbour).unwrap() == b"mine");
 }

@@ -10,6 +10,7 @@ use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::statistics::CallKind;
 use crate::api::store::Store;
 use crate::backup::file::{encode_in_memory, write_from};
+use crate::backup::target::BackupTarget;
 use crate::calls::Calls;
 use crate::calls::writes::Priority;
 use crate::monitor::notes::MAX_NOTE_BYTES;
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use little_raft::{Index, ReplicaID, Status};
 use little_raft_codec::CodecError;
 use little_raft_system as system;
+use little_raft_system::files::File;
 use little_raft_system::simulator::simulator;
 use little_raft_system::thread::block_on;
 use std::collections::{BTreeMap, BTreeSet};
@@ -371,8 +373,7 @@ impl<S: Store> Handle<S> {
 
     /// Writes a backup with every command that was applied anywhere before this call, and blocks
     /// until the file is durable. The replica carries on meanwhile, and shows its
-    /// [progress](Health::progress). An existing backup is replaced atomically, but two calls for
-    /// one path must not overlap.
+    /// [progress](Health::progress). An existing backup is replaced atomically.
     ///
     /// If the state is in memory, the backup first waits for a snapshot, a consistency check or
     /// another backup that has a copy of it.
@@ -381,11 +382,35 @@ impl<S: Store> Handle<S> {
     /// As for [`backup::write`](crate::backup::write). If the replica cannot be [read](Self::read),
     /// the error [contains](io::Error::downcast) that [`Error`].
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
+        let target = BackupTarget::create(&file)?;
+        // An error of the replica has to stay as it is, so that the caller can get it back.
+        let is_ours = |error: &io::Error| Error::inside(error).is_some();
+        let written = self.back_up(&target.file);
+        written.map_err(|error| if is_ours(&error) { error } else { target.explain(error) })?;
+        target.finish()?;
+        let name = self.shared.mailbox.logger.name();
+        log::info!(target: BACKUPS, "{name} has written a backup to {}", file.as_ref().display());
+        Ok(())
+    }
+
+    /// Like [`write_backup`](Self::write_backup), but replaces the content of a file that is open for
+    /// reading and writing. Use this if another process has chosen the file, with a [`BackupTarget`].
+    /// That process also has to make the file durable.
+    ///
+    /// # Errors
+    /// As for [`write_backup`](Self::write_backup).
+    pub fn write_backup_to(&self, file: std::fs::File) -> io::Result<()> {
+        self.back_up(&(Box::new(file) as File))?;
+        log::info!(target: BACKUPS, "{} has written a backup", self.shared.mailbox.logger.name());
+        Ok(())
+    }
+
+    fn back_up(&self, file: &File) -> io::Result<()> {
         Encoder::try_both(|encoder| {
-            let path = file.as_ref().to_path_buf();
+            let file = file.try_clone()?;
             let meters = self.shared.mailbox.meters.clone();
             let Some(turns) = &self.shared.copy_turns else {
-                return self.with_view(move |writer| write_from(&path, writer, encoder, &meters));
+                return self.with_view(move |writer| write_from(&file, writer, encoder, &meters));
             };
             // We encode the copy in memory, so that a slow target does not make our turn longer.
             let turn = turns.join();
@@ -396,11 +421,8 @@ impl<S: Store> Handle<S> {
             let encoded = self.with_view(move |writer| encode_in_memory(writer, encoder, meter));
             drop(turn);
             self.shared.mailbox.wake();
-            write_from(&path, encoded?, encoder, &meters)
-        })?;
-        let name = self.shared.mailbox.logger.name();
-        log::info!(target: BACKUPS, "{name} has written a backup to {}", file.as_ref().display());
-        Ok(())
+            write_from(&file, encoded?, encoder, &meters)
+        })
     }
 
     /// Takes a view of the latest state, and passes it to `write` on a thread with a large stack.

@@ -75,6 +75,11 @@ pub trait FileSystem {
     /// Measures the file system with this directory. `None` if that fails, and on Windows.
     fn space(&self, dir: &Path) -> Option<Space>;
 
+    /// Whether this name is a symbolic link, wherever that leads.
+    fn is_link(&self, _path: &Path) -> bool {
+        false
+    }
+
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let mut content = Vec::new();
@@ -108,6 +113,9 @@ pub trait OpenFile: Read + Write + Seek + Debug + Send + Sync {
 
     /// Releases either kind of lock.
     fn unlock(&self) -> io::Result<()>;
+
+    /// Measures the file system with this file, as [`FileSystem::space`] does.
+    fn space(&self) -> Option<Space>;
 }
 
 /// Returns options that make a newly created real file readable only by its owner.
@@ -183,17 +191,25 @@ impl FileSystem for RealFiles {
 
     #[cfg(unix)]
     fn space(&self, dir: &Path) -> Option<Space> {
-        let found = rustix::fs::statvfs(dir).ok()?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        // Some file systems have no size, and report zeros.
-        let space = Space { free: bytes(found.f_bavail), total: bytes(found.f_blocks) };
-        (space.total > 0).then_some(space)
+        space_in(rustix::fs::statvfs(dir).ok()?)
     }
 
     #[cfg(not(unix))]
     fn space(&self, _dir: &Path) -> Option<Space> {
         None
     }
+
+    fn is_link(&self, path: &Path) -> bool {
+        path.is_symlink()
+    }
+}
+
+#[cfg(unix)]
+fn space_in(found: rustix::fs::StatVfs) -> Option<Space> {
+    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+    // Some file systems have no size, and report zeros.
+    let space = Space { free: bytes(found.f_bavail), total: bytes(found.f_blocks) };
+    (space.total > 0).then_some(space)
 }
 
 impl OpenFile for fs::File {
@@ -227,6 +243,16 @@ impl OpenFile for fs::File {
 
     fn unlock(&self) -> io::Result<()> {
         fs::File::unlock(self)
+    }
+
+    #[cfg(unix)]
+    fn space(&self) -> Option<Space> {
+        space_in(rustix::fs::fstatvfs(self).ok()?)
+    }
+
+    #[cfg(not(unix))]
+    fn space(&self) -> Option<Space> {
+        None
     }
 }
 

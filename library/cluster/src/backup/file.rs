@@ -1,5 +1,6 @@
 //! Gets a state out of a group, so that it can become the initial state of a new one.
 
+use super::target::{BackupTarget, MAGIC, explain};
 use crate::api::dyn_store::DynStore;
 use crate::api::health::SnapshotTask;
 use crate::api::loss_mark::LossMark;
@@ -9,20 +10,18 @@ use crate::api::state::State;
 use crate::api::store::{Position, Store};
 use crate::protocol::packet::encode_sized;
 use crate::protocol::snapshot::{SnapshotData, write_to_file, write_to_memory};
-use crate::storage::files::write_atomically;
 use crate::storage::format::{read_header, strip_format_line};
 use crate::storage::paced::Paced;
-use crate::storage::space::check_room;
+use crate::storage::space::check_reserve;
 use crate::util::stack::with_large_stack;
 use little_raft_codec::{decode, decode_exactly};
-use little_raft_system::files::Access;
+use little_raft_system::files::{Access, File};
 use little_raft_system::{files, unix_time};
 use serde::{Deserialize, Serialize};
-use std::io::{self, ErrorKind, Write};
-use std::path::{Path, absolute};
+use std::io::{self, ErrorKind, Seek, Write};
+use std::path::Path;
 use std::time::Duration;
 
-const MAGIC: &str = "little_raft_cluster backup";
 pub(crate) const IF_CORRUPT: &str = "use another backup";
 
 /// The metadata of a backup.
@@ -37,7 +36,7 @@ pub struct BackupInfo {
 }
 
 /// Writes a state or a store to a file, and blocks until the file is durable. An existing backup is
-/// replaced atomically, but two calls for the same path must not overlap. For a running replica,
+/// replaced atomically. For a running replica,
 /// use [`Handle::write_backup`](crate::Handle::write_backup).
 ///
 /// ```
@@ -63,16 +62,18 @@ pub struct BackupInfo {
 /// If the snapshot or the disk fails, if a state cannot be serialized and read back, or if a
 /// store's position shows that a restore was interrupted. Rather than fill a disk that a log may
 /// need, this function fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on
-/// a tiny disk. It fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is not a
-/// backup.
+/// a tiny disk. It also has the errors of [`BackupTarget::create`], so it replaces no file that is not
+/// a backup.
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     let store: &dyn DynStore = store;
     store.check_complete()?;
-    let path = file.as_ref();
-    Encoder::try_both(|encoder| {
+    let target = BackupTarget::create(file)?;
+    let written = Encoder::try_both(|encoder| {
         let writer = store.snapshot()?;
-        with_large_stack(|| write_from(path, writer, encoder, &Meters::default()))?
-    })
+        with_large_stack(|| write_from(&target.file, writer, encoder, &Meters::default()))?
+    });
+    written.map_err(|error| target.explain(error))?;
+    target.finish()
 }
 
 /// Returns a writer with the same bytes, which no longer holds the view.
@@ -87,40 +88,21 @@ pub(crate) fn encode_in_memory(
     Ok(encoded)
 }
 
-/// The calling thread needs a large stack, unless the view is encoded already.
+/// Replaces the file's content. The calling thread needs a large stack, unless the view is encoded
+/// already.
 pub(crate) fn write_from(
-    path: &Path, writer: SnapshotWriter, encoder: Encoder, meters: &Meters,
+    file: &File, writer: SnapshotWriter, encoder: Encoder, meters: &Meters,
 ) -> io::Result<()> {
-    let path = absolute(path)?;
-    check_replaceable(&path).map_err(|error| explain(error, "write", &path))?;
     let meter = meters.start(SnapshotTask::BackingUp, None);
     let info = BackupInfo { taken_at: unix_time(), version: writer.version };
     let info = encode_sized(&info)?;
-    let written = write_atomically(&path, |file, _| {
-        let checksum = crc32fast::hash(&info).to_le_bytes();
-        file.write_all(&[format!("{MAGIC} 1\n").as_bytes(), &info, &checksum].concat())?;
-        let check = || path.parent().map_or(Ok(()), check_room);
-        write_to_file(writer, encoder, meter, &mut Paced::new(file, &check))
-    });
-    written.map(drop).map_err(|error| explain(error, "write", &path))
-}
-
-/// A mistyped path must not destroy a log, or anything else.
-fn check_replaceable(path: &Path) -> io::Result<()> {
-    let length = match files().metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        metadata => metadata?.len,
-    };
-    // Pipes and devices have no length, and opening one could block.
-    if length > 0 {
-        let header = read_header(&mut files().open(path, Access::Read)?)?;
-        if header.starts_with(MAGIC.as_bytes()) {
-            return Ok(());
-        }
-    }
-    let text = "a file that is not a backup already has this name: choose another name, or delete \
-         that file";
-    Err(io::Error::new(ErrorKind::AlreadyExists, text))
+    let checksum = crc32fast::hash(&info).to_le_bytes();
+    let mut to = file.try_clone()?;
+    to.set_len(0)?;
+    to.rewind()?;
+    to.write_all(&[format!("{MAGIC} 1\n").as_bytes(), &info, &checksum].concat())?;
+    let check = || check_reserve(file.space());
+    write_to_file(writer, encoder, meter, &mut Paced::new(&mut to, &check)).map(drop)
 }
 
 /// Checks the format and the checksums of a backup, and describes it.
@@ -233,9 +215,4 @@ pub(super) fn unreadable(reason: &little_raft_codec::CodecError, path: &Path) ->
         "this program cannot read {path} ({reason}): use the program that wrote the backup"
     );
     io::Error::new(ErrorKind::InvalidData, text)
-}
-
-/// Unlike the errors of a data directory, this gives no advice about replacing a replica.
-fn explain(error: io::Error, verb: &str, path: &Path) -> io::Error {
-    io::Error::new(error.kind(), format!("cannot {verb} the backup {}: {error}", path.display()))
 }

@@ -5,14 +5,16 @@
 //! longer run, [`inspect()`] tells you what each replica has, and [`recover()`] rebuilds the state
 //! from their directories.
 
-// `file` writes and reads backups, `recover` rebuilds a state from the logs of stopped replicas,
+// `file` writes and reads backups, `target` puts a new one in its place, `recover` rebuilds a state from the logs of stopped replicas,
 // and `inspect` describes one such replica.
 
 pub(crate) mod file;
 pub(crate) mod inspect;
 pub(crate) mod recover;
+pub(crate) mod target;
 
 pub use crate::storage::crash_marker::CommandPlace;
 pub use file::{BackupInfo, read, read_exactly, restore, verify, write};
 pub use inspect::{Inspection, has_data, inspect, list_groups};
 pub use recover::{Recovered, Recovery, recover};
+pub use target::BackupTarget;

@@ -69,7 +69,11 @@ fn reserve_of(space: Space) -> u64 {
 /// # Errors
 /// [`ErrorKind::StorageFull`] if the disk has no more room. If we cannot tell, the check succeeds.
 pub fn check_room(path: &Path) -> io::Result<()> {
-    match system::files().space(path) {
+    check_reserve(system::files().space(path))
+}
+
+pub(crate) fn check_reserve(space: Option<Space>) -> io::Result<()> {
+    match space {
         Some(space) if space.free < reserve_of(space) => {
             let text = format!(
                 "only {} MB are free, which we keep for the log: enlarge the disk",

@@ -410,6 +410,10 @@ impl OpenFile for Descriptor {
         self.lock(true)
     }
 
+    fn space(&self) -> Option<Space> {
+        Files.space(&self.file.path)
+    }
+
     fn unlock(&self) -> io::Result<()> {
         with_own(|disk| {
             disk.locks.retain(|lock| !lock.holder.ptr_eq(&Arc::downgrade(&self.file)));

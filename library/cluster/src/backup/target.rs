@@ -1,0 +1,126 @@
+//! Puts a new backup in its place, and harms nothing else.
+
+use crate::storage::files::{open_patiently, rename_open, sync_dir};
+use crate::storage::format::read_header;
+use little_raft_system::files;
+use little_raft_system::files::{Access, File};
+use std::fs::TryLockError;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf, absolute};
+
+/// How each backup begins.
+pub(super) const MAGIC: &str = "little_raft_cluster backup";
+
+/// A backup that is being written, for a tool that gets its bytes from another process.
+///
+/// The bytes go to a temporary file beside the final one, whose name ends with
+/// `.little-raft-partial`. Only [`finish`](Self::finish) replaces an earlier backup. If you drop the
+/// target instead, the temporary file is deleted. After a kill, the next backup deletes it.
+#[derive(Debug)]
+pub struct BackupTarget {
+    path: PathBuf,
+    partial_path: PathBuf,
+    pub(crate) file: File,
+    is_finished: bool,
+}
+
+impl BackupTarget {
+    /// Creates the temporary file.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`] if `file` is a symbolic link, or anything else that is not a
+    /// backup. [`ErrorKind::ResourceBusy`] if another backup is being written to it. Any error of the
+    /// disk.
+    pub fn create(file: impl AsRef<Path>) -> io::Result<BackupTarget> {
+        let path = absolute(file)?;
+        let partial_path = path.with_added_extension("little-raft-partial");
+        let file = check_replaceable(&path).and_then(|()| create_locked(&partial_path));
+        let file = file.map_err(|error| explain(error, "write", &path))?;
+        Ok(BackupTarget { path, partial_path, file, is_finished: false })
+    }
+
+    /// The temporary file, which you can open for [`Handle::write_backup_to`](crate::Handle::write_backup_to).
+    pub fn partial_path(&self) -> &Path {
+        &self.partial_path
+    }
+
+    /// Makes the backup durable under its final name.
+    ///
+    /// # Errors
+    /// If the disk fails, or something that is not a backup has taken that name in the meantime.
+    pub fn finish(mut self) -> io::Result<()> {
+        let mut finish = || {
+            self.file.sync_all()?;
+            check_replaceable(&self.path)?;
+            rename_open(&self.file, &self.partial_path, &self.path)?;
+            self.is_finished = true;
+            // Without this, a power loss could undo the rename.
+            sync_dir(self.path.parent().unwrap_or(&self.path))
+        };
+        finish().map_err(|error| self.explain(error))
+    }
+
+    pub(crate) fn explain(&self, error: io::Error) -> io::Error {
+        explain(error, "write", &self.path)
+    }
+}
+
+impl Write for BackupTarget {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes).map_err(|error| self.explain(error))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Drop for BackupTarget {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            let _ = files().remove_file(&self.partial_path);
+        }
+    }
+}
+
+/// A mistyped path must not destroy a log, or anything else.
+fn check_replaceable(path: &Path) -> io::Result<()> {
+    let refuse = |text| Err(io::Error::new(ErrorKind::AlreadyExists, text));
+    if files().is_link(path) {
+        return refuse("that is a symbolic link, which we would replace: name its target instead");
+    }
+    let metadata = match files().metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        metadata => metadata?,
+    };
+    // Pipes and devices have no length, and opening one could block.
+    if metadata.len > 0 && !metadata.is_dir {
+        let header = read_header(&mut files().open(path, Access::Read)?)?;
+        if header.starts_with(MAGIC.as_bytes()) {
+            return Ok(());
+        }
+    }
+    refuse("a file that is not a backup already has this name: choose another name")
+}
+
+/// Replaces the file that a killed backup has left behind. A running backup has its file locked.
+fn create_locked(path: &Path) -> io::Result<File> {
+    let lock = |file: File| match file.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            Err(io::Error::new(ErrorKind::ResourceBusy, "another backup is being written to it"))
+        }
+        // Some network file systems have no locks. `finish` still notices if we lose our file.
+        _ => Ok(file),
+    };
+    // Opening the file for writing does not block, even if somebody has put a pipe there.
+    if let Ok(earlier) = files().open(path, Access::Write) {
+        let _earlier = lock(earlier)?;
+        files().remove_file(path)?;
+    }
+    lock(open_patiently(|| files().open(path, Access::Create))?)
+}
+
+/// Unlike the errors of a data directory, this gives no advice about replacing a replica.
+pub(super) fn explain(error: io::Error, verb: &str, path: &Path) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot {verb} the backup {}: {error}", path.display()))
+}
