@@ -39,8 +39,8 @@ pub trait Durable: Sized + Send + 'static {
     fn records(&self) -> StoreResult<Records>;
 
     /// Stores the node's records, and makes them durable in one atomic step together with everything
-    /// that the methods have changed. The node calls this once a second while there are writes, and
-    /// other calls wait in the meantime.
+    /// that the methods have changed. The node calls this once a second while there are writes, or
+    /// sooner on a tight disk, and other calls wait in the meantime.
     fn checkpoint(&mut self, records: &Records) -> StoreResult<()>;
 
     /// Hashes all data, without the node's records and keys. The hash must stay the same in every
@@ -63,6 +63,12 @@ pub trait Durable: Sized + Send + 'static {
     /// About how many bytes a snapshot would have, as for
     /// [`with_size_hint`](little_raft_cluster::SnapshotWriter::with_size_hint). The default is 0.
     fn size_hint(&self) -> u64 {
+        0
+    }
+
+    /// About how much disk space the changes since the last checkpoint may need, in bytes. The node
+    /// takes its next checkpoint early if the disk would soon have no room for them. The default is 0.
+    fn unsaved_bytes(&self) -> u64 {
         0
     }
 
@@ -171,6 +177,11 @@ pub trait Kind<S> {
     /// As for [`Durable::files`].
     fn files(_state: &S) -> Vec<PathBuf> {
         Vec::new()
+    }
+
+    /// As for [`Durable::unsaved_bytes`].
+    fn unsaved_bytes(_state: &S) -> u64 {
+        0
     }
 
     /// As for [`Durable::size_hint`].
@@ -282,6 +293,10 @@ impl<S: Durable> Kind<S> for OnDisk {
 
     fn snapshot(state: &S) -> StoreResult<WriteSnapshot> {
         state.snapshot()
+    }
+
+    fn unsaved_bytes(state: &S) -> u64 {
+        state.unsaved_bytes()
     }
 
     fn size_hint(state: &S) -> u64 {

@@ -48,6 +48,8 @@ pub struct Database {
     pub(crate) draws: u64,
     /// All that has changed the transaction since the last checkpoint.
     pub(crate) steps: RefCell<Vec<Step>>,
+    /// How many rows the connection had changed by the last checkpoint.
+    pub(crate) saved_changes: u64,
     /// How many methods that write are running. One may call another.
     depth: usize,
     /// The error with which the running call fails, whatever its method returns.
@@ -403,6 +405,7 @@ impl Database {
             program,
             draws,
             steps: RefCell::default(),
+            saved_changes: 0,
             depth: 0,
             fatal_error: RefCell::default(),
             readers: RefCell::default(),

@@ -42,7 +42,7 @@ pub use rusqlite::{self, Row, named_params, params};
 pub mod macros {
     pub use crate::console::{dry_run, execute, query};
     pub use crate::database::{Outcome, Savepoint};
-    pub use crate::space::{shrink, shrinking, snapshot_space};
+    pub use crate::space::{shrink, shrinking, snapshot_space, unsaved_bytes};
     pub use crate::store::{
         adopt, checkpoint, checksums, digest, engine, files, migrate, open, open_with, records,
         restore, roll_back, size_hint, snapshot, unpack, view,
@@ -102,6 +102,10 @@ macro_rules! durable {
 
                 fn size_hint(&self) -> u64 {
                     store::size_hint(&self.db)
+                }
+
+                fn unsaved_bytes(&self) -> u64 {
+                    store::unsaved_bytes(&self.db)
                 }
 
                 fn snapshot_space(&self) -> Option<u64> {

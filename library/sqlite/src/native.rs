@@ -41,6 +41,12 @@ pub(crate) fn take_time_zone_refusal() -> bool {
     HAS_REFUSED_TIME_ZONE.take()
 }
 
+/// How many bytes all connections of this process have allocated.
+pub(crate) fn memory_used() -> i64 {
+    // SAFETY: The function has no arguments, and may be called from any thread at any time.
+    unsafe { ffi::sqlite3_memory_used() }
+}
+
 pub(crate) fn reset_last_insert_rowid(connection: &Connection) {
     // SAFETY: The handle is valid for as long as the connection is.
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), 0) }

@@ -19,6 +19,10 @@ use crate::sandbox::{Sandbox, run_to_end, temp_store};
 use little_raft_methods::StoreResult;
 use rusqlite::types::Value;
 use rusqlite::{Connection, ErrorCode, Params, Statement};
+use std::error::Error;
+
+/// How much memory [`is_disk_full`] may take. `docs/sizing.md` leaves room for this much.
+const MAX_REPEAT_BYTES: i64 = 100 << 20;
 
 /// Something that has changed the open transaction.
 #[derive(Debug)]
@@ -142,16 +146,23 @@ pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
 /// keys, and for a full-text index with too many segments. Those happen on every node, so they must
 /// not stop them. To tell them from a full disk, we repeat everything with settings under which
 /// SQLite does not write to any file before a commit.
+///
+/// That keeps all changes in memory. If they need more than [`MAX_REPEAT_BYTES`], we blame the disk.
+/// A node that stops by mistake loses nothing, whereas one that goes on by mistake would diverge.
 pub(crate) fn is_disk_full(
     sandbox: &Sandbox, steps: &[Step], write: impl FnOnce() -> StoreResult<()>,
 ) -> StoreResult<bool> {
     let connection = &sandbox.connection;
     end_transaction(connection)?;
     connection.execute_batch("PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY")?;
-    replay(sandbox, steps)?;
-    let code = write()
-        .err()
-        .and_then(|error| error.downcast_ref::<rusqlite::Error>()?.sqlite_error_code());
+    let code_of = |error: &(dyn Error + Send + Sync + 'static)| {
+        error.downcast_ref::<rusqlite::Error>()?.sqlite_error_code()
+    };
+    let code = sandbox.with_memory(MAX_REPEAT_BYTES, || match replay(sandbox, steps) {
+        Ok(()) => Ok(write().err().and_then(|error| code_of(&*error))),
+        Err(error) if code_of(&*error) == Some(ErrorCode::OperationInterrupted) => Ok(None),
+        Err(error) => Err(error),
+    })?;
     end_transaction(connection)?;
     connection.execute_batch("PRAGMA cache_spill = ON")?;
     connection.execute_batch(temp_store())?;

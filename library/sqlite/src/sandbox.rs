@@ -42,6 +42,8 @@ struct Hooks {
     has_changed_settings: bool,
     /// How long the present call has run.
     ticks: u32,
+    /// We interrupt any statement once SQLite has allocated this many bytes.
+    max_memory: Option<i64>,
 }
 
 #[derive(Debug)]
@@ -131,6 +133,14 @@ impl Sandbox {
     /// Gives a new call its full time before it counts as slow.
     pub(crate) fn reset_ticks(&self) {
         lock(&self.hooks).ticks = 0;
+    }
+
+    /// Interrupts the statements of `run` once they have allocated this many bytes.
+    pub(crate) fn with_memory<R>(&self, bytes: i64, run: impl FnOnce() -> R) -> R {
+        lock(&self.hooks).max_memory = Some(native::memory_used() + bytes);
+        let result = run();
+        lock(&self.hooks).max_memory = None;
+        result
     }
 
     /// Runs statements of the user's. Afterwards, [`explain`](Self::explain) and
@@ -314,6 +324,9 @@ impl Hooks {
     /// Returns whether to interrupt the statement. A write only has to yield in a dry run.
     fn tick(&mut self) -> bool {
         self.ticks = self.ticks.saturating_add(1);
+        if self.max_memory.is_some_and(|bytes| native::memory_used() > bytes) {
+            return true;
+        }
         matches!(self.author, Author::Method | Author::Query)
             && self.ticks > TICKS_OF_A_QUICK_READ
             && should_yield()

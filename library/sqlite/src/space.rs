@@ -83,6 +83,15 @@ fn free_pages(sandbox: &Sandbox) -> rusqlite::Result<()> {
     }
 }
 
+/// See `Durable::unsaved_bytes`. SQLite does not say how many pages a transaction has changed, so we
+/// assume that the rows are scattered.
+pub fn unsaved_bytes(database: &Database) -> u64 {
+    /// A page of the table, and one of an index.
+    const BYTES_PER_ROW: u64 = 2 * 4096;
+    let rows = database.sandbox.connection.total_changes().wrapping_sub(database.saved_changes);
+    rows.saturating_mul(BYTES_PER_ROW)
+}
+
 /// A snapshot has a copy of all pages and, at the same time, a compacted copy of that. It also begins
 /// with a checkpoint, which writes the new pages to SQLite's log and then to the file, and the changed
 /// pages that are still in the cache to the log.

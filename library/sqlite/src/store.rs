@@ -366,6 +366,7 @@ pub fn checkpoint(database: &mut Database, records: &Records) -> StoreResult<()>
     sandbox.reset_deferred_keys()?;
     sandbox.connection.execute_batch("COMMIT")?;
     database.steps.get_mut().clear();
+    database.saved_changes = sandbox.connection.total_changes();
     wal::backfill_if_due(sandbox)?;
     sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
     Ok(())

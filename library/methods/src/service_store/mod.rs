@@ -42,6 +42,8 @@ use std::time::{Duration, Instant, SystemTime};
 /// How long a change may wait for a checkpoint while entries keep coming. That is about as much as
 /// a restart has to apply again.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
+/// Fewer changes than this are not worth a look at the free space. The value is arbitrary.
+const MIN_EARLY_CHECKPOINT_BYTES: u64 = 1 << 20;
 /// A dry run and the real one together stay below the time after which a store counts as stuck.
 const MAX_DRY_RUN: Duration = Duration::from_secs(2);
 /// If an idle node warns of its keys, it ticks this long after one has expired, in microseconds.
@@ -197,7 +199,7 @@ impl<S: Service> ServiceStore<S> {
         inner.position = S::Kind::IS_DURABLE.then_some(position);
         let unsaved_since = *inner.unsaved_since.get_or_insert_with(system::now);
         let is_due = system::now() - unsaved_since >= CHECKPOINT_DELAY;
-        if is_due || inner.own.keys.needs_checkpoint() {
+        if is_due || inner.own.keys.needs_checkpoint() || inner.is_short_of_space() {
             inner.checkpoint()?;
         }
         inner.publish();
@@ -347,6 +349,13 @@ impl<S: Service> Inner<S> {
             enables: self.enables,
         };
         self.shared.announce();
+    }
+
+    /// Whether the changes since the last checkpoint may take a good part of the disk's free space.
+    fn is_short_of_space(&self) -> bool {
+        let bytes = S::Kind::unsaved_bytes(&self.state);
+        let space = || system::files().space(S::Kind::files(&self.state).first()?);
+        bytes >= MIN_EARLY_CHECKPOINT_BYTES && space().is_some_and(|space| bytes >= space.free / 4)
     }
 
     fn checkpoint(&mut self) -> StoreResult<()> {

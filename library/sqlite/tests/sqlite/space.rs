@@ -139,6 +139,48 @@ fn an_idle_node_on_a_nearly_full_disk_gives_back_the_space_of_deleted_rows() {
 }
 
 #[test]
+fn scattered_rows_can_be_deleted_a_thousand_at_a_time_on_a_tight_disk() {
+    if !is_on_small_disk("scattered_rows_can_be_deleted", 200) {
+        return;
+    }
+    let mut cluster = Cluster::new(1);
+    cluster.config.consistency_check_interval = None;
+    let node = node_with(&cluster, 0);
+    let numbers = |count| {
+        format!("WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT {count})")
+    };
+    // There are four rows on a page, and each deletion hits a thousand pages that no earlier one has.
+    write(&node, &format!("{} INSERT INTO t SELECT zeroblob(1000) FROM n", numbers(60_000)));
+    node.handle().snapshot().wait().unwrap();
+    // SQLite would reuse the space of its log.
+    drop(node);
+    let node = cluster.start::<Sql>(0);
+    let _filler = fill_disk(20 * MIB);
+    for round in 0..15 {
+        let rowids = format!("SELECT 2 + 60 * i + 4 * {round} FROM n");
+        write(&node, &format!("{} DELETE FROM t WHERE rowid IN ({rowids})", numbers(1000)));
+    }
+    node.handle().snapshot().wait().unwrap();
+}
+
+#[test]
+fn a_write_that_fills_the_disk_does_not_also_fill_the_memory() {
+    if !is_on_small_disk("a_write_that_fills_the_disk_does_not", 40) {
+        return;
+    }
+    let cluster = Cluster::new(1);
+    let node = node_with(&cluster, 0);
+    let gigabyte = "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT 1000000)
+        INSERT INTO t SELECT zeroblob(1000) FROM n";
+    node.client().run(statements(gigabyte)).wait().unwrap_err();
+    assert!(node.handle().wait_until_stopped().unwrap_err().to_string().contains("disk is full"));
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    let kibibytes: u64 = peak.trim_end_matches("kB").trim().parse().unwrap();
+    assert!(kibibytes << 10 < 400 * MIB, "{peak}");
+}
+
+#[test]
 fn a_backup_has_room_unless_the_node_warns() {
     if !is_on_small_disk("a_backup_has_room_unless", 300) {
         return;
