@@ -3,7 +3,8 @@
 //! We take a lease, campaign with it, and keep renewing it while the program runs. [`Holder`] decides
 //! when to renew, and when the program has to stop. The signals come from a separate process, in
 //! case this one is killed or frozen (see `guard.rs`). We also watch our key, because someone may
-//! delete it or revoke the lease.
+//! delete it or revoke the lease. And if the program writes to the key, that takes it off the lease,
+//! as in etcd, so we put the lease back.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};
@@ -12,13 +13,15 @@ use crate::cli::serve::stop_signal;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use kv::locks::renewal::{Holder, RETRY};
+use kv::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
+use kv::proto::etcdserverpb::request_op::Request as Operation;
 use kv::proto::etcdserverpb::watch_client::WatchClient;
-use kv::proto::etcdserverpb::watch_create_request::FilterType;
 use kv::proto::etcdserverpb::watch_request::RequestUnion;
 use kv::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseId, RangeRequest, WatchCreateRequest, WatchRequest,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseId, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, WatchCreateRequest, WatchRequest,
 };
 use kv::proto::v3electionpb::CampaignRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
@@ -126,11 +129,16 @@ async fn hold(
             let lost = async {
                 tokio::select! {
                     loss = lost => loss,
-                    () = deletion(client, &key, revision) => Loss::Ended("it was deleted"),
+                    () = deletion(client, &key, revision, lease) => Loss::Ended("it was deleted"),
                 }
             };
             let held = Held { key: key.clone(), holder: holder.subscribe(), revision };
-            held.run(&options.command, lost, stop).await
+            let result = held.run(&options.command, lost, stop).await;
+            // The program's last write may have taken the key off the lease.
+            let delete = DeleteRangeRequest { key: key.clone().into(), ..Default::default() };
+            let _ =
+                change_if_ours(client, &key, revision, Operation::RequestDeleteRange(delete)).await;
+            result
         }
         Err(failure) => Err(failure),
     };
@@ -181,25 +189,48 @@ fn require_leader<T>(mut request: Request<T>) -> Request<T> {
     request
 }
 
-/// Resolves once `key` no longer exists with the create revision `created`.
-async fn deletion(client: &Client, key: &str, created: i64) {
-    while !is_deleted(client, key, created).await.unwrap_or(false) {
+/// Resolves once `key` no longer exists with the create revision `created`. Until then, this keeps
+/// it attached to `lease`.
+async fn deletion(client: &Client, key: &str, created: i64, lease: i64) {
+    while !is_deleted(client, key, created, lease).await.unwrap_or(false) {
         client.move_on().await;
     }
 }
 
+/// Carries the operation out, provided that `key` still has the create revision `created`.
+async fn change_if_ours(
+    client: &Client, key: &str, created: i64, operation: Operation,
+) -> Result<(), Failure> {
+    let is_ours = Compare {
+        key: key.to_string().into(),
+        target: CompareTarget::Create as i32,
+        target_union: Some(TargetUnion::CreateRevision(created)),
+        ..Compare::default()
+    };
+    let success = vec![RequestOp { request: Some(operation) }];
+    let txn = TxnRequest { compare: vec![is_ours], success, ..TxnRequest::default() };
+    client.call(Repeat::Yes, txn, KvClient::new, KvClient::txn).await.map(drop)
+}
+
 /// Watches the key at one node. Resolves with true once it is gone, and with false if the node ends
 /// the watch first.
-async fn is_deleted(client: &Client, key: &str, created: i64) -> Result<bool, Failure> {
+async fn is_deleted(client: &Client, key: &str, created: i64, lease: i64) -> Result<bool, Failure> {
     let read = RangeRequest { key: key.to_string().into(), ..RangeRequest::default() };
+    let put_lease_back = async || {
+        let key_bytes = key.to_string().into();
+        let put = PutRequest { key: key_bytes, lease, ignore_value: true, ..PutRequest::default() };
+        change_if_ours(client, key, created, Operation::RequestPut(put)).await
+    };
     let found = client.call(Repeat::Yes, read.clone(), KvClient::new, KvClient::range).await?;
-    if found.kvs.first().is_none_or(|kv| kv.create_revision != created) {
+    let Some(current) = found.kvs.first().filter(|kv| kv.create_revision == created) else {
         return Ok(true);
+    };
+    if current.lease != lease {
+        put_lease_back().await?;
     }
     let create = RequestUnion::CreateRequest(WatchCreateRequest {
         key: read.key,
         start_revision: found.header.unwrap_or_default().revision + 1,
-        filters: vec![FilterType::Noput as i32],
         ..WatchCreateRequest::default()
     });
     let watch = async |node: &mut WatchClient<Channel>, request: Request<WatchRequest>| {
@@ -209,8 +240,16 @@ async fn is_deleted(client: &Client, key: &str, created: i64) -> Result<bool, Fa
     let request = WatchRequest { request_union: Some(create) };
     let mut responses = client.call(Repeat::Yes, request, WatchClient::new, watch).await?;
     while let Some(response) = responses.message().await? {
-        if response.canceled || !response.events.is_empty() {
-            return Ok(!response.canceled);
+        if response.canceled {
+            return Ok(false);
+        }
+        // The event of a deletion has no create revision.
+        let versions = Vec::from_iter(response.events.into_iter().filter_map(|event| event.kv));
+        if versions.iter().any(|kv| kv.create_revision != created) {
+            return Ok(true);
+        }
+        if versions.last().is_some_and(|kv| kv.lease != lease) {
+            put_lease_back().await?;
         }
     }
     Ok(false)

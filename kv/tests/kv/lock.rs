@@ -72,6 +72,31 @@ async fn the_program_exits_before_the_next_holder_starts() {
 }
 
 #[tokio::test]
+async fn a_lock_is_freed_although_its_program_has_written_to_the_key() {
+    let cluster = Processes::start(1, "").await;
+    let nodes = &cluster.addresses();
+    let is_gone = |key: &str| run(nodes, &["get", key]).code != 0;
+    // The write is the last thing that this program does.
+    let script = r#""$0" --nodes "$1" put "$KV_KEY" done > /dev/null; echo "$KV_KEY""#;
+    let ran =
+        run(nodes, &["lock", "job", "--", "sh", "-c", script, env!("CARGO_BIN_EXE_kv"), nodes]);
+    assert!(ran.code == 0 && is_gone(ran.out.trim()), "{ran:?}");
+
+    // Here, only the lease can free the key.
+    let holder = Holder::start(&cluster, "deploy", "3").await;
+    assert_eq!(run(nodes, &["put", &holder.key, "halfway"]).code, 0);
+    let range = json!({ "key": BASE64_STANDARD.encode(&holder.key) }).to_string();
+    let has_lease = async || {
+        let found = send(&cluster.http[0], "POST", "/v3/kv/range", &[], range.clone()).await;
+        found.text().contains("\"lease\"")
+    };
+    eventually("the lease is back", has_lease).await;
+    assert!(!holder.has_ended() && run(nodes, &["get", &holder.key]).out.contains("halfway"));
+    signal("-KILL", &holder.lock.id().to_string());
+    eventually("the key is gone", async || is_gone(&holder.key)).await;
+}
+
+#[tokio::test]
 async fn the_program_ends_when_somebody_deletes_the_key() {
     let cluster = Processes::start(1, "").await;
     // The next renewal is too far off to be what notices the loss.
