@@ -6,7 +6,9 @@
 //!    So some runs go on with a minority that stays faulty for good. Others end with one of the
 //!    `stories` or `floods`, or skip the faults and play one of the `situations`.
 
-use crate::checks::liveness::{expect_catch_up, expect_repair, expect_service, is_lost};
+use crate::checks::liveness::{
+    expect_catch_up, expect_repair, expect_service, expect_tidy_disks, is_lost,
+};
 use crate::checks::replicas;
 use crate::checks::{audit, logs, members};
 use crate::faults::nemesis::{self, inject};
@@ -40,6 +42,9 @@ pub(crate) fn run() {
     }
     expect_repair();
     expect_service(&BTreeSet::new());
+    if scenario.situation.is_none() {
+        expect_tidy_disks();
+    }
     match scenario.situation {
         Some(situation) => situations::play(situation),
         _ if scenario.is_recorded => {}

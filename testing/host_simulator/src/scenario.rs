@@ -166,6 +166,8 @@ pub enum Situation {
     ReturningVolume,
     /// A host waits for its own name, and no warning is left once it serves.
     LateName,
+    /// Each lookup of a name takes about 10 s. A machine restarts, and serves again within 90 s.
+    SlowLookups,
     /// A voter is erased and told to bootstrap alone, and yields to its old group.
     ErasedMember,
     /// The group is erased while a member is off, and its name is used again.
@@ -214,6 +216,8 @@ pub(crate) enum Fault {
     Clones,
     WrongState,
     DamagedFile,
+    SmallDisk,
+    SlowLookups,
 }
 
 /// What the programs replicate.

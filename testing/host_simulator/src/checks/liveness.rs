@@ -6,7 +6,7 @@ use crate::checks::replicas::{self, is_intact, machine_of};
 use crate::checks::{logs, saving};
 use crate::os::scheduler::{self, MachineID, check, count, now, trace};
 use crate::os::{dice, disk};
-use crate::scenario::{GroupID, scenario};
+use crate::scenario::{GroupID, Scenario, scenario};
 use crate::workload::program::{self, group_dir};
 use little_raft::{Membership, ReplicaID};
 use little_raft_cluster::config::Joining;
@@ -179,6 +179,38 @@ fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
             is_served.set(client.is_served() && is_compact(id, group));
         });
     }
+}
+
+/// Waits until no member's directory has a file that should have gone, or more bytes than
+/// `docs/sizing.md` allows.
+pub(crate) fn expect_tidy_disks() {
+    /// In the place of the page's 100 MB. It covers a few entries of the largest size, and their segments.
+    const SPARE_BYTES: usize = 256 << 10;
+    let Scenario { config, state_bytes, groups, .. } = &*scenario();
+    let allowed = 8 * (state_bytes + config.snapshot_bytes) + config.catch_up_bytes + SPARE_BYTES;
+    expect("nothing is left on a disk that should have gone", || {
+        let mut complaints = Vec::new();
+        for group in (0..*groups).filter(|group| !is_lost(*group)) {
+            let membership = logs::with(group, |logs| logs.membership()).unwrap_or_default();
+            for machine in machines(group, membership.members()) {
+                let mut bytes = 0;
+                for (path, file) in disk::with(machine, |disk| disk.volume.files(&group_dir(group)))
+                {
+                    bytes += disk::with(machine, |disk| disk.volume.bytes(file).len());
+                    let extension = path.extension().and_then(|it| it.to_str());
+                    if matches!(extension, Some("new" | "part" | "deleted")) {
+                        complaints.push(format!("m{machine} has {}", path.display()));
+                    }
+                }
+                if bytes > allowed {
+                    complaints.push(format!(
+                        "m{machine} has {bytes} bytes of g{group}, and {allowed} may"
+                    ));
+                }
+            }
+        }
+        complaints
+    });
 }
 
 /// Whether a replica has a recent snapshot, and has deleted its older ones.

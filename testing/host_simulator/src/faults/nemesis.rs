@@ -7,7 +7,7 @@ use crate::faults::{damage, mistakes, operator};
 use crate::os;
 use crate::os::dice::{self, chance, one_of};
 use crate::os::disk::{self, Call};
-use crate::os::network;
+use crate::os::network::{self, SlowLookups};
 use crate::os::scheduler::{self, MachineID, Time, check, count, now, trace};
 use crate::scenario::{DATA, Fault, GroupID, STRANGER, is_stormy, scenario};
 use crate::workload::ledger::APPLY_PANICS_ON;
@@ -115,6 +115,16 @@ pub(crate) fn inject(fault: Fault, victim: MachineID, until: Time) {
         Fault::HungDisk => faults::hang_disk(victim, until),
         Fault::FullDisk => faults::fill_disk(victim, until),
         Fault::LowSpace => disk::with(victim, |disk| extend(&mut disk.low_until, until)),
+        Fault::SmallDisk => disk::with(victim, |disk| {
+            disk.capacity =
+                disk.used_bytes() + dice::within(0..=one_of([1 << 10, 16 << 10, 256 << 10]));
+            extend(&mut disk.small_until, until);
+        }),
+        Fault::SlowLookups => network::with(|wires| {
+            let time = dice::up_to(until.saturating_sub(now()));
+            wires.slow_lookups.insert(victim, SlowLookups { time, until });
+            wires.reset_some(victim);
+        }),
         Fault::DiskError => disk::with(victim, |disk| disk.fails_next = true),
         Fault::FlakyFsyncs => fail_fsyncs(victim, until),
         Fault::MountOver => mount_over(victim),

@@ -8,10 +8,10 @@ use crate::faults::mistakes::{self, Image};
 use crate::faults::nemesis::inject;
 use crate::os;
 use crate::os::dice::{self, chance};
-use crate::os::network::{self, name_of};
+use crate::os::network::{self, SlowLookups, name_of};
 use crate::os::scheduler::{self, MachineID, NEVER, check, now};
 use crate::scenario::{FIRST_CLONE, Fault, scenario};
-use crate::situations::steps::{millis, seconds};
+use crate::situations::steps::{IN_TIME, millis, seconds};
 use crate::situations::stories::{expect_fenced, switch_off, switch_on};
 use crate::workload::program::{self, CLUSTER};
 use little_raft_cluster::Error;
@@ -148,5 +148,23 @@ pub(crate) fn late_name() {
     for machine in [1, 2] {
         let warnings = program::ask(machine, 0, |client| client.health().warnings);
         check!(warnings == Some(Vec::new()), history::HEALTHY, "m{machine} has {warnings:?}");
+    }
+}
+
+/// A host only hears that its connection to a peer works through that peer's own connection. With slow
+/// lookups, the two may never be up at the same time.
+pub(crate) fn slow_lookups() {
+    let time = dice::one_of([seconds(10), seconds(dice::within(4..=15))]);
+    for machine in 1..=3 {
+        let slow = SlowLookups { time, until: NEVER };
+        network::with(|wires| wires.slow_lookups.insert(machine, slow));
+    }
+    switch_off(3);
+    scheduler::sleep(dice::up_to(seconds(20)));
+    switch_on(3);
+    let deadline = now() + seconds(90);
+    while program::ask(3, 0, |client| client.is_served()) != Some(true) {
+        check!(now() < deadline, IN_TIME, "with lookups of {time:?}, m3 does not come back");
+        scheduler::sleep(millis(500));
     }
 }

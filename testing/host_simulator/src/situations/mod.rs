@@ -91,6 +91,7 @@ pub(crate) fn play(situation: Situation) {
         Situation::LeftoverBackup => comebacks::restore(false),
         Situation::ReturningVolume => comebacks::returning_volume(),
         Situation::LateName => comebacks::late_name(),
+        Situation::SlowLookups => comebacks::slow_lookups(),
         Situation::ErasedMember => stories::erase_one_member(&voters),
         Situation::DeletedGroup => stories::delete_group(&voters, &voters),
     }

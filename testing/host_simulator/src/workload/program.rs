@@ -324,7 +324,7 @@ fn check_excused(error: &io::Error, earlier_errors: usize) {
         scheduler::errors() > earlier_errors && error.kind() != ErrorKind::InvalidData;
     let is_excused = is_injected || replicas::dir(0, machine()).is_damaged();
     // At a stop, a snapshot must leave the reserve alone.
-    let low_until = os::disk::with(machine(), |disk| disk.low_until);
+    let low_until = os::disk::with(machine(), |disk| disk.low_until.max(disk.small_until));
     let was_low = !low_until.is_zero() && now() < low_until + scenario().config.stop_timeout;
     let is_refused = was_low && error.kind() == ErrorKind::StorageFull;
     check!(is_excused || is_refused, HEALTHY, "{error}");

@@ -52,7 +52,11 @@ fn hosts_keep_their_promises_under_rare_faults() {
         "failed fsyncs",
         "faults during recovery",
         "floods after random faults",
+        "files that were repaired beside other faults",
         "iterations during a write",
+        "runs that end without any load",
+        "states that differ beside other faults",
+        "writes beyond a disk's capacity",
         "lasting faults",
         "lost directories",
         "panics in apply",
@@ -447,4 +451,9 @@ fn a_bad_release_spreads_nothing_and_leaves_nobody_stuck() {
 #[test]
 fn recover_goes_by_the_latest_voters() {
     survive(Situation::ChangedQuorum, 2);
+}
+
+#[test]
+fn a_restarted_host_comes_back_although_each_lookup_takes_ten_seconds() {
+    assert!(survive(Situation::SlowLookups, 12).contains("slow lookups"));
 }

@@ -30,6 +30,9 @@ pub struct Disk {
     pub freeing: Duration,
     pub hung_until: Time,
     pub full_until: Time,
+    /// Until `small_until`, its files can only have this many bytes together.
+    pub capacity: usize,
+    pub small_until: Time,
     /// Until then, it has room for a log, but for nothing large.
     pub low_until: Time,
     /// Makes the next call fail. A trap can set this for the call that has sprung it.
@@ -158,9 +161,24 @@ impl Disk {
         self.busy_until
     }
 
+    /// The size of all files that have a name.
+    pub fn used_bytes(&self) -> usize {
+        let files = self.volume.files(Path::new("/"));
+        files.iter().map(|(_, file)| self.volume.bytes(*file).len()).sum()
+    }
+
+    /// `None` while the disk is as good as endless.
+    fn free_bytes(&self) -> Option<usize> {
+        (now() < self.small_until).then(|| self.capacity.saturating_sub(self.used_bytes()))
+    }
+
     /// Even a full disk has a little room now and then.
-    fn allocate(&self) -> io::Result<()> {
-        if now() < self.full_until && dice::chance(0.7) {
+    fn allocate(&self, bytes: usize) -> io::Result<()> {
+        let exceeds_capacity = self.free_bytes().is_some_and(|free| bytes > free);
+        if exceeds_capacity {
+            count("writes beyond a disk's capacity");
+        }
+        if exceeds_capacity || (now() < self.full_until && dice::chance(0.7)) {
             count("writes to a full disk");
             return Err(injected(ErrorKind::StorageFull));
         }
@@ -177,7 +195,7 @@ fn create(path: &Path, is_dir: bool) -> io::Result<Inode> {
     perform(Call::Create, |disk| {
         // Another thread may have been quicker.
         disk.volume.find(path).or_else(|_| {
-            disk.allocate()?;
+            disk.allocate(0)?;
             trace!("created {}", path.display());
             disk.volume.create(path, is_dir)
         })
@@ -255,7 +273,8 @@ impl FileSystem for Files {
         if is_low {
             count("refusals for lack of space");
         }
-        Some(Space { free: if is_low { 1 << 20 } else { TOTAL }, total: TOTAL })
+        let free = with_own(|disk| Ok(disk.free_bytes())).ok()?.map_or(TOTAL, |free| free as u64);
+        Some(Space { free: if is_low { free.min(1 << 20) } else { free }, total: TOTAL })
     }
 }
 
@@ -347,8 +366,9 @@ impl Write for Descriptor {
             if dice::chance(0.2) {
                 bytes = &bytes[..bytes.len().min(SECTOR * dice::within(1..4) - offset % SECTOR)];
             }
-            if offset + bytes.len() > disk.volume.bytes(*inode).len() {
-                disk.allocate()?;
+            let growth = (offset + bytes.len()).saturating_sub(disk.volume.bytes(*inode).len());
+            if growth > 0 {
+                disk.allocate(growth)?;
             }
             disk.volume.write(*inode, offset, bytes);
             if path.extension() == Some("segment".as_ref()) {

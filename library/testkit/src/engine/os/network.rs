@@ -31,6 +31,8 @@ pub struct Wires {
     pub buffer_bytes: usize,
     /// The names that point at another machine than their own, and until when.
     pub stale_names: BTreeMap<MachineID, (MachineID, Time)>,
+    /// By the machine that looks a name up.
+    pub slow_lookups: BTreeMap<MachineID, SlowLookups>,
     /// Until then, no machine can listen, because its own name does not resolve.
     pub nameless_until: Time,
     /// For the machines in `private_network`, these names point at other machines than for the rest.
@@ -40,6 +42,13 @@ pub struct Wires {
     links: BTreeMap<(MachineID, MachineID), Link>,
     listeners: BTreeMap<MachineID, Listener>,
     ends: Vec<End>,
+}
+
+/// Each lookup of a name takes this `time`, `until` a name server is back.
+#[derive(Clone, Copy)]
+pub struct SlowLookups {
+    pub time: Duration,
+    pub until: Time,
 }
 
 /// One direction between two machines.
@@ -214,6 +223,11 @@ impl Network for Tcp {
     fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         if let Ok(address) = address.parse() {
             return Ok(vec![address]);
+        }
+        let slow = with(|wires| wires.slow_lookups.get(&scheduler::machine()).copied());
+        if let Some(SlowLookups { time, .. }) = slow.filter(|slow| now() < slow.until) {
+            count("slow lookups");
+            scheduler::sleep(time);
         }
         let number =
             address.strip_prefix(['m', 'M']).and_then(|rest| rest.split(['.', ':']).next());
