@@ -18,7 +18,7 @@ use little_raft_cluster::backup::BackupTarget;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// How long we wait for a node's status. We ask the nodes in turn, so a dead one must not hold us

@@ -119,8 +119,9 @@ impl Dialer {
     fn dial_and_serve(&self) -> io::Result<()> {
         let mut last_error = io::Error::other("the peer has no address");
         for address in self.to.spellings() {
+            let began = system::now();
             let dialed = self.peers.transport.dial(&address);
-            match dialed.and_then(|socket| self.serve(&socket, &address)) {
+            match dialed.and_then(|socket| self.serve(&socket, &address, system::now() - began)) {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error,
             }
@@ -134,7 +135,9 @@ impl Dialer {
     }
 
     /// Uses the connection until it closes. Returns an error only if the handshake fails.
-    fn serve(&self, socket: &Arc<dyn Stream>, address: &str) -> io::Result<()> {
+    fn serve(
+        &self, socket: &Arc<dyn Stream>, address: &str, dial_time: Duration,
+    ) -> io::Result<()> {
         let id = ConnectionID(system::random());
         let mut wire = self.peers.transport.prepare_dialed(&**socket, address)?;
         self.handshake(&mut wire, id)?;
@@ -148,7 +151,9 @@ impl Dialer {
             buffer: Vec::new(),
             piece: Vec::new(),
             report_at: now,
-            confirmed_at: now,
+            // The peer's first report comes on its own connection, which may take as long to dial. If
+            // each of us were connected for less than half of the time, we might never both be.
+            confirm_by: now + TIMEOUT + 2 * dial_time,
         };
         if let Err(error) = writer.run(socket, &mut wire)
             && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
@@ -204,8 +209,8 @@ struct Writer<'a> {
     /// The current piece. It is only here so that we can reuse its memory.
     piece: Vec<u8>,
     report_at: Instant,
-    /// When the peer last reported that this connection delivers something.
-    confirmed_at: Instant,
+    /// By when the peer has to report that this connection delivers something.
+    confirm_by: Instant,
 }
 
 impl Writer<'_> {
@@ -250,9 +255,9 @@ impl Writer<'_> {
     fn exchange_reports(&mut self, state: &mut LinkState) -> io::Result<()> {
         let now = system::now();
         if state.heard_by_peer.take() == Some(self.id) {
-            self.confirmed_at = now;
+            self.confirm_by = now + TIMEOUT;
         }
-        if now - self.confirmed_at > TIMEOUT {
+        if now > self.confirm_by {
             return Err(ErrorKind::TimedOut.into());
         }
         if now >= self.report_at {
