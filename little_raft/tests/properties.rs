@@ -4,7 +4,8 @@ mod common;
 
 use common::{NOOP, Write};
 use little_raft::raft::{Log, Raft};
-use little_raft::{Body, Entry, Index, LogId, LogUpdate, Membership, Message, Snapshot};
+use little_raft::{Body, Entry, Hint, Index, LogId, LogUpdate, Membership, Message};
+use little_raft::{Request, Snapshot};
 use little_raft_cluster::storage::append;
 use little_raft_simulator::ready;
 use proptest::collection::{btree_set, vec};
@@ -350,13 +351,73 @@ fn any_body() -> impl Strategy<Value = Body<Write, ()>> {
     ]
 }
 
+/// What happens to a replica between two messages.
+#[derive(Clone, Debug)]
+enum Event {
+    Proposal,
+    Hint(Hint),
+    Request(Request),
+    /// The state machine delivers a snapshot, which is this many entries behind the latest.
+    Snapshot(usize),
+    Restart,
+}
+
+fn any_event() -> impl Strategy<Value = Event> {
+    let id = || 1_usize..5;
+    let change = |members: Arc<Membership>| Request::ChangeMembers {
+        voters: members.voters.clone(),
+        learners: members.learners.clone(),
+    };
+    prop_oneof![
+        6 => Just(Event::Proposal),
+        1 => id().prop_map(Hint::Down).prop_map(Event::Hint),
+        1 => id().prop_map(Hint::Reconnected).prop_map(Event::Hint),
+        1 => id().prop_map(Hint::Streaming).prop_map(Event::Hint),
+        1 => (any_time(), any_time()).prop_map(|(min, max)| Event::Hint(Hint::ElectionTimeout(min, max))),
+        1 => id().prop_map(Request::TransferLeadership).prop_map(Event::Request),
+        1 => any_members().prop_map(change).prop_map(Event::Request),
+        5 => (0_usize..3).prop_map(Event::Snapshot),
+        1 => Just(Event::Restart),
+    ]
+}
+
+impl Driver {
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Proposal => _ = self.raft.propose(Arc::new(vec![Write(1)])),
+            Event::Hint(hint) => self.raft.hint(hint),
+            Event::Request(request) => _ = self.raft.request(request),
+            Event::Snapshot(behind) => {
+                let last = self.raft.log.id(self.raft.applied.saturating_sub(behind));
+                last.into_iter().for_each(|last| self.raft.compact(snapshot(last)));
+            }
+            Event::Restart => self.raft = self.restarted(),
+        }
+    }
+
+    fn restarted(&self) -> Replica {
+        let mut raft = new_raft();
+        raft.now = self.now;
+        raft.load(self.persisted.clone(), self.raft.applied).unwrap();
+        raft
+    }
+
+    /// The entries from the base of the log on.
+    fn ids(&self) -> Vec<LogId> {
+        let log = &self.raft.log;
+        (log.base.index..=log.last().index).filter_map(|index| log.id(index)).collect()
+    }
+}
+
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2000))]
+
     /// A replica may ignore such messages, or be useless afterwards. But it must not panic or
-    /// change what is committed, and it must be able to restart.
+    /// change what is committed, the terms in its log must not go down, and it must be able to restart.
     #[test]
     fn no_message_breaks_a_replica(
         leads in any::<bool>(),
-        messages in vec((1_usize..5, 0_usize..12, any_number(), any_body(), 0_u64..150), 1..60),
+        messages in vec((1_usize..5, 0_usize..12, any_number(), any_body(), 0_u64..150, any_event()), 1..60),
     ) {
         let mut driver = Driver::new();
         if leads {
@@ -375,16 +436,19 @@ proptest! {
         }
         prop_assert!(driver.raft.commit > 0);
         prop_assert_eq!(driver.raft.leader == Some(3), leads);
-        for (from_id, choice, any_term, body, milliseconds) in messages {
+        for (from_id, choice, any_term, body, milliseconds, event) in messages {
             driver.now += Duration::from_millis(milliseconds);
-            driver.raft.propose(Arc::new(vec![Write(1)]));
+            driver.handle(event);
+            let committed = driver.raft.log.id(driver.raft.commit);
             let term = match choice {
                 0 => any_term,
                 1 => driver.raft.term.saturating_add(1),
                 _ => driver.raft.term,
             };
             driver.step(from_id, term, body);
-            new_raft().load(driver.persisted.clone(), driver.raft.applied).unwrap();
+            prop_assert!(driver.ids().is_sorted());
+            prop_assert!(driver.raft.log.id(driver.raft.commit) >= committed);
+            driver.restarted();
         }
     }
 }

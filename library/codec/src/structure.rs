@@ -299,7 +299,8 @@ impl ser::Serializer for Hasher {
             .grown_by(size_of::<u128>()))
     }
 
-    // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself.
+    // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself. Between replicas, all
+    // NaNs are alike, because x86 and ARM give them different signs, and RON drops their payloads.
     fn serialize_f32(self, value: f32) -> Result<Structure, Error> {
         if self.between.is_between_states() {
             return self.serialize_f64(value.into());
@@ -308,7 +309,11 @@ impl ser::Serializer for Hasher {
     }
 
     fn serialize_f64(self, value: f64) -> Result<Structure, Error> {
-        Ok(self.of_type("f64", self.serialize_u64(value.to_bits())?).with_size(9))
+        /// The quiet NaN without a sign and a payload. `f64::NAN` promises no particular bits.
+        const USUAL_NAN: u64 = 0x7ff8 << 48;
+        let is_any_nan = value.is_nan() && self.between.is_between_states();
+        let bits = if is_any_nan { USUAL_NAN } else { value.to_bits() };
+        Ok(self.of_type("f64", self.serialize_u64(bits)?).with_size(9))
     }
 
     fn serialize_str(self, value: &str) -> Result<Structure, Error> {

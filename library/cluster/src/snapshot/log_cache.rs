@@ -32,9 +32,10 @@ impl LogCache {
                         self.rounds.latest = index;
                         self.rounds.hashing = *hashing;
                     }
+                    // We take the round for a committed index, so it has to lie before its result.
                     Transition::VerifyHash(
                         result @ CheckResult { finding: Finding::Agreed(_), .. },
-                    ) => {
+                    ) if result.round < index => {
                         self.rounds.agreed = Some(*result);
                     }
                     _ => {}

@@ -648,8 +648,9 @@ fn growth(end: u64, segment_size: u64) -> u64 {
 /// The index of the log's last entry once this update has been applied.
 fn last_index<T, D>(update: &LogUpdate<T, D>) -> io::Result<Index> {
     let LogUpdate { first, base, entries, .. } = update;
-    // Reject absurd indices, so that no arithmetic on them can overflow.
-    if *first == 0 || base.index.max(*first) > Index::MAX / 2 {
+    // Reject absurd indices, so that no arithmetic on them can overflow. The core accepts a snapshot at
+    // up to half of the range, and the log has to go on from there.
+    if *first == 0 || base.index.max(*first) > Index::MAX / 8 * 7 {
         let message = format!("no log can continue at index {first} from base {}", base.index);
         return Err(io::Error::new(ErrorKind::InvalidData, message));
     }
