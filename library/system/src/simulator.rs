@@ -81,6 +81,8 @@ pub enum Action<'a> {
     Packs(&'a [u8]),
     /// It decodes a packet, likewise without those bytes.
     Unpacks(&'a [u8]),
+    /// A message from a peer has passed all checks of its sender, and goes to its handler.
+    Handles(&'a dyn std::fmt::Debug),
     /// The calling thread has written a snapshot or a backup to a file.
     WritesSnapshot { checksum: u32 },
     /// That file is a durable snapshot now, and ends at this entry.

@@ -10,7 +10,7 @@
 
 mod removal;
 mod stretch;
-mod wire;
+pub(crate) mod wire;
 
 pub use wire::check_transition;
 
@@ -402,6 +402,17 @@ impl Endpoint {
         let envelope = Envelope::new(self.id(), to_id, Duration::ZERO, content);
         if let Ok(packet) = envelope.to_packet(self.group_id) {
             let _ = self.sender.send_packet(address, packet);
+        }
+    }
+
+    /// Not part of the public API. Sends a packet of the fuzzer's, which ends with `rest`.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn send_any(&self, to_id: ReplicaID, envelope: wire::AnyEnvelope, rest: &[u8]) {
+        if let Some(address) = self.addresses.address_of(to_id)
+            && let Ok(packet) = envelope.into_packet(self.group_id, rest)
+        {
+            let _ = self.sender.send_packet(&address, packet);
         }
     }
 

@@ -50,6 +50,23 @@ pub(super) enum Encoded<B> {
     One(B),
 }
 
+/// An envelope with any content, which the fuzzer makes up through serde.
+#[cfg(feature = "testing")]
+#[derive(Deserialize)]
+#[serde(transparent)]
+#[allow(missing_debug_implementations)]
+pub struct AnyEnvelope(Envelope<Bytes>);
+
+#[cfg(feature = "testing")]
+impl AnyEnvelope {
+    /// Returns the packet, which ends with `rest`.
+    pub(super) fn into_packet(self, group_id: GroupID, rest: &[u8]) -> io::Result<Packet> {
+        let AnyEnvelope(envelope) = self;
+        let envelope = Envelope { magic: MAGIC, ..envelope };
+        Ok(Packet::new(Some(group_id), [&encode_sized(&envelope)?, rest].concat()))
+    }
+}
+
 impl Envelope<Bytes> {
     pub(super) fn new(
         from_id: ReplicaID, to_id: ReplicaID, write_time: Duration, content: Content<Bytes>,

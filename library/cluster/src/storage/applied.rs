@@ -83,7 +83,8 @@ impl AppliedFile {
     }
 }
 
-pub(crate) fn to_line(numbers: &[usize]) -> String {
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
+pub fn to_line(numbers: &[usize]) -> String {
     let numbers = String::from_iter(numbers.iter().map(|number| format!("{number:020} ")));
     format!("{numbers}{:08x}\n", crc32fast::hash(numbers.as_bytes()))
 }

@@ -13,6 +13,8 @@
 #[doc(hidden)]
 pub mod audit;
 mod files;
+#[doc(hidden)]
+pub mod formats;
 mod harness;
 mod link;
 mod replicas;

@@ -274,29 +274,3 @@ fn a_replica_joins_with_a_snapshot_from_a_file_and_takes_over() {
     drop((initial_member, joiner));
     assert!(disks.start::<Text>(2).read(|read| read.0 == text).wait().unwrap());
 }
-
-#[test]
-fn a_handle_ignores_packets_that_make_no_sense() {
-    keep_warnings();
-    let board = Switchboard::default();
-    let network = board.numbered(1, board.transport());
-    let endpoint = network.endpoint("noisy", [1]).unwrap();
-    let replica = Handle::start(calm(1), endpoint, Memory::default(), Sum::default()).unwrap();
-    assert_eq!(replica.submit(1).wait(), Ok(1));
-    let (mut stream, _) = greet(board.dial_as("9", 0, "1"), &hello("9", "1"));
-    // This says that replica 9 writes to replica 1, and has neither high-water marks nor addresses
-    // for it.
-    let header = vec![9, 1, 1, 0, 0];
-    for kind in 1..12 {
-        for filler in [0, 1, 2, 0x7f, 0xff] {
-            let nonsense = [vec![kind], vec![filler; 40]].concat();
-            for packet in [[header.clone(), nonsense.clone()].concat(), nonsense] {
-                stream.write_all(&whole_packet("noisy", 1, &packet)).unwrap();
-            }
-        }
-    }
-    stream.shutdown(Shutdown::Write).unwrap();
-    wait_until_closed(&stream);
-    wait_for_warning("replica 1 of noisy ignores a packet");
-    assert_eq!(replica.read(|sum| sum.value).wait(), Ok(1));
-}

@@ -98,6 +98,7 @@ impl Driver {
             if let Some(stats) = stats {
                 self.monitor.peers.insert(source.id, stats, now);
             }
+            Action::Handles(&message).observe();
             if let Some(message) = self.route(&source, message, full_at, &mut output) {
                 for_core.push(message);
             }

@@ -23,7 +23,7 @@
 pub(crate) mod identity;
 pub(crate) mod index;
 pub(crate) mod log;
-mod record;
+pub(crate) mod record;
 mod segment;
 
 use super::files::{explain, sync_dir};

@@ -188,3 +188,23 @@ fn read_number(sector: &[u8], offset: usize) -> u64 {
     number.copy_from_slice(&sector[offset..offset + 8]);
     u64::from_le_bytes(number)
 }
+
+/// Lets `edit` change the number and the content of the record that begins with this sector, and
+/// gives the result a valid checksum. Only as much of the content is kept as one sector holds.
+#[cfg(feature = "testing")]
+pub fn edit_sector(sector: &mut [u8], edit: impl FnOnce(&mut u64, &mut Vec<u8>)) -> Option<()> {
+    let owner = RecordOwner(u32::from_le_bytes(*sector.get(OWNER_AT..)?.first_chunk()?));
+    let Sector { mut number, remaining, content } = read_sector(sector, 0, owner).ok()??;
+    let mut content = content[..remaining.min(CAPACITY)].to_vec();
+    edit(&mut number, &mut content);
+    let length = content.len() + remaining.saturating_sub(CAPACITY);
+    // This fails once the sector is full.
+    let _ = write_record(
+        &mut &mut sector[..SECTOR],
+        owner,
+        number,
+        content.chain(io::repeat(0)),
+        length,
+    );
+    Some(())
+}

@@ -108,6 +108,20 @@ impl<'a> Frame<'a> {
     }
 }
 
+/// Encodes the frame that `description` names. A `Piece` gets the `payload` as its bytes, and a `Hello`
+/// the magic number in front of it.
+#[cfg(feature = "testing")]
+pub fn encode_frame<'a>(
+    description: impl serde::Deserializer<'a>, payload: &'a [u8],
+) -> Option<Vec<u8>> {
+    let mut frame = Frame::deserialize(description).ok()?;
+    if let Frame::Piece(piece) = &mut frame {
+        piece.bytes = payload;
+    }
+    let mut bytes = if matches!(frame, Frame::Hello(_)) { MAGIC.to_vec() } else { Vec::new() };
+    frame.write(&mut bytes).ok().map(|()| bytes)
+}
+
 pub(super) fn read_array<const LENGTH: usize>(from: &mut impl Read) -> io::Result<[u8; LENGTH]> {
     let mut array = [0; LENGTH];
     from.read_exact(&mut array)?;

@@ -27,7 +27,7 @@
 
 #[cfg(feature = "tls")]
 mod certificates;
-mod frame;
+pub(crate) mod frame;
 mod incoming;
 mod link;
 mod outgoing;
