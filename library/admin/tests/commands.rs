@@ -332,7 +332,7 @@ fn a_backup_replaces_no_other_file() {
 }
 
 #[test]
-fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
+fn overlapping_backups_to_one_path_are_refused_or_put_a_whole_file_in_place() {
     let machines = Machines::new(1, 0);
     let backup = machines.path("backup");
     let program = machines.start(0);
@@ -340,7 +340,9 @@ fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
     thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
-                machines.run(0, &format!("backup {backup}"));
+                let line = ["program", "backup", &backup, "--data", &machines.dir(0)];
+                let run = || run_to(line, |_| Ok(Sum::default()), &mut Vec::new(), &mut Vec::new());
+                wait_until(|| run() == ExitCode::SUCCESS);
                 assert_eq!(backup::read::<Sum>(&backup).unwrap().value, 42);
             });
         }

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use little_raft::{Index, ReplicaID, Status};
 use little_raft_codec::CodecError;
 use little_raft_system as system;
-use little_raft_system::files::File;
+use little_raft_system::files::{File, RealFile};
 use little_raft_system::simulator::simulator;
 use little_raft_system::thread::block_on;
 use std::collections::{BTreeMap, BTreeSet};
@@ -393,13 +393,13 @@ impl<S: Store> Handle<S> {
         Ok(())
     }
 
-    /// Like [`write_backup`](Self::write_backup), but replaces the content of a file that is open for
+    /// Like [`write_backup`](Self::write_backup), but replaces the content of a standard `File` that is open for
     /// reading and writing. Use this if another process has chosen the file, with a [`BackupTarget`].
     /// That process also has to make the file durable.
     ///
     /// # Errors
     /// As for [`write_backup`](Self::write_backup).
-    pub fn write_backup_to(&self, file: std::fs::File) -> io::Result<()> {
+    pub fn write_backup_to(&self, file: RealFile) -> io::Result<()> {
         self.back_up(&(Box::new(file) as File))?;
         log::info!(target: BACKUPS, "{} has written a backup", self.shared.mailbox.logger.name());
         Ok(())

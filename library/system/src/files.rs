@@ -12,6 +12,9 @@ use std::path::Path;
 /// An open file.
 pub type File = Box<dyn OpenFile>;
 
+/// A file of the operating system that a program has opened itself. It can be used as a [`File`].
+pub type RealFile = fs::File;
+
 /// How to open a file. It can always be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {

@@ -3,7 +3,7 @@
 use crate::storage::files::{open_patiently, rename_open, sync_dir};
 use crate::storage::format::read_header;
 use little_raft_system::files;
-use little_raft_system::files::{Access, File};
+use little_raft_system::files::{Access, File, Metadata};
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf, absolute};
@@ -21,7 +21,6 @@ pub struct BackupTarget {
     path: PathBuf,
     partial_path: PathBuf,
     pub(crate) file: File,
-    is_finished: bool,
 }
 
 impl BackupTarget {
@@ -36,7 +35,7 @@ impl BackupTarget {
         let partial_path = path.with_added_extension("little-raft-partial");
         let file = check_replaceable(&path).and_then(|()| create_locked(&partial_path));
         let file = file.map_err(|error| explain(error, "write", &path))?;
-        Ok(BackupTarget { path, partial_path, file, is_finished: false })
+        Ok(BackupTarget { path, partial_path, file })
     }
 
     /// The temporary file, which you can open for [`Handle::write_backup_to`](crate::Handle::write_backup_to).
@@ -48,12 +47,11 @@ impl BackupTarget {
     ///
     /// # Errors
     /// If the disk fails, or something that is not a backup has taken that name in the meantime.
-    pub fn finish(mut self) -> io::Result<()> {
-        let mut finish = || {
+    pub fn finish(self) -> io::Result<()> {
+        let finish = || {
             self.file.sync_all()?;
             check_replaceable(&self.path)?;
             rename_open(&self.file, &self.partial_path, &self.path)?;
-            self.is_finished = true;
             // Without this, a power loss could undo the rename.
             sync_dir(self.path.parent().unwrap_or(&self.path))
         };
@@ -77,7 +75,9 @@ impl Write for BackupTarget {
 
 impl Drop for BackupTarget {
     fn drop(&mut self) {
-        if !self.is_finished {
+        // Another backup may have taken the name, in the moment before we had locked our file.
+        let id_of = |metadata: io::Result<Metadata>| metadata.ok().map(|it| it.id);
+        if id_of(files().metadata(&self.partial_path)) == id_of(self.file.metadata()) {
             let _ = files().remove_file(&self.partial_path);
         }
     }
@@ -114,8 +114,11 @@ fn create_locked(path: &Path) -> io::Result<File> {
     };
     // Opening the file for writing does not block, even if somebody has put a pipe there.
     if let Ok(earlier) = files().open(path, Access::Write) {
-        let _earlier = lock(earlier)?;
-        files().remove_file(path)?;
+        // If the name leads elsewhere by now, that backup has finished, and another one has begun.
+        let earlier = lock(earlier)?;
+        if files().is_link(path) || files().metadata(path)?.id == earlier.metadata()?.id {
+            files().remove_file(path)?;
+        }
     }
     lock(open_patiently(|| files().open(path, Access::Create))?)
 }

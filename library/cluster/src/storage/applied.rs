@@ -83,6 +83,7 @@ impl AppliedFile {
     }
 }
 
+/// Encodes the numbers as a line of text with a checksum.
 #[cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
 pub fn to_line(numbers: &[usize]) -> String {
     let numbers = String::from_iter(numbers.iter().map(|number| format!("{number:020} ")));

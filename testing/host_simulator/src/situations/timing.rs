@@ -302,6 +302,8 @@ pub(crate) fn hung_leader_store() {
 
 /// A bit flips in the snapshots of an idle leader, so it has to make a new one for a learner.
 pub(crate) fn corrupt_snapshot() {
+    // Right after the bootstrap, the leader still offers the initial snapshot.
+    keep_writing(1, seconds(7));
     let leader = leader_of(0);
     // The learner gets this very snapshot, and the leader has no other reason to replace it.
     program::ask(leader, 0, |client| client.take_snapshot());

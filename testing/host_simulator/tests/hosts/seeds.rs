@@ -222,8 +222,7 @@ fn replicas_that_all_crash_with_a_long_uncommitted_log_recover() {
 
 #[test]
 fn a_long_log_before_the_latest_snapshot_is_dropped_from_memory() {
-    let events = survive(Situation::DroppedLog, 4);
-    assert!(events.contains("snapshots of a state that was just compared"));
+    survive_until(Situation::DroppedLog, 4, &["snapshots of a state that was just compared"]);
 }
 
 #[test]

@@ -2,8 +2,7 @@
 //!
 //! A command, a reader or a clone may hold up the store for seconds, so the applier runs on a thread
 //! of its own, behind a queue. For the core, "applied" only means "queued".
-//!
-//! Committed entries may wait in our queue or in the core. [`MAX_BACKLOG_BYTES`] limits both.
+//! [`MAX_BACKLOG_BYTES`] limits that queue.
 
 use super::applier::Applier;
 use super::batch::QueuedEntry;
@@ -17,7 +16,7 @@ use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::util::stack::STACK_BYTES;
 use crate::util::ticker::TICK;
-use little_raft::{Index, LogId, Membership, Snapshot};
+use little_raft::{LogId, Membership, Snapshot};
 use little_raft_system as system;
 use little_raft_system::sync::{Condvar, Latch, Mutex, MutexGuard};
 use little_raft_system::thread::{self, JoinHandle};
@@ -40,8 +39,6 @@ pub(crate) struct ApplyWorker {
     thread: Option<JoinHandle>,
     /// The applier, which its thread keeps locked for as long as it runs.
     applier: Arc<Mutex<Applier>>,
-    /// The size of the committed entries that the core had yet to give us after its latest iteration.
-    bytes_in_core: usize,
 }
 
 #[derive(Default)]
@@ -83,14 +80,8 @@ impl ApplyWorker {
             let queue = queue.clone();
             move || run(&shared, &queue, &mut applier.lock())
         })?;
-        Ok(ApplyWorker {
-            shared: shared.clone(),
-            entry: Vec::new(),
-            queue,
-            thread: Some(thread),
-            applier,
-            bytes_in_core: 0,
-        })
+        let entry = Vec::new();
+        Ok(ApplyWorker { shared: shared.clone(), entry, queue, thread: Some(thread), applier })
     }
 
     pub(crate) fn add_transition(&mut self, transition: &Transition) {
@@ -101,12 +92,11 @@ impl ApplyWorker {
 
     pub(crate) fn finish_entry(&mut self, id: LogId) {
         self.push(Work::Entry(QueuedEntry::new(id, &self.entry)));
+        self.entry.clear();
     }
 
-    /// Queues work between two entries. If the core is in the middle of an entry, `work` must be a
-    /// restore, which supersedes that entry.
+    /// Queues work between two entries.
     pub(crate) fn push(&mut self, work: Work) {
-        self.entry.clear();
         self.queue.push(work);
     }
 
@@ -127,18 +117,8 @@ impl ApplyWorker {
         self.applier.lock()
     }
 
-    /// Takes note of the entries after `queued` that the core knows to be committed, but has left for
-    /// a later iteration. They don't count if we only skip them.
-    pub(crate) fn on_commit_index(&mut self, queued: Index, commit: Index) {
-        self.bytes_in_core = if queued < commit && self.shared.status.stage().is_applying() {
-            self.shared.log.lock().bytes_in(queued + 1..=commit, MAX_BACKLOG_BYTES.get())
-        } else {
-            0
-        };
-    }
-
     pub(crate) fn is_full(&self) -> bool {
-        self.queue.backlog.lock().bytes + self.bytes_in_core >= MAX_BACKLOG_BYTES.get()
+        self.queue.backlog.lock().bytes >= MAX_BACKLOG_BYTES.get()
     }
 }
 
