@@ -4,7 +4,7 @@
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     match bytes {
-        [224.., ..] => bad_input::try_endpoint(bytes),
+        [224..=255, ..] => bad_input::try_endpoint(bytes),
         _ => bad_input::try_packets(bytes),
     };
 });

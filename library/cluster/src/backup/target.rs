@@ -75,9 +75,8 @@ impl Write for BackupTarget {
 
 impl Drop for BackupTarget {
     fn drop(&mut self) {
-        // Another backup may have taken the name, in the moment before we had locked our file.
-        let id_of = |metadata: io::Result<Metadata>| metadata.ok().map(|it| it.id);
-        if id_of(files().metadata(&self.partial_path)) == id_of(self.file.metadata()) {
+        // Once we have finished, the name may belong to the next backup.
+        if is_name_of(&self.partial_path, &self.file) {
             let _ = files().remove_file(&self.partial_path);
         }
     }
@@ -105,22 +104,27 @@ fn check_replaceable(path: &Path) -> io::Result<()> {
 
 /// Replaces the file that a killed backup has left behind. A running backup has its file locked.
 fn create_locked(path: &Path) -> io::Result<File> {
-    let lock = |file: File| match file.try_lock() {
-        Err(TryLockError::WouldBlock) => {
-            Err(io::Error::new(ErrorKind::ResourceBusy, "another backup is being written to it"))
-        }
+    // Until we have the lock, another backup may take the name for a file of its own.
+    let lock = |file: File| {
         // Some network file systems have no locks. `finish` still notices if we lose our file.
-        _ => Ok(file),
+        let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+        if is_locked || !is_name_of(path, &file) {
+            let text = "another backup is being written to it";
+            return Err(io::Error::new(ErrorKind::ResourceBusy, text));
+        }
+        Ok(file)
     };
     // Opening the file for writing does not block, even if somebody has put a pipe there.
     if let Ok(earlier) = files().open(path, Access::Write) {
-        // If the name leads elsewhere by now, that backup has finished, and another one has begun.
-        let earlier = lock(earlier)?;
-        if files().is_link(path) || files().metadata(path)?.id == earlier.metadata()?.id {
-            files().remove_file(path)?;
-        }
+        let _earlier = lock(earlier)?;
+        files().remove_file(path)?;
     }
     lock(open_patiently(|| files().open(path, Access::Create))?)
+}
+
+fn is_name_of(path: &Path, file: &File) -> bool {
+    let id_of = |metadata: io::Result<Metadata>| metadata.ok().map(|it| it.id);
+    id_of(files().metadata(path)) == id_of(file.metadata())
 }
 
 /// Unlike the errors of a data directory, this gives no advice about replacing a replica.
