@@ -11,7 +11,7 @@ use little_raft_cluster::storage::{ClusterID, Identity};
 use little_raft_cluster::transport::Transport;
 use parking_lot::Mutex;
 use std::io::Write;
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
