@@ -137,7 +137,9 @@ pub fn recover<S: Store>(
         let refuse =
             |reason| io::Error::new(ErrorKind::InvalidInput, format!("{} {reason}", dir.display()));
         let source = survivors.iter().find(|survivor| survivor.host_dir == *dir);
-        let source = source.ok_or_else(|| refuse("is not among the directories that have data"))?;
+        let source = source.ok_or_else(|| {
+            refuse("has no data, or is not in the list of directories with the same spelling")
+        })?;
         let mut state = open(dir).map_err(to_io)?;
         if winner.rebuild(source, &source.snapshot()?, fatal, &mut state)? {
             return Ok(Recovered { state, last: winner.last });
