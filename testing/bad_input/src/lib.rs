@@ -2,8 +2,7 @@
 //! package draw the bytes at random, and `testing/fuzz` lets a fuzzer choose them.
 //!
 //! Each function panics if it finds a fault. Apart from the timeouts of an `Endpoint`, the same bytes
-//! always have the same effect. With
-//! `TRACE=1`, it prints what happens.
+//! always have the same effect. With `TRACE=1`, it prints what happens.
 
 // `input` takes choices from the bytes, and `invent` makes up messages that nearly fit the replica's
 // state. `world` runs a real host on a simulated system, and `peers` plays the other machines.

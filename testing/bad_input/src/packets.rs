@@ -337,3 +337,31 @@ impl<'a, S: Subject> Session<'a, S> {
         sleep(millis(20));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use little_raft::Index;
+
+    /// A replica that repairs its data takes a snapshot although the core has refused it.
+    #[test]
+    fn a_snapshot_whose_index_no_log_can_reach_is_not_fetched() {
+        with_world(&[0], |world| {
+            run_process(1, move || {
+                let mut session = Session::<List>::begin(&world).unwrap();
+                let any = Input::new(&[]);
+                for (index, is_fetched) in [(Index::MAX, false), (1000, true)] {
+                    let mut snapshot: Snapshot<_> = session.invent(&any, LEADER, &[]).unwrap();
+                    snapshot.last_included_index = index;
+                    let (membership, sent_at) = (Arc::default(), millis(1));
+                    let body = Body::InstallSnapshot { snapshot, membership, sent_at };
+                    session.send_raft(LEADER, session.free_term(), body);
+                    sleep(millis(20));
+                    // Only a request for a snapshot's bytes has this field.
+                    let has_asked = session.echo("attempt").is_some();
+                    check!(has_asked == is_fetched, SURVIVES, "the snapshot at {index}");
+                }
+            });
+        });
+    }
+}

@@ -14,11 +14,31 @@ const MAX_SMALL_BYTES: usize = 2 << 10;
 
 /// Consecutive commands of one stream. As an iterator, it takes them off its front.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(try_from = "Unchecked")]
 pub struct Commands {
     count: u8,
     /// The encoded commands. Each but the last comes after its length as a `u16`, so a single
     /// command needs no copy.
     bytes: Bytes,
+}
+
+/// [`Commands`] as a peer has sent them.
+#[derive(Deserialize)]
+struct Unchecked {
+    count: u8,
+    bytes: Bytes,
+}
+
+impl TryFrom<Unchecked> for Commands {
+    type Error = &'static str;
+
+    /// Each command takes memory, so two bytes must not pass for hundreds of them.
+    fn try_from(Unchecked { count, bytes }: Unchecked) -> Result<Commands, Self::Error> {
+        if bytes.len() < 2 * usize::from(count.saturating_sub(1)) {
+            return Err("there are more commands than their bytes have room for");
+        }
+        Ok(Commands { count, bytes })
+    }
 }
 
 impl Commands {
@@ -92,6 +112,16 @@ mod tests {
         assert_eq!(Vec::from_iter(packed.iter().map(Commands::len)), [32, 8, 1, 2]);
         assert_eq!(packed[3].size(), queued_size(&[0; 5]) + queued_size(&[]));
         assert_eq!(Vec::from_iter(packed.into_iter().flatten()), commands);
+    }
+
+    #[test]
+    fn a_count_that_the_bytes_have_no_room_for_is_refused() {
+        let send = |commands: &Commands| {
+            postcard::from_bytes::<Commands>(&postcard::to_allocvec(commands).unwrap()).ok()
+        };
+        let empty = Commands::join(&[&Bytes::new(); MAX_COUNT]);
+        assert_eq!(send(&empty).as_ref(), Some(&empty));
+        assert_eq!(send(&Commands { count: empty.count + 1, ..empty }), None);
     }
 
     #[test]

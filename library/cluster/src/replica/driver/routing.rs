@@ -12,7 +12,7 @@ use crate::replica::confirmations::Unconfirmed;
 use crate::replica::message_bus::{Delivery, Source};
 use crate::snapshot::receiver::Arrival;
 use crate::util::subjects::SNAPSHOTS;
-use little_raft::{Body, LogId, ReplicaID, Status, Term};
+use little_raft::{Body, Index, LogId, ReplicaID, Status, Term};
 use little_raft_system as system;
 use little_raft_system::simulator::Action;
 use std::io;
@@ -211,6 +211,13 @@ impl Driver {
                 self.ignore("any new entries, because its store is behind");
                 decline_entries(body, committed);
                 Some(message)
+            }
+            // We fetch the bytes and take note of the index before the core can apply the same limit.
+            (Body::InstallSnapshot { snapshot, .. }, _)
+                if snapshot.last_included_index >= Index::MAX / 2 =>
+            {
+                self.ignore("a snapshot whose index no log can reach");
+                None
             }
             (Body::InstallSnapshot { .. }, Some(_)) => {
                 self.ignore("a snapshot, because its store is behind");
