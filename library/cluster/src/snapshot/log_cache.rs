@@ -2,7 +2,7 @@
 //! entries are shared with the core, so this takes little memory.
 
 use crate::protocol::check::{CheckResult, Finding, LoggedRounds};
-use crate::protocol::entry::{Transition, last_entry, with_snapshot};
+use crate::protocol::entry::{ENTRY_BYTES, Transition, entry_size, last_entry, with_snapshot};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::updates::append;
 use little_raft::{Entry, Index, LogId, LogUpdate, Membership};
@@ -70,6 +70,18 @@ impl LogCache {
     /// The entries that we have in this range, with their indices.
     pub(crate) fn entries(&self, range: RangeInclusive<Index>) -> Vec<(Index, Entry<Transition>)> {
         self.iter(range).map(|(index, entry)| (index, entry.clone())).collect()
+    }
+
+    /// The size of the entries in this range, or `max_bytes` if they take more.
+    pub(crate) fn bytes_in(&self, range: RangeInclusive<Index>, max_bytes: usize) -> usize {
+        let mut bytes = 0;
+        for (_, entry) in self.iter(range) {
+            bytes += ENTRY_BYTES + entry_size(entry);
+            if bytes >= max_bytes {
+                return max_bytes;
+            }
+        }
+        bytes
     }
 
     fn iter(

@@ -16,7 +16,7 @@ use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::util::stack::STACK_BYTES;
 use crate::util::ticker::TICK;
-use little_raft::{LogId, Membership, Snapshot};
+use little_raft::{Index, LogId, Membership, Snapshot};
 use little_raft_system as system;
 use little_raft_system::sync::{Condvar, Latch, Mutex, MutexGuard};
 use little_raft_system::thread::{self, JoinHandle};
@@ -39,6 +39,8 @@ pub(crate) struct ApplyWorker {
     thread: Option<JoinHandle>,
     /// The applier, which its thread keeps locked for as long as it runs.
     applier: Arc<Mutex<Applier>>,
+    /// The size of the committed entries that the core had yet to give us after its latest iteration.
+    bytes_in_core: usize,
 }
 
 #[derive(Default)]
@@ -81,7 +83,14 @@ impl ApplyWorker {
             move || run(&shared, &queue, &mut applier.lock())
         })?;
         let entry = Vec::new();
-        Ok(ApplyWorker { shared: shared.clone(), entry, queue, thread: Some(thread), applier })
+        Ok(ApplyWorker {
+            shared: shared.clone(),
+            entry,
+            queue,
+            thread: Some(thread),
+            applier,
+            bytes_in_core: 0,
+        })
     }
 
     pub(crate) fn add_transition(&mut self, transition: &Transition) {
@@ -117,8 +126,18 @@ impl ApplyWorker {
         self.applier.lock()
     }
 
+    /// Takes note of the entries after `queued` that the core knows to be committed, but has left for
+    /// a later iteration, as it does after a slow fsync. They don't count if we only skip them.
+    pub(crate) fn on_commit_index(&mut self, queued: Index, commit: Index) {
+        self.bytes_in_core = if queued < commit && self.shared.status.stage().is_applying() {
+            self.shared.log.lock().bytes_in(queued + 1..=commit, MAX_BACKLOG_BYTES.get())
+        } else {
+            0
+        };
+    }
+
     pub(crate) fn is_full(&self) -> bool {
-        self.queue.backlog.lock().bytes >= MAX_BACKLOG_BYTES.get()
+        self.queue.backlog.lock().bytes + self.bytes_in_core >= MAX_BACKLOG_BYTES.get()
     }
 }
 
