@@ -4,9 +4,9 @@ use crate::checks::logs::{self, Persisted, Raft};
 use crate::checks::traffic::{self, Event};
 use crate::checks::{replicas, rules, saving};
 use crate::faults::moments::{self, Moment};
-use crate::os::scheduler::{self, Time, count, is_alive, machine, now, trace};
-use crate::scenario::{GroupID, STRANGER, is_stormy, scenario};
-use crate::workload::ledger::{self, APPLY_PANICS_ON, DOOMED, PlannedPanic};
+use crate::os::scheduler::{Time, is_alive, machine, now, trace};
+use crate::scenario::{GroupID, STRANGER, scenario};
+use crate::workload::ledger;
 use little_raft::Role;
 use little_raft_system::simulator::{Action, LoadedReplica, Observation};
 use little_raft_testkit::engine::replica_loop::raft_of;
@@ -116,17 +116,6 @@ fn iterate(
 
 /// We turn a panic into an error right here, because a thread must not block while it unwinds.
 fn iterate_or_panic(replica: &mut dyn LoadedReplica, alarm: &AtomicBool) -> io::Result<Time> {
-    if APPLY_PANICS_ON.get() == Some(machine()) && is_stormy() {
-        DOOMED.set(Some(scheduler::thread()));
-    }
     let result = catch_unwind(AssertUnwindSafe(|| replica.iterate(alarm)));
-    DOOMED.set(None);
-    result.unwrap_or_else(|panic| {
-        if panic.is::<PlannedPanic>() {
-            count("panics in apply");
-            APPLY_PANICS_ON.set(None);
-            scheduler::with_process(scheduler::process(), |process| process.errors += 1);
-        }
-        Err(io::Error::other("the iteration has panicked"))
-    })
+    result.unwrap_or_else(|_| Err(io::Error::other("the iteration has panicked")))
 }

@@ -4,7 +4,7 @@
 use crate::checks::history::{self, CommandID, FOLLOWS_LOG, Summary};
 use crate::os::scheduler::{self, MachineID, NEVER, ThreadID, check, count, is_alive, machine};
 use crate::os::{self, dice};
-use crate::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
+use crate::scenario::{GroupID, Kind, STRANGER, group_name, is_stormy, scenario};
 use little_raft_cluster::State;
 use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_testkit::engine::preempt_within;
@@ -21,8 +21,6 @@ thread_local! {
     pub(crate) static APPLY_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which all commands panic.
     pub(crate) static ALWAYS_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
-    /// The thread whose next command panics halfway.
-    pub(crate) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
     /// The machine on which the next command makes the state differ from the others.
     pub(crate) static ROTS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which commands hang, until this is reset.
@@ -42,7 +40,7 @@ thread_local! {
 }
 
 /// What it panics with.
-pub(crate) struct PlannedPanic;
+struct PlannedPanic;
 
 const PLANNED_PANICS: &str = "planned panics";
 
@@ -191,7 +189,7 @@ impl Ledger {
         if !item.cost().is_zero() && !WORKS_IN_COMMITS.get() {
             scheduler::sleep(item.cost());
         }
-        if DOOMED.get() == Some(scheduler::thread()) || ALWAYS_PANICS_ON.get() == Some(machine()) {
+        if take_planned_panic() || ALWAYS_PANICS_ON.get() == Some(machine()) {
             count(PLANNED_PANICS);
             std::panic::resume_unwind(Box::new(PlannedPanic));
         }
@@ -209,6 +207,18 @@ impl Ledger {
         }
         after
     }
+}
+
+/// Whether the nemesis wants this command to panic. A store fails in its own way instead.
+fn take_planned_panic() -> bool {
+    let is_chosen = APPLY_PANICS_ON.get() == Some(machine());
+    if !is_chosen || !is_stormy() || scenario().kind != Kind::State {
+        return false;
+    }
+    APPLY_PANICS_ON.set(None);
+    count("panics in apply");
+    scheduler::with_process(scheduler::process(), |process| process.errors += 1);
+    true
 }
 
 /// What a snapshot has in it.
