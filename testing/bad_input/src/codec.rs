@@ -108,7 +108,10 @@ fn any_value(input: &Input) -> Value {
             _ => Untagged::Bytes(input.bytes(5)),
         }),
         _ => {
-            Value::Flat(Flat { id: number() as u32, rest: count().map(|_| (text(), 1)).collect() })
+            let id = number() as u32;
+            // The codec is right to refuse a key that repeats the name of a field.
+            let keys = count().map(|_| text()).filter(|key| key != "id");
+            Value::Flat(Flat { id, rest: keys.map(|key| (key, 1)).collect() })
         }
     }
 }
