@@ -14,7 +14,8 @@ use crate::checks::rules::{
 use crate::faults::moments::{self, Moment};
 use crate::os::disk;
 use crate::os::scheduler::{self, MachineID, Time, check, count, machine, now};
-use crate::scenario::{GroupID, Kind, scenario};
+use crate::scenario::{DATA, GroupID, Kind, scenario};
+use crate::workload::database::store_dir;
 use crate::workload::ledger;
 use little_raft::{Body, Index, LogId};
 use little_raft_cluster::{SnapshotData, Transition};
@@ -270,7 +271,7 @@ impl Saving {
     pub(crate) fn check_iteration(&mut self, group: GroupID, raft: &Raft, is_stopping: bool) {
         logs::with(group, |logs| {
             for index in take(&mut self.begun) {
-                self.check_cost(logs, index);
+                self.check_cost(group, logs, index);
             }
             let base = logs.bytes_up_to(raft.log.base.index);
             self.earlier_bytes = logs.bytes_up_to(raft.log.snapshot_last().index) - base;
@@ -292,14 +293,17 @@ impl Saving {
     }
 
     /// Checks that the load calls for a snapshot at `index`, unless something else does.
-    fn check_cost(&mut self, logs: &Logs, index: Index) {
+    fn check_cost(&mut self, group: GroupID, logs: &Logs, index: Index) {
         let previous = std::mem::replace(&mut self.previous, index);
         let commands = logs.commands_up_to(index);
         let is_compared = |round: &Index| logs.commands_up_to(*round) == commands;
         let is_quiet = self.digests.keys().any(is_compared);
         let scenario = scenario();
+        // A store that has lost its file keeps its data in snapshots, like one in memory.
+        let file = store_dir(Path::new(DATA), group).join("data");
+        let has_file = disk::with(machine(), |disk| disk.volume.find(&file).is_ok());
         let is_durable = scenario.kind == Kind::DurableStore;
-        if is_quiet && !is_durable && logs.commands_up_to(previous) < commands {
+        if is_quiet && !(is_durable && has_file) && logs.commands_up_to(previous) < commands {
             return count("snapshots of a quiet state");
         }
         self.snapshots += 1;
