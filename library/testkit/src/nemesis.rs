@@ -33,7 +33,8 @@ const TROUBLES: [Fault; 9] = [
 /// Runs until the faults end. Most of them outlast `call_timeout`, so that callers notice.
 pub(crate) fn run(call_timeout: Duration) {
     let interval = settings().election_timeout * dice::one_of([2, 3, 4]);
-    while is_stormy() {
+    // A run ends before its faults do if all voters have diverged.
+    while is_stormy() && scheduler::is_alive() {
         let victim = dice::maybe(observer::leader(), 0.3);
         let victim = victim.unwrap_or_else(|| dice::within(all_machines()));
         let length =
