@@ -1,6 +1,6 @@
 //! Turns the health of each replica into metrics. The README lists them.
 //!
-//! We compute them anew for each scrape, and remember nothing. So what is gone is simply absent.
+//! We compute them for each scrape and keep no copy, so an erased group has no metrics.
 
 use little_raft_cluster::health::{CallStatistics, Health, Histogram, Phase, Statistics};
 use prometheus::TextEncoder;

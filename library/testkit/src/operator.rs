@@ -226,7 +226,10 @@ fn wait_until_all_agree(look_after: fn(MachineID)) {
     let is_recent = |check: &LastCheck| check.index > last_committed && check.agrees;
     insist("the members agree", story::ALL, || {
         let mut result = Ok(());
-        for machine in all_machines().filter(|_| !needs_restore()) {
+        for machine in all_machines() {
+            if needs_restore() {
+                continue;
+            }
             if !last_check_of(machine).is_some_and(|check| is_recent(&check)) {
                 look_after(machine);
                 let _ = ask(machine, |replica| Ok(replica.check_consistency()));

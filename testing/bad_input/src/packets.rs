@@ -353,7 +353,8 @@ mod tests {
                 for (index, is_fetched) in [(Index::MAX, false), (1000, true)] {
                     let mut snapshot: Snapshot<_> = session.invent(&any, LEADER, &[]).unwrap();
                     snapshot.last_included_index = index;
-                    let (membership, sent_at) = (Arc::default(), millis(1));
+                    let membership = Arc::default();
+                    let sent_at = millis(1);
                     let body = Body::InstallSnapshot { snapshot, membership, sent_at };
                     session.send_raft(LEADER, session.free_term(), body);
                     sleep(millis(20));

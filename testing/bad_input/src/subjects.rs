@@ -94,8 +94,10 @@ impl Subject for Database {
         let Some((content, checksum)) = bytes.split_last_chunk() else {
             return Database::default();
         };
-        let is_intact = crc32fast::hash(content).to_le_bytes() == *checksum;
-        postcard::from_bytes(content).ok().filter(|_| is_intact).unwrap_or_default()
+        if crc32fast::hash(content).to_le_bytes() != *checksum {
+            return Database::default();
+        }
+        postcard::from_bytes(content).unwrap_or_default()
     }
 
     fn numbers(&self) -> Vec<u64> {

@@ -169,7 +169,8 @@ pub(crate) fn any_load() {
     let applied = COSTS.take().keys().filter(is_applied).count() as u32;
     let unknown = applied - writes.successes.get();
     check!(10 * unknown <= applied, IN_TIME, "{unknown} of {applied} applied writes are unknown");
-    let (calls, successes) = (probes.calls.get(), probes.successes.get());
+    let calls = probes.calls.get();
+    let successes = probes.successes.get();
     let get_through = 100 * successes >= 95 * calls;
     check!(get_through, IN_TIME, "{successes} of {calls} essential writes and reads succeed");
 }
