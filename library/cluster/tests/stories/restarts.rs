@@ -99,15 +99,16 @@ fn a_small_state_keeps_a_small_directory() {
     // In all, this is 20 MB.
     for number in 0..400 {
         replica.submit("x".repeat(50_000)).wait().unwrap();
-        // However busy the machine is, the background thread keeps up with this.
+        // On a busy machine, the replica's own snapshots could be far apart.
         if number % 20 == 19 {
             replica.snapshot().wait().unwrap();
         }
     }
-    replica.stop().unwrap();
-    let files = [files_with(&disks.dir(1), "segment"), files_with(&disks.dir(1), "state")].concat();
-    let sizes = Vec::from_iter(files.into_iter().map(size));
-    assert!(sizes.iter().sum::<u64>() < 6 << 20, "{sizes:?}");
+    // Old segments are freed in the background, which a fast disk can outrun by many megabytes.
+    wait_until("the directory is small", || {
+        let files = ["segment", "state"].map(|extension| files_with(&disks.dir(1), extension));
+        files.concat().into_iter().map(size).sum::<u64>() < 6 << 20
+    });
 }
 
 /// A directory whose log is compacted, and its snapshot's file.
