@@ -19,6 +19,10 @@ use std::time::{Duration, Instant};
 const CHUNK_BYTES: Limit = Limit::new("bytes in a chunk", 512 << 10, 1024);
 /// How many chunks we ask for in advance. Together, they fill half of what a network queues.
 const WINDOW_CHUNKS: u64 = 8;
+/// A leader repeats its announcement once in each retry interval. After this many intervals without
+/// one, any other announcement may take its place. Otherwise, a single faulty message that claims to
+/// be from the future would keep all real snapshots out.
+const MAX_SILENT_INTERVALS: u32 = 10;
 
 /// The snapshot that we are fetching, if there is one.
 pub(crate) struct SnapshotReceiver {
@@ -39,6 +43,7 @@ pub(crate) struct SnapshotReceiver {
 struct Download {
     /// The leader's latest `InstallSnapshot`.
     announcement: RaftMessage,
+    announced_at: Instant,
     id: SnapshotID,
     size: u64,
     sink: Sink,
@@ -91,16 +96,23 @@ impl SnapshotReceiver {
         if message.term < self.term || !self.has_use_for(snapshot) {
             return Ok(Arrival::Complete(message));
         }
+        let max_silence = self.retry_interval * MAX_SILENT_INTERVALS;
         match &mut self.current {
             None if self.has_just_finished => {}
-            Some(current) if recency(&current.announcement) > recency(&message) => {}
-            Some(current) if current.id == id => current.announcement = message,
+            Some(current)
+                if recency(&current.announcement) > recency(&message)
+                    && now - current.announced_at < max_silence => {}
+            Some(current) if current.id == id => {
+                current.announcement = message;
+                current.announced_at = now;
+            }
             _ => {
                 self.current = None;
                 let (sink, received) = self.open_sink(snapshot)?;
                 let size = snapshot.data.size;
                 self.current = Some(Download {
                     announcement: message,
+                    announced_at: now,
                     id,
                     size,
                     sink,
@@ -228,5 +240,35 @@ impl Download {
             };
         }
         Ok(Arrival::Complete(announcement))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use little_raft::ReplicaID;
+
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    /// Announces a snapshot, and returns whether the receiver asks its sender for the bytes.
+    fn fetches(receiver: &mut SnapshotReceiver, from: ReplicaID, term: Term, now: Instant) -> bool {
+        let data = SnapshotData::in_memory(vec![from as u8]);
+        let snapshot = Snapshot { last_included_index: 5, last_included_term: 1, data };
+        let sent_at = Duration::ZERO;
+        let body = Body::InstallSnapshot { snapshot, membership: Default::default(), sent_at };
+        let message = RaftMessage::new(from, 9, term, body);
+        let mut output = Output::default();
+        receiver.on_announcement(message, now, &mut output).unwrap();
+        output.messages.iter().any(|(to, _)| *to == from)
+    }
+
+    #[test]
+    fn an_announcement_of_a_later_term_only_keeps_others_out_while_it_is_repeated() {
+        let receiver = &mut SnapshotReceiver::new(None, Meters::default(), INTERVAL);
+        let start = Instant::now();
+        assert!(fetches(receiver, 1, 1000, start));
+        fetches(receiver, 1, 1000, start + 5 * INTERVAL);
+        assert!(!fetches(receiver, 2, 7, start + 14 * INTERVAL));
+        assert!(fetches(receiver, 2, 7, start + 15 * INTERVAL));
     }
 }
