@@ -13,6 +13,7 @@ use little_raft_cluster::config::Joining;
 use little_raft_cluster::health::{Health, Phase};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -198,7 +199,8 @@ pub(crate) fn expect_tidy_disks() {
                 {
                     bytes += disk::with(machine, |disk| disk.volume.bytes(file).len());
                     let extension = path.extension().and_then(|it| it.to_str());
-                    if matches!(extension, Some("new" | "part" | "deleted")) {
+                    let is_temporary = matches!(extension, Some("new" | "part" | "deleted"));
+                    if is_temporary && !waits_for_next_start(machine, &path) {
                         complaints.push(format!("m{machine} has {}", path.display()));
                     }
                 }
@@ -211,6 +213,12 @@ pub(crate) fn expect_tidy_disks() {
         }
         complaints
     });
+}
+
+/// A replica does not try again to delete a file after the disk has refused that. Its next start does.
+fn waits_for_next_start(machine: MachineID, path: &Path) -> bool {
+    let refused = disk::with(machine, |disk| disk.undeleted.get(path).copied());
+    refused.is_some_and(|process| scheduler::processes_on(machine).contains(&process))
 }
 
 /// Whether a replica has a recent snapshot, and has deleted its older ones.

@@ -47,6 +47,8 @@ pub struct Disk {
     pub waiting: usize,
     /// How many there have been, by thread and extension.
     pub renames: BTreeMap<String, usize>,
+    /// The files that we have refused to delete, and the process that last tried.
+    pub undeleted: BTreeMap<PathBuf, ProcessID>,
     locks: Vec<Lock>,
 }
 
@@ -251,7 +253,10 @@ impl FileSystem for Files {
         if !time.is_zero() && matches!(extension, Some("segment" | "state" | "part" | "deleted")) {
             wait_until(now() + time);
         }
-        perform(Call::Remove, |disk| disk.volume.remove(path))?;
+        perform(Call::Remove, |disk| disk.volume.remove(path)).inspect_err(|_| {
+            let process = scheduler::process();
+            with(scheduler::machine(), |disk| disk.undeleted.insert(path.into(), process));
+        })?;
         trace!("deleted {}", path.display());
         Ok(())
     }
