@@ -590,6 +590,10 @@ impl Scenario {
                 self.command_bytes = one_of([0, self.command_bytes]);
             }
             Situation::AnyLoad | Situation::LoadBeyondTheGuarantee => {
+                if situation == Situation::AnyLoad {
+                    self.initial_members = one_of([3, 3, 5]);
+                    self.config = Config::new((1..=self.initial_members).map(name_of));
+                }
                 self.config.snapshot_bytes = 1 << 20;
                 self.locks_per_preemption = 1_000_000;
             }

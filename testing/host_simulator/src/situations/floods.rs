@@ -60,10 +60,13 @@ impl Load {
     /// Draws a load for which the guarantee holds.
     fn draw(members: &[MachineID], max_commands: u32) -> Load {
         let timeout = scenario().config.call_timeout;
-        let one_writer = dice::any(members.iter().copied()).filter(|_| chance(0.5));
-        let writers = one_writer.map_or(members.to_vec(), |writer| vec![writer]);
+        let writers = match dice::any(members.iter().copied()) {
+            Some(writer) if chance(0.5) => vec![writer],
+            _ => members.to_vec(),
+        };
         let cheap_before = one_of([0, 0, 2, 16]);
-        let at_risk = (FIRST_COMMANDS + GROWTH * cheap_before) * writers.len() as u32;
+        // A probe may just have been in flight too.
+        let at_risk = (FIRST_COMMANDS + GROWTH * cheap_before.max(1)) * writers.len() as u32;
         // Even the cheapest commands add up to a few timeouts.
         let cheapest = 4.0 / f64::from(max_commands);
         let dearest = 0.5 / f64::from(at_risk);
