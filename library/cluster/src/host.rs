@@ -36,7 +36,7 @@ const MAX_NAME_BYTES: usize = 64;
 /// # impl little_raft_cluster::State for Sum {
 /// #     type Command = i64;
 /// #     type Outcome = i64;
-/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+/// #     fn apply(&mut self, amount: i64) -> i64 { self.value = self.value.saturating_add(amount); self.value }
 /// # }
 /// # let dir = tempfile::tempdir()?;
 ///

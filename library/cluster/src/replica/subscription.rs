@@ -17,7 +17,7 @@ use std::task::{Context, Poll, ready};
 /// # impl little_raft_cluster::State for Sum {
 /// #     type Command = i64;
 /// #     type Outcome = ();
-/// #     fn apply(&mut self, amount: i64) { self.value += amount; }
+/// #     fn apply(&mut self, amount: i64) { self.value = self.value.saturating_add(amount); }
 /// # }
 /// # let cluster = little_raft_cluster::testing::TestCluster::of(Sum::default(), 3);
 /// # let replica = cluster.replica(1);
