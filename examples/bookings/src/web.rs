@@ -12,7 +12,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
-use little_raft_methods::CallError;
+use little_raft_methods::{Advice, CallError};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Deserializer, de};
 use std::collections::BTreeMap;
@@ -182,15 +182,16 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         match self {
             ApiError::Refused(refusal) => (StatusCode::CONFLICT, Json(refusal)).into_response(),
-            // The call may or may not have been applied. Retrying with the same key finds out.
-            ApiError::Failed(error @ (CallError::Replica(_) | CallError::NotDone(_))) => {
-                (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response()
-            }
-            ApiError::Failed(error @ (CallError::Invalid(_) | CallError::KeyInUse)) => {
-                (StatusCode::UNPROCESSABLE_ENTITY, error.to_string()).into_response()
+            ApiError::Failed(error @ (CallError::Panicked | CallError::Unreadable(_))) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
             }
             ApiError::Failed(error) => {
-                (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
+                let status = match error.advice() {
+                    // If the call may have been applied, retrying with the same key finds out.
+                    Advice::OutcomeUnknown | Advice::Retry => StatusCode::SERVICE_UNAVAILABLE,
+                    Advice::GiveUp => StatusCode::UNPROCESSABLE_ENTITY,
+                };
+                (status, error.to_string()).into_response()
             }
         }
     }

@@ -2,13 +2,12 @@ use crate::show::{Command, Show};
 use axum::extract::{Path, State};
 use axum::routing::{get, put};
 use axum::{Router, http::StatusCode};
-use little_raft_cluster::{Error, Handle};
-use std::sync::Arc;
+use little_raft_cluster::{Advice, Error, Handle};
 
-type Replica = State<Arc<Handle<Show>>>;
+type Replica = State<Handle<Show>>;
 type Reply = Result<String, (StatusCode, String)>;
 
-pub(crate) fn routes(replica: Arc<Handle<Show>>) -> Router {
+pub(crate) fn routes(replica: Handle<Show>) -> Router {
     Router::new()
         .route("/orders/{order}", put(buy))
         .route("/free", get(free_seats))
@@ -29,15 +28,17 @@ async fn free_seats(replica: Replica) -> Reply {
 }
 
 fn failed(error: Error) -> (StatusCode, String) {
-    match error.is_definite() {
-        true => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
-        false => (StatusCode::GATEWAY_TIMEOUT, format!("{error}\n")),
-    }
+    let status = match error.advice() {
+        Advice::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
+        Advice::Retry => StatusCode::SERVICE_UNAVAILABLE,
+        Advice::GiveUp => StatusCode::UNPROCESSABLE_ENTITY,
+    };
+    (status, format!("{error}\n"))
 }
 
 async fn sold_out(replica: Replica) -> Reply {
     let mut subscription = replica.subscribe();
-    while replica.read_stale(Show::free_seats) != Ok(0) {
+    while replica.read(Show::free_seats).await.map_err(failed)? > 0 {
         subscription.changed().await.map_err(failed)?;
     }
     Ok("sold out\n".into())

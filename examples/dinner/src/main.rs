@@ -9,7 +9,6 @@ use signal_hook::iterator::Signals;
 use std::error::Error;
 use std::io::{self, Write, stdin, stdout};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::thread;
 
 /// What the guests have said, in the order in which all of them hear it.
@@ -99,7 +98,6 @@ fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
 /// Broadcasts each line that the user types, and prints what everybody says.
 fn talk(own: &str, guest: Handle<Table>) -> io::Result<()> {
     writeln!(stdout(), "seated at {own}; Ctrl-C to leave")?;
-    let guest = Arc::new(guest);
     // A clean stop saves the state, so that the next build has no commands to apply again.
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let stopper = guest.clone();

@@ -4,7 +4,7 @@ use crate::flags::{Change, Conflict, Flags};
 use futures_util::stream::{self, Stream};
 use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::{Config, Error, Handle, Host, State};
-use std::{io, sync::Arc};
+use std::io;
 
 impl State for Flags {
     type Command = (String, Change);
@@ -15,7 +15,7 @@ impl State for Flags {
     }
 }
 
-pub(crate) type Shard = Arc<Handle<Flags>>;
+pub(crate) type Shard = Handle<Flags>;
 
 pub(crate) fn group_name(number: usize) -> String {
     format!("flags-{number}")
@@ -23,7 +23,7 @@ pub(crate) fn group_name(number: usize) -> String {
 
 pub(crate) fn start(host: &Host, count: usize, config: &Config) -> io::Result<Vec<Shard>> {
     let start = |number| host.start(&group_name(number), config.clone(), Flags::default());
-    (0..count).map(|number| start(number).map(Arc::new)).collect()
+    (0..count).map(start).collect()
 }
 
 /// The shard that holds a flag. All processes must agree on that, so the number of shards is fixed.
@@ -36,7 +36,7 @@ pub(crate) fn watch(shard: Shard) -> impl Stream<Item = Flags> {
     stream::unfold((shard.subscribe(), shard), async |(mut subscription, shard)| {
         loop {
             subscription.changed().await.ok()?;
-            if let Ok(flags) = shard.read_stale(Flags::clone) {
+            if let Ok(flags) = shard.read_at(shard.bookmark(), Flags::clone).await {
                 return Some((flags, (subscription, shard)));
             }
         }

@@ -10,7 +10,7 @@ use axum::routing::{get, put};
 use axum::{Json, Router};
 use futures_util::future::try_join_all;
 use futures_util::stream::{StreamExt, select_all};
-use little_raft_cluster::Error;
+use little_raft_cluster::{Advice, Error};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -39,7 +39,8 @@ async fn get_flag(
 ) -> Result<Response, Failure> {
     let shard = shard_of(&shards, &name);
     let get = |flags: &Flags| flags.get(&name);
-    let value = if options.stale { shard.read_stale(get)? } else { shard.read(get).await? };
+    let read = if options.stale { shard.read_at(shard.bookmark(), get) } else { shard.read(get) };
+    let value = read.await?;
     Ok(value.ok_or(StatusCode::NOT_FOUND).into_response())
 }
 
@@ -104,31 +105,31 @@ async fn remove_member(State(shards): Shards, Path(address): Path<String>) -> Re
     Ok(())
 }
 
-/// Becomes a 503 if the request had no effect, and a 504 if it may have had one.
+/// Its status code tells the client whether to retry.
 struct Failure {
     error: Error,
-    is_definite: bool,
+    advice: Advice,
 }
 
 impl Failure {
     /// The call has failed in one shard, but may have succeeded in others.
     fn partial(error: Error) -> Failure {
-        Failure { error, is_definite: false }
+        Failure { error, advice: Advice::OutcomeUnknown }
     }
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        Failure { is_definite: error.is_definite(), error }
+        Failure { advice: error.advice(), error }
     }
 }
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        let status = if self.is_definite {
-            StatusCode::SERVICE_UNAVAILABLE
-        } else {
-            StatusCode::GATEWAY_TIMEOUT
+        let status = match self.advice {
+            Advice::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
+            Advice::Retry => StatusCode::SERVICE_UNAVAILABLE,
+            Advice::GiveUp => StatusCode::UNPROCESSABLE_ENTITY,
         };
         (status, self.error.to_string()).into_response()
     }

@@ -20,7 +20,6 @@ use proto::{Empty, Entry, Key, Member, Members, Value};
 use std::error::Error;
 use std::net::ToSocketAddrs;
 use std::path::PathBuf;
-use std::sync::Arc;
 use store::{Map, StoreService};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
@@ -89,8 +88,7 @@ async fn serve(dir: PathBuf, address: &str, seeds: Vec<String>) -> Result<(), Bo
     let own = address.to_socket_addrs()?.next().ok_or("the host has no address")?;
     let host = Host::open_with(dir, "store", address, transport())?;
     // This blocks while the state loads, but we have nothing else to do until then.
-    let replica =
-        Arc::new(host.start("main", Config::new(seeds).bootstrapping(), Map::default())?);
+    let replica = host.start("main", Config::new(seeds).bootstrapping(), Map::default())?;
     let serving = Server::builder()
         .http2_keepalive_interval(Some(PATIENCE))
         .add_service(PeerServer::new(PeerService { host }))

@@ -2,10 +2,9 @@
 
 use crate::proto::store_server::Store;
 use crate::proto::{Empty, Entry, Key, Member, Members, Value};
-use little_raft_cluster::{Error, Handle, Pending, ReplicaID, State};
+use little_raft_cluster::{Advice, Error, Handle, Pending, ReplicaID, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 /// The state of which every process has a copy. The library keeps its log and snapshots on disk.
@@ -36,7 +35,7 @@ impl State for Map {
 /// Passes each request to the replica in this process, which forwards it to the leader if
 /// necessary.
 pub(crate) struct StoreService {
-    pub(crate) replica: Arc<Handle<Map>>,
+    pub(crate) replica: Handle<Map>,
 }
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -44,7 +43,11 @@ type Reply<T> = Result<Response<T>, Status>;
 /// The code tells our client whether it is safe to try again.
 fn failed(error: Error) -> Status {
     let text = error.to_string();
-    if error.is_definite() { Status::unavailable(text) } else { Status::unknown(text) }
+    match error.advice() {
+        Advice::OutcomeUnknown => Status::unknown(text),
+        Advice::Retry => Status::unavailable(text),
+        Advice::GiveUp => Status::invalid_argument(text),
+    }
 }
 
 fn value(result: Result<Option<String>, Error>) -> Reply<Value> {

@@ -18,7 +18,6 @@ use little_raft_cluster::{Config, Error, Handle, Host, StoreResult};
 use redb::ReadableDatabase;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
-use std::sync::Arc;
 use std::{env, fs, io, path::Path, thread};
 use texts::Command;
 
@@ -32,8 +31,7 @@ fn main() -> StoreResult<()> {
     fs::create_dir_all(dir)?;
     let host = Host::open(dir.join("raft"), "texts", address)?;
     let db = Db::open(&dir.join("texts.redb"))?;
-    let replica =
-        Arc::new(host.start("texts", Config::new(seeds).bootstrapping().joining(), db)?);
+    let replica = host.start("texts", Config::new(seeds).bootstrapping().joining(), db)?;
     // A clean stop saves the state, so that the next build has no commands to apply again.
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let stopper = replica.clone();

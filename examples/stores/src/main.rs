@@ -26,7 +26,6 @@ use little_raft_cluster::store::create_dir;
 use little_raft_cluster::{Config, Handle, Host, StoreResult};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
-use std::sync::Arc;
 use std::thread;
 use std::{env, io, path::Path};
 use texts::{Command, Texts};
@@ -51,7 +50,7 @@ fn serve<S: Texts>(dir: &Path, address: &str, seeds: &[String]) -> StoreResult<(
     let host = Host::open(dir.join("raft"), "texts", address)?;
     let store = S::open(&dir.join("texts"))?;
     let config = Config::new(seeds).bootstrapping().joining();
-    let replica = Arc::new(host.start("texts", config, store)?);
+    let replica = host.start("texts", config, store)?;
     // A clean stop saves the state, so that the next build has no commands to apply again.
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let stopper = replica.clone();

@@ -47,7 +47,7 @@ pub(super) struct Replica {
 }
 
 struct Parts {
-    handle: Arc<Handle<DurableStore>>,
+    handle: Handle<DurableStore>,
     host: Host,
     readers: watch::Sender<Option<Arc<Store>>>,
     _directory_lock: File,
@@ -159,7 +159,7 @@ impl Replica {
         let _directory_lock = directory.keep_cleaners_out()?;
         let mut store = open_store(&directory, restored)?;
         store.serve(config.release, readers.clone());
-        let handle = Arc::new(host.start(GROUP, settings, store)?);
+        let handle = host.start(GROUP, settings, store)?;
         let clock = Arc::<Mutex<Clock>>::default();
         let started = Instant::now();
         handle.stamp_entries({
@@ -192,7 +192,7 @@ impl Replica {
     }
 
     /// The handle, for work that blocks. It keeps the store open.
-    pub(super) fn handle(&self) -> Option<Arc<Handle<DurableStore>>> {
+    pub(super) fn handle(&self) -> Option<Handle<DurableStore>> {
         Some(self.read().as_ref()?.handle.clone())
     }
 

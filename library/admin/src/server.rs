@@ -18,7 +18,7 @@ use std::io::{self, BufReader, ErrorKind};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, fs};
@@ -52,9 +52,8 @@ struct Server {
     admin_dir: AdminDir,
     /// The groups that had a directory when we last looked.
     on_disk: Mutex<BTreeSet<String>>,
-    /// They are weak, so that the program can stop a replica by dropping its handle. A group stays in
-    /// here until it is erased.
-    groups: Mutex<BTreeMap<String, Weak<dyn DynHandle>>>,
+    /// A group stays in here until it is erased.
+    groups: Mutex<BTreeMap<String, Arc<Replica>>>,
     /// The groups that were started from a backup, and have not served yet.
     restoring: Mutex<BTreeSet<String>>,
     /// When each group last had a backup here.
@@ -66,6 +65,9 @@ struct Server {
     is_closing: AtomicBool,
 }
 
+/// Returns a handle, unless the replica is gone. That handle does not keep the replica running, so the
+/// program can stop a replica by dropping its own handles, even in the middle of a command.
+type Replica = dyn Fn() -> Option<Box<dyn DynHandle>> + Send + Sync;
 type Handler = Arc<dyn Fn(Value) -> StoreResult<String> + Send + Sync>;
 type BootstrapCheck = Arc<dyn Fn(&str, Option<&Path>) -> StoreResult<()> + Send + Sync>;
 
@@ -191,9 +193,8 @@ impl Admin {
     /// [bootstrap](Config::restoring) the group from it. The backup is deleted once the group
     /// serves.
     ///
-    /// We use the handle now and then, so call [`Handle::stop`] if the replica has to be gone by a
-    /// certain point. Until you erase it, a group that is not running makes `wait` fail, and so do
-    /// the commands that would change all groups.
+    /// The `Admin` does not keep the replica running. Until you erase it, a group that is not running
+    /// makes `wait` fail, and so do the commands that would change all groups.
     ///
     /// # Errors
     /// As for [`Host::start`] and [`backup::restore`]. This method also fails if it would bootstrap
@@ -201,7 +202,7 @@ impl Admin {
     /// has then most likely mistyped this group's name, or forgotten to restore it.
     pub fn start<S: Store>(
         &self, group: &str, mut config: Config, mut store: S,
-    ) -> io::Result<Arc<Handle<S>>> {
+    ) -> io::Result<Handle<S>> {
         let backup = self.server.admin_dir.backup(group);
         let is_restoring = backup.try_exists()?;
         if is_restoring {
@@ -226,12 +227,13 @@ impl Admin {
         if !has_data(self.host.dir(), group)? {
             self.server.forget_backup(group);
         }
-        let replica = Arc::new(self.host.start(group, config, store)?);
+        let replica = self.host.start(group, config, store)?;
         if let Some(taken_at) = self.server.admin_dir.last_backup(group) {
             lock(&self.server.last_backups).insert(group.into(), taken_at);
         }
-        let weak = Arc::downgrade(&replica);
-        lock(&self.server.groups).insert(group.into(), weak);
+        let weak = replica.downgrade();
+        let get = move || Some(Box::new(weak.get()?) as Box<dyn DynHandle>);
+        lock(&self.server.groups).insert(group.into(), Arc::new(get));
         self.server.look_at_disk();
         if is_restoring {
             lock(&self.server.restoring).insert(group.into());
@@ -287,7 +289,7 @@ impl Server {
     /// Stops all replicas at once, so that they share one deadline. Returns false if any has failed.
     fn stop_replicas(&self) -> bool {
         let _stopping = lock(&self.stopping);
-        let replicas = Vec::from_iter(lock(&self.groups).values().filter_map(Weak::upgrade));
+        let replicas = Vec::from_iter(lock(&self.groups).values().filter_map(|get| get()));
         thread::scope(|scope| {
             for replica in &replicas {
                 // Without a thread, the replica is stopped below.
@@ -346,8 +348,8 @@ impl Server {
         Ok(AdminResponse::Done)
     }
 
-    fn replica_of(&self, group: &str) -> io::Result<Arc<dyn DynHandle>> {
-        let replica = lock(&self.groups).get(group).and_then(Weak::upgrade);
+    fn replica_of(&self, group: &str) -> io::Result<Box<dyn DynHandle>> {
+        let replica = lock(&self.groups).get(group).and_then(|get| get());
         replica.ok_or_else(|| io::Error::other(format!("the group {group} is not running here")))
     }
 
@@ -399,9 +401,8 @@ impl Server {
         let groups = lock(&self.groups).clone();
         let Ok(names) = list_groups(&self.dir) else { return };
         for (name, replica) in groups.iter().filter(|(name, _)| !names.contains(name)) {
-            let has_stopped =
-                replica.upgrade().is_none_or(|it| it.health().phase == Phase::Stopped);
-            let is_same = |key: &String, it: &mut Weak<_>| key == name && it.ptr_eq(replica);
+            let has_stopped = replica().is_none_or(|it| it.health().phase == Phase::Stopped);
+            let is_same = |key: &String, it: &mut Arc<_>| key == name && Arc::ptr_eq(it, replica);
             if has_stopped && lock(&self.groups).extract_if(.., is_same).count() > 0 {
                 self.forget_backup(name);
             }
@@ -428,7 +429,7 @@ impl Server {
         let mut healths = Healths::from_iter(names.map(|name| (name, not_running(Phase::Loading))));
         let groups = lock(&self.groups).clone();
         for (name, replica) in groups {
-            let health = replica.upgrade().map(|replica| replica.health());
+            let health = replica().map(|replica| replica.health());
             healths.insert(name, health.unwrap_or_else(|| not_running(Phase::Stopped)));
         }
         for (name, taken_at) in &*lock(&self.last_backups) {

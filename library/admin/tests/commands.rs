@@ -9,12 +9,12 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -51,7 +51,7 @@ struct Machines {
 }
 
 struct Program {
-    replica: Arc<Handle<Sum>>,
+    replica: Handle<Sum>,
     admin: Admin,
 }
 
@@ -170,7 +170,7 @@ impl State for Greedy {
 }
 
 /// Starts a machine with the release that takes a fee.
-fn start_greedy(machines: &Machines, machine: usize) -> (Arc<Handle<Greedy>>, Admin) {
+fn start_greedy(machines: &Machines, machine: usize) -> (Handle<Greedy>, Admin) {
     let host = Host::open(machines.dir(machine), "test", &machines.addresses[machine]).unwrap();
     let admin = Admin::open(host).unwrap();
     (admin.start("main", machines.config.clone(), Greedy::default()).unwrap(), admin)
@@ -681,4 +681,22 @@ fn a_backup_harms_no_link_no_neighbour_and_no_backup_that_is_being_written() {
     machines.run(0, &format!("backup {file}"));
     assert_eq!(backup::read::<Sum>(&link).unwrap().value, 2);
     assert!(!partial.exists() && fs::read(&neighbour).unwrap() == b"mine");
+}
+
+#[test]
+fn a_command_that_is_in_progress_does_not_keep_its_replica_running() {
+    let machines = Machines::new(1, 0);
+    let Program { replica, admin } = machines.start(0);
+    replica.submit(1).wait().unwrap();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let command = format!("add-learner {}", silent.local_addr().unwrap());
+    thread::scope(|scope| {
+        scope.spawn(|| machines.fail(0, &command));
+        let _connection = silent.accept().unwrap();
+        let mut subscription = replica.subscribe();
+        drop(replica);
+        assert_eq!(subscription.changed().wait().err(), Some(Error::Stopped));
+    });
+    let replica = admin.start("main", machines.config.clone(), Sum::default()).unwrap();
+    assert_eq!(replica.submit(1).wait(), Ok(2));
 }

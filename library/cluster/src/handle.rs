@@ -32,18 +32,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-/// A running replica. Any number of threads and tasks may call it at once. Dropping the handle
-/// stops the replica, and drops its store.
+/// A running replica. Clones are cheap, and any number of threads and tasks may call them at once.
+/// Dropping the last clone [stops](Self::stop) the replica, and drops its store. A call that is in
+/// progress or a [`Subscription`] does not keep the replica running.
 ///
-/// All calls work at any member, whether it leads or not. Calls return right away, with a value
-/// that you can `.wait()` for or `.await`. A call waits out an election if it has to, but gives up
-/// after [`Config::call_timeout`](crate::Config::call_timeout), no matter what the replica is busy
-/// with.
+/// All calls work at any member, whether it leads or not. A method that returns a [`Pending`] or a
+/// [`PendingRead`] returns right away, and you can `.wait()` for that value or `.await` it. A call
+/// waits out an election if it has to, but gives up after
+/// [`Config::call_timeout`](crate::Config::call_timeout), no matter what the replica is busy with.
+///
+/// These methods block, so an async task should leave them to a thread:
+/// [`read_stale`](Self::read_stale), [`stop`](Self::stop),
+/// [`wait_until_stopped`](Self::wait_until_stopped), [`bootstrap`](Self::bootstrap),
+/// [`bootstrap_from`](Self::bootstrap_from) and [`write_backup`](Self::write_backup). So does dropping
+/// the last clone.
 ///
 /// ```
 /// use little_raft_cluster::{Config, Host};
@@ -52,7 +59,7 @@ use std::{fmt, io};
 /// # impl little_raft_cluster::State for Sum {
 /// #     type Command = i64;
 /// #     type Outcome = i64;
-/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+/// #     fn apply(&mut self, amount: i64) -> i64 { self.value = self.value.saturating_add(amount); self.value }
 /// # }
 /// # let dir = tempfile::tempdir()?;
 ///
@@ -67,8 +74,19 @@ use std::{fmt, io};
 /// ```
 pub struct Handle<S: Store> {
     shared: Arc<Shared>,
+    /// `None` if this handle comes from a [`WeakHandle`].
+    owner: Option<Arc<StopOnDrop>>,
     store: PhantomData<fn() -> S>,
 }
+
+/// Not part of the public API. It lets `little_raft_admin` use a replica that the program owns.
+pub struct WeakHandle<S: Store> {
+    shared: Weak<Shared>,
+    store: PhantomData<fn() -> S>,
+}
+
+/// What all clones of a handle own together.
+struct StopOnDrop(Arc<Shared>);
 
 /// The result of [`Handle::stop`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,34 +114,21 @@ pub struct PendingRead<S: Store, F> {
     read: Option<F>,
 }
 
+/// # Everyday calls
+///
+/// Most programs need nothing else.
 impl<S: Store> Handle<S> {
-    /// `shared` must have been started with a store of type `S`.
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Handle { shared, store: PhantomData }
-    }
-
     /// Submits a command. The call resolves with the outcome once the command is committed, and
     /// this replica has applied it.
     ///
     /// The command is applied at most once, even if the leader changes or a connection breaks. The
-    /// commands that succeed at one handle are applied in the order in which you submitted them.
+    /// commands that succeed at one replica are applied in the order in which you submitted them.
     ///
     /// # Errors
-    /// After [`Error::OutcomeUnknown`], submitting the command again may apply it twice. All other
-    /// errors are safe to retry.
+    /// After [`Error::OutcomeUnknown`], submitting the command again may apply it twice. After any
+    /// other error, the command is never applied. [`Error::advice`] says whether a retry can help.
     pub fn submit(&self, command: S::Command) -> Pending<S::Outcome> {
         self.shared.submit(command.encode(), Priority::Normal).with_outcome()
-    }
-
-    /// Like [`submit`](Self::submit), for the few commands that have to get through while the group
-    /// is overloaded, such as an operator's. The command still waits its turn, but only fails with
-    /// [`Error::Busy`] beyond twice [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
-    /// So nothing protects the group from a flood of these.
-    ///
-    /// # Errors
-    /// As for `submit`.
-    pub fn submit_essential(&self, command: S::Command) -> Pending<S::Outcome> {
-        self.shared.submit(command.encode(), Priority::Essential).with_outcome()
     }
 
     /// Performs a linearizable read (thesis §6.4): `read` sees every command that was applied
@@ -138,35 +143,20 @@ impl<S: Store> Handle<S> {
         self.read_after(self.read_barrier(), read)
     }
 
-    fn read_after<F>(&self, permission: Pending<()>, read: F) -> PendingRead<S, F> {
-        PendingRead {
-            shared: self.shared.clone(),
-            store: PhantomData,
-            permission: Some(permission),
-            deadline: None,
-            ticket: Ticket::default(),
-            read: Some(read),
-        }
-    }
-
-    /// Resolves once this replica has applied every command that was applied anywhere before this
-    /// call. That is a [`read`](Self::read) without the lock, for a store that hands out views of
-    /// its own.
+    /// Reads the local state without asking another replica, so this also works without a quorum,
+    /// and after the replica has stopped. The state may lag behind the group's, but it is never
+    /// older than what this replica has shown before, not even after a restart. This method blocks
+    /// while a command is being applied, so in an async task, pass this replica's own
+    /// [`bookmark`](Self::bookmark) to [`read_at`](Self::read_at) instead.
     ///
     /// # Errors
-    /// The call is always safe to repeat.
-    pub fn read_barrier(&self) -> Pending<()> {
-        self.shared.read_barrier()
-    }
-
-    /// From now on, whenever this replica leads, it puts the command that `stamp` returns in front
-    /// of the commands of each entry. So all replicas can get the time, or a random seed, from one
-    /// source, and the value is taken after the callers have submitted their commands.
-    ///
-    /// `stamp` runs on the replica's thread, so it must be quick, and must not use this handle.
-    /// Some of its results are never applied. A command that cannot be encoded is left out.
-    pub fn stamp_entries(&self, mut stamp: impl FnMut() -> S::Command + Send + 'static) {
-        *self.shared.stamp.lock() = Some(Box::new(move || stamp().encode().ok()));
+    /// [`Error::NotCurrent`] while a snapshot is being restored, and after a start until the
+    /// replica has caught up, which may take a leader; [`Error::NotMember`], [`Error::Fenced`],
+    /// [`Error::Outdated`], [`Error::Stopped`] if the replica stopped in the middle of applying,
+    /// and [`Error::Timeout`] if `apply` hangs.
+    pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
+        let state = self.shared.state.read(self.shared.config.deadline())?;
+        Ok(read(state.downcast()))
     }
 
     /// Reads the local state once it has reached `bookmark`, without asking another replica. If a
@@ -186,30 +176,73 @@ impl<S: Store> Handle<S> {
         Bookmark { group: self.group_id().unwrap_or_default(), index }
     }
 
-    /// The index of the [`bookmark`](Self::bookmark). The index only means something within this
-    /// group.
-    pub fn applied_index(&self) -> Index {
-        self.shared.state.shown()
-    }
-
-    /// Reads the local state without asking another replica, so this also works without a quorum,
-    /// and after the replica has stopped. The state may lag behind the group's, but it is never
-    /// older than what this replica has shown before, not even after a restart. This method blocks
-    /// while a command is being applied.
-    ///
-    /// # Errors
-    /// [`Error::NotCurrent`] while a snapshot is being restored, and after a start until the
-    /// replica has caught up, which may take a leader; [`Error::NotMember`], [`Error::Fenced`],
-    /// [`Error::Outdated`], [`Error::Stopped`] if the replica stopped in the middle of applying,
-    /// and [`Error::Timeout`] if `apply` hangs.
-    pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
-        let state = self.shared.state.read(self.shared.config.deadline())?;
-        Ok(read(state.downcast()))
-    }
-
     /// Subscribes to the changes of the leader and of the local state.
     pub fn subscribe(&self) -> Subscription {
         Subscription::new(self.shared.status.watcher())
+    }
+
+    /// Stops the replica cleanly, for all clones of this handle, and blocks until the replica has released
+    /// its network and its storage.
+    ///
+    /// The replica saves its state first, in a snapshot or by making its store durable. The next
+    /// start then has no commands to apply again, so a new build cannot change what they did. Call
+    /// this when your process gets SIGTERM, or let `little_raft_admin` do that for you.
+    ///
+    /// # Errors
+    /// As for [`wait_until_stopped`](Self::wait_until_stopped), or [`io::ErrorKind::TimedOut`] if
+    /// the disk or your store's code has not returned within
+    /// [`Config::stop_timeout`](field@crate::Config::stop_timeout). The replica then keeps its
+    /// directory until the disk or the store returns, so end the process. Nothing is lost either
+    /// way.
+    pub fn stop(&self) -> io::Result<Stopped> {
+        self.shared.stop().map(|has_saved| Stopped { has_saved })
+    }
+
+    /// Blocks for as long as the replica runs. Make this the last line of your `main`, so that the
+    /// process does not live on after its replica has failed. In a task, wait for a
+    /// [subscription](Self::subscribe) to end instead.
+    ///
+    /// # Errors
+    /// If the replica stopped by itself, because its disk or its store failed or panicked, or if it
+    /// was stopped and could not save its state in time. The same error was logged when it happened.
+    /// If it is [fenced](crate::error::FenceReason), the error
+    /// [contains](io::Error::downcast) an [`Error::Fenced`].
+    pub fn wait_until_stopped(&self) -> io::Result<()> {
+        self.shared.wait_until_stopped()
+    }
+}
+
+/// # For operators
+///
+/// The package `little_raft_admin` offers these as commands, so you only need them to operate a group
+/// from your own code.
+impl<S: Store> Handle<S> {
+    /// Tells an operator how this replica and its group are doing. This method only reads what is in
+    /// memory, so it also answers while the disk or the store hangs, and after the replica has stopped.
+    pub fn health(&self) -> Health {
+        let mut health = self.shared.health();
+        let hook = self.shared.health_hook.lock().clone();
+        if let Some(amend) = hook {
+            amend(&mut health);
+        }
+        health
+    }
+
+    /// The address of this replica's host.
+    pub fn address(&self) -> &str {
+        self.shared.mailbox.address.as_str()
+    }
+
+    /// The address of each voter and learner in the latest [`Status`]. It is empty until this
+    /// replica has received the log. While a member is being replaced, two IDs can have the same
+    /// address.
+    pub fn members(&self) -> BTreeMap<ReplicaID, String> {
+        self.shared.members()
+    }
+
+    /// The address of the leader, if this replica is hearing from one.
+    pub fn leader(&self) -> Option<String> {
+        self.shared.status.read(|status| status.leader(system::now()))
     }
 
     /// Creates the group, with the [seeds](crate::Config::seeds) as its voters and this replica's
@@ -222,10 +255,10 @@ impl<S: Store> Handle<S> {
     /// long as it needs.
     ///
     /// # Errors
-    /// [`Error::CannotBootstrap`], or [`Error::NotMember`] with what stands in the way. After a
-    /// [definite](Error::is_definite) error, the replica and its store are as they were, and this
-    /// call never creates a group, though [`Config::bootstrapping`](crate::Config::bootstrapping)
-    /// still may. After [`Error::OutcomeUnknown`], the group may exist.
+    /// [`Error::CannotBootstrap`], or [`Error::NotMember`] with what stands in the way. After
+    /// [`Error::OutcomeUnknown`], the group may exist. After any other error, the replica and its store
+    /// are as they were, and this call never creates a group, though
+    /// [`Config::bootstrapping`](crate::Config::bootstrapping) still may.
     pub fn bootstrap(&self) -> Result<(), Error> {
         bootstrap::call(&self.shared, None)
     }
@@ -392,10 +425,117 @@ impl<S: Store> Handle<S> {
         log::info!(target: BACKUPS, "{name} has written a backup to {}", file.as_ref().display());
         Ok(())
     }
+}
 
-    /// Like [`write_backup`](Self::write_backup), but replaces the content of a standard `File` that is open for
-    /// reading and writing. Use this if another process has chosen the file, with a [`BackupTarget`].
-    /// That process also has to make the file durable.
+/// # For authors of products
+///
+/// These help you to build a database or a framework on top of a replica.
+impl<S: Store> Handle<S> {
+    /// Like [`submit`](Self::submit), for the few commands that have to get through while the group
+    /// is overloaded, such as an operator's. The command still waits its turn, but only fails with
+    /// [`Error::Busy`] beyond twice [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
+    /// So nothing protects the group from a flood of these.
+    ///
+    /// # Errors
+    /// As for `submit`.
+    pub fn submit_essential(&self, command: S::Command) -> Pending<S::Outcome> {
+        self.shared.submit(command.encode(), Priority::Essential).with_outcome()
+    }
+
+    /// From now on, whenever this replica leads, it puts the command that `stamp` returns in front
+    /// of the commands of each entry. So all replicas can get the time, or a random seed, from one
+    /// source, and the value is taken after the callers have submitted their commands.
+    ///
+    /// `stamp` runs on the replica's thread, so it must be quick, and must not use or own a
+    /// handle of this replica. Some of its results are never applied. A command that cannot be
+    /// encoded is left out.
+    pub fn stamp_entries(&self, mut stamp: impl FnMut() -> S::Command + Send + 'static) {
+        *self.shared.stamp.lock() = Some(Box::new(move || stamp().encode().ok()));
+    }
+
+    /// From now on, `amend` can add to each [`health`](Self::health), which is what an operator's
+    /// `status`, probes and metrics show. The group's own decisions are not affected. `amend` runs
+    /// on the caller's thread. It must not wait for the store, or own a handle of this replica, which
+    /// would then never be dropped.
+    pub fn amend_health(&self, amend: impl Fn(&mut Health) + Send + Sync + 'static) {
+        *self.shared.health_hook.lock() = Some(Arc::new(amend));
+    }
+
+    /// The ID by which a [`Status`] refers to this replica. A host generates the ID at random. It only
+    /// changes if a volume [comes back](crate::Config::replacing) that was replaced.
+    pub fn id(&self) -> ReplicaID {
+        self.shared.mailbox.id()
+    }
+
+    /// The latest status of the replica's core, or `None` once the replica has stopped. If the
+    /// replica has been stuck for an election timeout, for example on its disk, this shows a
+    /// follower without a leader. For people, [`health`](Self::health) is more useful.
+    pub fn status(&self) -> Option<Status> {
+        self.shared.core_status()
+    }
+}
+
+// Not part of the public API. Only kv and our other packages need these.
+#[doc(hidden)]
+impl<S: Store> Handle<S> {
+    /// Returns a reference that does not keep the replica running.
+    pub fn downgrade(&self) -> WeakHandle<S> {
+        WeakHandle { shared: Arc::downgrade(&self.shared), store: PhantomData }
+    }
+
+    /// Resolves once this replica has applied every command that was applied anywhere before this
+    /// call. That is a [`read`](Self::read) without the lock, for a store that hands out views of
+    /// its own.
+    ///
+    /// # Errors
+    /// The call is always safe to repeat.
+    pub fn read_barrier(&self) -> Pending<()> {
+        self.shared.read_barrier()
+    }
+
+    /// The index of the [`bookmark`](Self::bookmark). The index only means something within this
+    /// group.
+    pub fn applied_index(&self) -> Index {
+        self.shared.state.shown()
+    }
+
+    /// The number that distinguishes this group from any other group of the same name, such as one
+    /// restored from its backup. It is `None` until this replica is a member.
+    pub fn group_id(&self) -> Option<u64> {
+        self.shared.status.read(|status| status.group_id)
+    }
+
+    /// Replaces this replica's note, which all members can see in their [`notes`](Self::notes). The
+    /// note bypasses the log, and is forgotten at a restart. Use it for a version, a reading of
+    /// your clock, or the address of your own API.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the note is larger than 4 KiB.
+    pub fn publish_note(&self, note: impl Into<Vec<u8>>) -> Result<(), Error> {
+        let note = note.into();
+        if note.len() > MAX_NOTE_BYTES {
+            return Err(Error::Invalid("a note must not have more than 4 KiB".into()));
+        }
+        self.shared.notes.lock().publish(note.into(), system::now());
+        self.shared.mailbox.wake();
+        Ok(())
+    }
+
+    /// The latest [note](Self::publish_note) that we have of each member, including this replica.
+    pub fn notes(&self) -> BTreeMap<ReplicaID, Note> {
+        self.shared.notes()
+    }
+
+    /// From now on, calls `observe` with the duration of each write to the log, including its
+    /// fsync. `observe` runs on the replica's thread, so it must be quick, like recording a
+    /// histogram.
+    pub fn observe_log_writes(&self, observe: impl FnMut(Duration) + Send + 'static) {
+        *self.shared.write_observer.lock() = Some(Box::new(observe));
+    }
+
+    /// Like [`write_backup`](Self::write_backup), but replaces the content of a standard `File` that is
+    /// open for reading and writing. Use this if another process has chosen the file, with a
+    /// [`BackupTarget`]. That process also has to make the file durable.
     ///
     /// # Errors
     /// As for [`write_backup`](Self::write_backup).
@@ -403,6 +543,25 @@ impl<S: Store> Handle<S> {
         self.back_up(&(Box::new(file) as File))?;
         log::info!(target: BACKUPS, "{} has written a backup", self.shared.mailbox.logger.name());
         Ok(())
+    }
+}
+
+impl<S: Store> Handle<S> {
+    /// `shared` must have been started with a store of type `S`.
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        let owner = Arc::new(StopOnDrop(shared.clone()));
+        Handle { shared, owner: Some(owner), store: PhantomData }
+    }
+
+    fn read_after<F>(&self, permission: Pending<()>, read: F) -> PendingRead<S, F> {
+        PendingRead {
+            shared: self.shared.clone(),
+            store: PhantomData,
+            permission: Some(permission),
+            deadline: None,
+            ticket: Ticket::default(),
+            read: Some(read),
+        }
     }
 
     fn back_up(&self, file: &File) -> io::Result<()> {
@@ -433,117 +592,19 @@ impl<S: Store> Handle<S> {
         let work = move || write(view.wait().map_err(io::Error::other)?.map_err(to_io)?);
         self.shared.copiers.run_and_wait(work)?
     }
+}
 
-    /// Tells an operator how this replica and its group are doing. This method only reads
-    /// what is in memory, so it also answers while the disk or the store hangs, and after the
-    /// replica has stopped.
-    pub fn health(&self) -> Health {
-        let mut health = self.shared.health();
-        let hook = self.shared.health_hook.lock().clone();
-        if let Some(amend) = hook {
-            amend(&mut health);
-        }
-        health
+impl<S: Store> Clone for Handle<S> {
+    fn clone(&self) -> Self {
+        Handle { shared: self.shared.clone(), owner: self.owner.clone(), store: PhantomData }
     }
+}
 
-    /// From now on, `amend` can add to each [`health`](Self::health), which is what an operator's
-    /// `status`, probes and metrics show. The group's own decisions are not affected. `amend` runs
-    /// on the caller's thread, and must not wait for the store.
-    pub fn amend_health(&self, amend: impl Fn(&mut Health) + Send + Sync + 'static) {
-        *self.shared.health_hook.lock() = Some(Arc::new(amend));
-    }
-
-    /// From now on, calls `observe` with the duration of each write to the log, including its
-    /// fsync. `observe` runs on the replica's thread, so it must be quick, like recording a
-    /// histogram.
-    pub fn observe_log_writes(&self, observe: impl FnMut(Duration) + Send + 'static) {
-        *self.shared.write_observer.lock() = Some(Box::new(observe));
-    }
-
-    /// Replaces this replica's note, which all members can see in their [`notes`](Self::notes). The
-    /// note bypasses the log, and is forgotten at a restart. Use it for a version, a reading of
-    /// your clock, or the address of your own API.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] if the note is larger than 4 KiB.
-    pub fn publish_note(&self, note: impl Into<Vec<u8>>) -> Result<(), Error> {
-        let note = note.into();
-        if note.len() > MAX_NOTE_BYTES {
-            return Err(Error::Invalid("a note must not have more than 4 KiB".into()));
-        }
-        self.shared.notes.lock().publish(note.into(), system::now());
-        self.shared.mailbox.wake();
-        Ok(())
-    }
-
-    /// The latest [note](Self::publish_note) that we have of each member, including this replica.
-    pub fn notes(&self) -> BTreeMap<ReplicaID, Note> {
-        self.shared.notes()
-    }
-
-    /// The ID by which a [`Status`] refers to this replica. A host draws the ID at random. It only
-    /// changes if a volume [comes back](crate::Config::replacing) that was replaced.
-    pub fn id(&self) -> ReplicaID {
-        self.shared.mailbox.id()
-    }
-
-    /// The number that distinguishes this group from any other group of the same name, such as one
-    /// restored from its backup. It is `None` until this replica is a member.
-    pub fn group_id(&self) -> Option<u64> {
-        self.shared.status.read(|status| status.group_id)
-    }
-
-    /// The address of this replica's host.
-    pub fn address(&self) -> &str {
-        self.shared.mailbox.address.as_str()
-    }
-
-    /// The address of each voter and learner in the latest [`Status`]. It is empty until this
-    /// replica has received the log. While a member is being replaced, two IDs can have the same
-    /// address.
-    pub fn members(&self) -> BTreeMap<ReplicaID, String> {
-        self.shared.members()
-    }
-
-    /// The address of the leader, if this replica is hearing from one.
-    pub fn leader(&self) -> Option<String> {
-        self.shared.status.read(|status| status.leader(system::now()))
-    }
-
-    /// The latest status of the replica's core, or `None` once the replica has stopped. If the
-    /// replica has been stuck for an election timeout, for example on its disk, this shows a
-    /// follower without a leader. For people, [`health`](Self::health) is more useful.
-    pub fn status(&self) -> Option<Status> {
-        self.shared.core_status()
-    }
-
-    /// Stops the replica cleanly, and blocks until it has released its network and its storage.
-    ///
-    /// The replica saves its state first, in a snapshot or by making its store durable. The next
-    /// start then has no commands to apply again, so a new build cannot change what they did. Call
-    /// this when your process gets SIGTERM, or let `little_raft_admin` do that for you.
-    ///
-    /// # Errors
-    /// As for [`wait_until_stopped`](Self::wait_until_stopped), or [`io::ErrorKind::TimedOut`] if
-    /// the disk or your store's code has not returned within
-    /// [`Config::stop_timeout`](field@crate::Config::stop_timeout). The replica then keeps its
-    /// directory until the disk or the store returns, so end the process. Nothing is lost either
-    /// way.
-    pub fn stop(&self) -> io::Result<Stopped> {
-        self.shared.stop().map(|has_saved| Stopped { has_saved })
-    }
-
-    /// Blocks for as long as the replica runs. Make this the last line of your `main`, so that the
-    /// process does not live on after its replica has failed. In a task, wait for a
-    /// [subscription](Self::subscribe) to end instead.
-    ///
-    /// # Errors
-    /// If the replica stopped by itself, because its disk or its store failed or panicked, or if it
-    /// was stopped and could not save its state in time. The same error was logged when it happened.
-    /// If it is [fenced](crate::error::FenceReason), the error
-    /// [contains](io::Error::downcast) an [`Error::Fenced`].
-    pub fn wait_until_stopped(&self) -> io::Result<()> {
-        self.shared.wait_until_stopped()
+impl<S: Store> WeakHandle<S> {
+    /// Returns a handle that does not keep the replica running either, however long you use it. Its
+    /// calls fail with [`Error::Stopped`] once the program has dropped its own handles.
+    pub fn get(&self) -> Option<Handle<S>> {
+        Some(Handle { shared: self.shared.upgrade()?, owner: None, store: PhantomData })
     }
 }
 
@@ -692,14 +753,21 @@ fn parse(address: &str) -> Result<Address, Error> {
     Address::parse(address).map_err(|_| Error::WrongAddress(AddressError::Unknown))
 }
 
-impl<S: Store> Drop for Handle<S> {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
+        let StopOnDrop(shared) = self;
         // If the replica failed, the error has already been logged.
-        let _ = self.stop();
+        let _ = shared.stop();
         // A thread that hangs still needs the store when it comes back.
-        if !self.shared.has_given_up() {
-            self.shared.state.release();
+        if !shared.has_given_up() {
+            shared.state.release();
         }
+    }
+}
+
+impl<S: Store> fmt::Debug for WeakHandle<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WeakHandle").finish_non_exhaustive()
     }
 }
 

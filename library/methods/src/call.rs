@@ -12,7 +12,7 @@ use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::shared::Shared;
 use crate::views;
-use little_raft_cluster::{Bookmark, Error, Handle, Pending, STACK_BYTES};
+use little_raft_cluster::{Advice, Bookmark, Error, Handle, Pending, STACK_BYTES};
 use little_raft_system as system;
 use little_raft_system::thread;
 use std::fmt;
@@ -50,7 +50,7 @@ pub enum Consistency {
 
 /// A running replica, as its calls see it.
 pub(crate) struct Node<S: Service> {
-    pub(crate) handle: Arc<Handle<ServiceStore<S>>>,
+    pub(crate) handle: Handle<ServiceStore<S>>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) call_timeout: Duration,
 }
@@ -95,7 +95,7 @@ impl<R> Call<R> {
     /// Blocks this thread until the call is done.
     ///
     /// # Errors
-    /// If the call has failed. [`CallError::is_definite`] says whether it is safe to repeat.
+    /// If the call has failed. [`CallError::advice`] says whether to repeat it.
     pub fn wait(self) -> Result<R, CallError> {
         thread::block_on(self)
     }
@@ -250,7 +250,7 @@ impl<S: Service> Node<S> {
         let write = self.write(Handle::submit_essential, || Command::new(&Action::Tick));
         match self.in_time(began, write).await? {
             Ok(_) => Ok(()),
-            Err(error) if error.is_definite() => Err(error),
+            Err(error) if error.advice() != Advice::OutcomeUnknown => Err(error),
             Err(_) => Err(Error::Timeout.into()),
         }
     }

@@ -1,10 +1,9 @@
 //! The ways in which a call can fail.
 
-use little_raft_cluster::Error;
+use little_raft_cluster::{Advice, Error};
 use std::fmt;
 
-/// Why a call has no result. [`is_definite`](Self::is_definite) says whether the call is safe to
-/// repeat.
+/// Why a call has no result. [`advice`](Self::advice) says whether to repeat the call.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CallError {
@@ -30,12 +29,15 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Returns true if the method has definitely not run, and never will.
-    pub fn is_definite(&self) -> bool {
+    /// Says whether the method may have run, and if not, whether a retry can help. With an idempotency
+    /// key, a retry is safe in any case. The advice after [`KeyInUse`](Self::KeyInUse) is to give up: this
+    /// call has not run, although an earlier call with its key has.
+    pub fn advice(&self) -> Advice {
         match self {
-            CallError::Replica(error) => error.is_definite(),
-            CallError::NotDone(_) | CallError::Invalid(_) => true,
-            CallError::KeyInUse | CallError::Panicked | CallError::Unreadable(_) => false,
+            CallError::Replica(error) => error.advice(),
+            CallError::Panicked | CallError::Unreadable(_) => Advice::OutcomeUnknown,
+            CallError::NotDone(_) => Advice::Retry,
+            CallError::Invalid(_) | CallError::KeyInUse => Advice::GiveUp,
         }
     }
 

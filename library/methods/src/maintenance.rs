@@ -68,7 +68,7 @@ fn last_served(phase: Phase, before: Option<Instant>, now: Instant) -> Option<In
 }
 
 pub(crate) struct Maintenance<S: Service> {
-    handle: Arc<Handle<ServiceStore<S>>>,
+    handle: Handle<ServiceStore<S>>,
     shared: Arc<Shared>,
     wall_clock: fn() -> SystemTime,
     program: Program,
@@ -94,7 +94,7 @@ struct SnapshotRequest {
 
 impl<S: Service> Maintenance<S> {
     pub(crate) fn new(
-        handle: Arc<Handle<ServiceStore<S>>>, shared: Arc<Shared>, wall_clock: fn() -> SystemTime,
+        handle: Handle<ServiceStore<S>>, shared: Arc<Shared>, wall_clock: fn() -> SystemTime,
     ) -> Maintenance<S> {
         let program = Program::of::<S>();
         let own = Note {

@@ -68,14 +68,14 @@ impl<S: Service> Replicated<S> {
     ///
     /// # Errors
     /// If `start` fails, or if no thread can be started.
-    pub fn start_with<H: Into<Arc<Handle<ServiceStore<S>>>>>(
+    pub fn start_with(
         config: Config, store: ServiceStore<S>,
-        start: impl FnOnce(Config, ServiceStore<S>) -> io::Result<H>,
+        start: impl FnOnce(Config, ServiceStore<S>) -> io::Result<Handle<ServiceStore<S>>>,
     ) -> io::Result<Replicated<S>> {
         let shared = store.shared.clone();
         let wall_clock = store.wall_clock;
         let call_timeout = config.call_timeout;
-        let handle = start(config, store)?.into();
+        let handle = start(config, store)?;
         let for_health = shared.clone();
         let program = Program::of::<S>();
         handle.amend_health(move |health| health::amend(health, &for_health, &program));
@@ -97,8 +97,8 @@ impl<S: Service> Replicated<S> {
         Caller { replica: self.clone(), key: None, consistency: Consistency::default() }.into()
     }
 
-    /// The library's handle, for members, backups and health. Leave its notes, its stamps and
-    /// `amend_health` to us.
+    /// The library's handle, for members, backups and health. Leave `stamp_entries` and
+    /// `amend_health` to us. A clone of this handle does not keep the replica running.
     pub fn handle(&self) -> &Handle<ServiceStore<S>> {
         &self.node().handle
     }

@@ -125,7 +125,7 @@ impl<V: 'static> Pending<V> {
     /// [`Config::call_timeout`](crate::Config::call_timeout).
     ///
     /// # Errors
-    /// If the call failed. [`Error::is_definite`] says whether it is safe to retry.
+    /// If the call failed. [`Error::advice`] says whether to retry.
     pub fn wait(self) -> Result<V, Error> {
         wait_for(&self.slot).map(unbox)
     }

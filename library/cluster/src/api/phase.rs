@@ -25,7 +25,8 @@ pub enum Phase {
     Stuck,
     /// The replica's program [cannot read](crate::Error::Outdated) what the group has written.
     Outdated,
-    /// The replica's state [differs](crate::Error::Diverged) from that of a quorum.
+    /// The replica's state [differs](crate::Error::Diverged) from that of a quorum, or its store
+    /// has [failed](crate::Error::DataDiffers) on data that differs.
     Diverged,
     /// The replica was stopped, has failed, or is [fenced](crate::health::Health::fenced), for
     /// example because it was removed.

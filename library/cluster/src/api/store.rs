@@ -35,7 +35,7 @@ use std::path::PathBuf;
 ///
 ///     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
 ///         batch.for_each(|amount, _term| {
-///             self.value += amount;
+///             self.value = self.value.saturating_add(amount);
 ///             let _ = self.watcher.send(self.value);
 ///             Ok(self.value)
 ///         })?;
@@ -328,22 +328,11 @@ pub fn outdated(reason: impl Display) -> StoreError {
 }
 
 /// The error for [`Store::apply`] if a command fails here although you know that it has succeeded at
-/// another replica, so that this replica's data must differ. As with [`outdated`], the replica refuses
-/// calls and still votes. It asks the operator to [replace its data](crate::Handle::replace_data).
+/// another replica, so that this replica's data must differ. The replica then refuses calls with
+/// [`Error::DataDiffers`], and still votes. It asks the operator to [replace its data](crate::Handle::replace_data).
 pub fn differs(reason: impl Display) -> StoreError {
-    Box::new(DataDiffers(reason.to_string()))
+    Box::new(Error::DataDiffers(reason.to_string()))
 }
-
-#[derive(Debug)]
-pub(crate) struct DataDiffers(String);
-
-impl Display for DataDiffers {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl std::error::Error for DataDiffers {}
 
 /// Says how far a [`Store`] has applied the log, and whose log that is. Keep the position as bytes
 /// or with serde, and leave it out of your snapshots and digests, because each replica has its own.

@@ -2,6 +2,7 @@
 
 use super::target::{BackupTarget, MAGIC, explain};
 use crate::api::dyn_store::DynStore;
+use crate::api::error::READS_THE_MACHINE;
 use crate::api::health::SnapshotTask;
 use crate::api::loss_mark::LossMark;
 use crate::api::progress::{Meter, Meters};
@@ -47,7 +48,7 @@ pub struct BackupInfo {
 /// # impl little_raft_cluster::State for Sum {
 /// #     type Command = i64;
 /// #     type Outcome = i64;
-/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+/// #     fn apply(&mut self, amount: i64) -> i64 { self.value = self.value.saturating_add(amount); self.value }
 /// # }
 /// # let dir = tempfile::tempdir()?;
 /// # let file = dir.path().join("backup");
@@ -212,7 +213,8 @@ fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
 pub(super) fn unreadable(reason: &little_raft_codec::CodecError, path: &Path) -> io::Error {
     let path = path.display();
     let text = format!(
-        "this program cannot read {path} ({reason}): use the program that wrote the backup"
+        "this program cannot read {path} ({reason}): use the program that wrote the backup. \
+         {READS_THE_MACHINE}"
     );
     io::Error::new(ErrorKind::InvalidData, text)
 }

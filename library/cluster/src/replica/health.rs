@@ -42,7 +42,8 @@ impl Shared {
             ReplicaStage::Fenced(_) | ReplicaStage::Broken => Phase::Stopped,
             _ if lifecycle.is_obsolete => Phase::Waiting,
             _ if lifecycle.has_diverged() && !progress.iter().any(is_loading) => Phase::Diverged,
-            ReplicaStage::Outdated(_) => Phase::Outdated,
+            ReplicaStage::Skipping(Error::Outdated(_)) => Phase::Outdated,
+            ReplicaStage::Skipping(_) => Phase::Diverged,
             _ if self.is_store_stuck(now) => Phase::Stuck,
             _ if status.commit == 0 || progress.iter().any(is_loading) => Phase::Loading,
             _ if status.leader.is_none() => Phase::Leaderless,
@@ -166,7 +167,7 @@ impl Shared {
             (Phase::Stuck, _) => return self.why_stuck(published.applied, now),
             _ if published.lifecycle.is_obsolete => return Error::Obsolete.to_string(),
             (_, ReplicaStage::NotMember(reason)) => return reason.to_string(),
-            (_, ReplicaStage::Outdated(reason)) => return Error::Outdated(reason).to_string(),
+            (_, ReplicaStage::Skipping(cause)) => return cause.to_string(),
             (_, ReplicaStage::Missing) => IS_MISSING,
             (Phase::Loading, _) if has_no_data => {
                 "this replica has been admitted, and is waiting for the leader's snapshot"

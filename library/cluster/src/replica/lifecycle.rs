@@ -4,7 +4,7 @@
 //!     NotMember ──► CatchingUp ◄──► Current
 //!                      ▲   │           │
 //!                      │   ▼           │          From any stage: Broken, and Fenced
-//!            Missing, Outdated ◄───────┘
+//!            Missing, Skipping ◄───────┘
 //! ```
 //!
 //! Only `Shared::update_lifecycle` changes it.
@@ -40,10 +40,11 @@ pub(crate) enum ReplicaStage {
     CatchingUp,
     /// Users may read the store.
     Current,
-    /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
-    /// that it can read. The core does not notice, and goes on storing, voting and leading.
-    Outdated(little_raft_codec::CodecError),
-    /// The store was deleted. As in `Outdated`, we skip the log until a snapshot arrives.
+    /// We cannot apply the log, because of this [`Error::Outdated`] or [`Error::DataDiffers`]. So we skip
+    /// the log until a state arrives that we can use. The core does not notice, and goes on storing,
+    /// voting and leading.
+    Skipping(Error),
+    /// The store was deleted. Here too, we skip the log until a snapshot arrives.
     Missing,
     /// A change of the store has failed, panicked or been cut short, and the replica is stopping.
     Broken,
@@ -55,7 +56,9 @@ impl ReplicaStage {
     /// The stage that follows an error of the store.
     pub(super) fn after(error: &io::Error) -> ReplicaStage {
         match Error::inside(error) {
-            Some(Error::Outdated(reason)) => ReplicaStage::Outdated(reason.clone()),
+            Some(cause @ (Error::Outdated(_) | Error::DataDiffers(_))) => {
+                ReplicaStage::Skipping(cause.clone())
+            }
             _ => ReplicaStage::Broken,
         }
     }
@@ -112,7 +115,7 @@ impl Lifecycle {
         self.admit_change()?;
         match (&self.stage, self.standing) {
             (_, Standing::Diverged { index }) => Err(Error::Diverged { index }),
-            (ReplicaStage::Outdated(reason), _) => Err(Error::Outdated(reason.clone())),
+            (ReplicaStage::Skipping(cause), _) => Err(cause.clone()),
             (ReplicaStage::Missing, _) => Err(Error::NotCurrent),
             _ => Ok(()),
         }
@@ -163,7 +166,7 @@ impl Lifecycle {
                 self.check_standing().and(Err(Error::NotCurrent))
             }
             ReplicaStage::Current => self.check_standing(),
-            ReplicaStage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
+            ReplicaStage::Skipping(cause) => Err(cause.clone()),
             ReplicaStage::Broken => Err(Error::Stopped),
             ReplicaStage::Fenced(reason) => Err(Error::Fenced(*reason)),
         }

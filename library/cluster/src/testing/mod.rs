@@ -313,7 +313,7 @@ impl<S: Store> TestCluster<S> {
 
     /// Stops a replica between two iterations of its loop, leaving only its storage. If the replica
     /// was running, returns its handle so that you can take a last look at its state. Drop the
-    /// handle before a restart if your store can only be opened once.
+    /// handle and its clones before a restart if your store can only be opened once.
     pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S>> {
         self.harness.crash(id);
         Some(self.running.remove(self.find(id).ok()?))

@@ -236,3 +236,24 @@ fn a_new_group_whose_listed_initial_members_were_replaced_works_once_the_list_is
     write(&new[1], 100..105);
     assert_has(&main[2], 0..5);
 }
+
+#[test]
+fn a_replica_stops_with_its_last_handle_although_calls_and_subscriptions_are_left() {
+    let disks = Disks::new(1, 0);
+    let host = disks.host(1);
+    let start = || host.start("main", disks.config.clone(), Sum::default());
+    let replica = start().unwrap();
+    let clone = replica.clone();
+    drop(replica);
+    assert_eq!(clone.submit(1).wait(), Ok(1));
+    assert!(start().is_err(), "the group is still running");
+
+    let mut subscription = clone.subscribe();
+    let write = clone.submit(2);
+    let read = clone.read(|sum| sum.value);
+    drop(clone);
+    assert_eq!(subscription.changed().wait().err(), Some(Error::Stopped));
+    assert_eq!(start().unwrap().submit(0).wait().map(|sum| sum >= 1), Ok(true));
+    assert_eq!(read.wait(), Err(Error::Stopped));
+    drop(write);
+}

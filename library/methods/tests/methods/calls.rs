@@ -2,7 +2,9 @@
 
 use crate::support::{Cluster, gauge, make_leader, wait_for};
 use little_raft_cluster::backup;
-use little_raft_methods::{CallError, Consistency, Error, Host, OrStop, Replicated, ServiceStore};
+use little_raft_methods::{
+    Advice, CallError, Consistency, Error, Host, OrStop, Replicated, ServiceStore,
+};
 use little_raft_methods::{replicated, should_yield, term, yield_to_writes};
 use serde::{Deserialize, Serialize};
 use std::pin::Pin;
@@ -130,7 +132,8 @@ fn a_method_that_panics_counts_as_done_and_stops_no_node() {
     let cluster = Cluster::new(1);
     let log = cluster.start::<Log>(0).client();
     let error = log.add_and_panic("first").wait().unwrap_err();
-    assert!(error == CallError::Panicked && !error.is_definite());
+    assert_eq!(error, CallError::Panicked);
+    assert_eq!(error.advice(), Advice::OutcomeUnknown);
     assert_eq!(log.add("second").wait(), Ok(2));
 }
 
@@ -342,7 +345,7 @@ fn a_full_disk_in_a_method_stops_its_node_and_loses_nothing() {
     let node = cluster.start::<Fillable>(0);
     node.client().write().wait().unwrap();
     IS_FULL.store(true, SeqCst);
-    assert!(!node.client().write().wait().unwrap_err().is_definite());
+    assert_eq!(node.client().write().wait().unwrap_err().advice(), Advice::OutcomeUnknown);
     assert!(node.wait_until_stopped().unwrap_err().to_string().contains("the disk is full"));
     drop(node);
     assert_eq!(cluster.start::<Fillable>(0).client().write().wait(), Ok(3));

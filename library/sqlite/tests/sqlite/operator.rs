@@ -5,7 +5,7 @@ use crate::support::{Cluster, gauge, make_leader, wait_for, wait_for_phase, wait
 use little_raft_cluster::backup;
 use little_raft_cluster::health::Phase;
 use little_raft_methods::console::Value;
-use little_raft_methods::{CallError, Consistency, Replicated, cli, replicated};
+use little_raft_methods::{Advice, CallError, Consistency, Replicated, cli, replicated};
 use little_raft_sqlite::{Database, Extensions, Result, rusqlite};
 use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
@@ -224,5 +224,5 @@ fn a_statement_that_never_gets_to_its_dry_run_has_definitely_failed() {
     make_leader(&node);
     drop(other);
     let error = node.execute("DELETE FROM notes").wait().unwrap_err();
-    assert!(error.is_definite(), "{error:?}");
+    assert_ne!(error.advice(), Advice::OutcomeUnknown, "{error:?}");
 }

@@ -9,7 +9,7 @@ use super::keep_books;
 use crate::os::machines::BEGINNING;
 use crate::os::scheduler::{Report, count};
 use little_raft_cluster::backup;
-use little_raft_methods::{Call, CallError, Replicated, ServiceStore, StoreResult, now};
+use little_raft_methods::{Advice, Call, CallError, Replicated, ServiceStore, StoreResult, now};
 use little_raft_methods::{replicated, term, version, yield_to_writes};
 use little_raft_testkit::engine::settings::settings;
 use little_raft_testkit::{elapsed, random, simulate_methods, sleep, unique_id};
@@ -232,7 +232,9 @@ fn call(node: &dyn Node, wrong_clocks: WrongClocks) {
     let result = match random(0..4) {
         0 => node.latest().wait(),
         1 => node.grant(id, false).wait().inspect_err(|error| {
-            keep_books(|it: &mut Callers| it.refused.extend(error.is_definite().then_some(id)));
+            if error.advice() != Advice::OutcomeUnknown {
+                keep_books(|it: &mut Callers| it.refused.extend([id]));
+            }
         }),
         2 => call_with_key(node, id),
         _ => return repeat_a_call(node),

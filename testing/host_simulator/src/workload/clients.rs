@@ -347,12 +347,11 @@ impl<S: Release> Client<S> {
         }
         if let Err(Error::Outdated(reason)) = &result {
             let has_cause = !self.is_new && history::with(self.group, |it| it.has_bonuses());
-            // While states differ, a replica takes any failure of its store for a consequence of that.
-            check!(
-                has_cause || replicas::is_any_rotten(),
-                HEALTHY,
-                "the replica is outdated: {reason}"
-            );
+            check!(has_cause, HEALTHY, "the replica is outdated: {reason}");
+        }
+        // While states differ, a replica takes any failure of its store for a consequence of that.
+        if let Err(error @ Error::DataDiffers(_)) = &result {
+            check!(replicas::is_any_rotten(), HEALTHY, "{error}");
         }
         Some(result)
     }

@@ -17,7 +17,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use little_raft_admin::Admin;
 use little_raft_methods::{
-    CallError, Config, Consistency, Host, Replicated, ServiceStore, replicated,
+    Advice, CallError, Config, Consistency, Host, Replicated, ServiceStore, replicated,
 };
 use little_raft_sqlite::{Database, Result};
 use serde::Deserialize;
@@ -90,7 +90,9 @@ fn respond<R>(result: Result<Result<R>, CallError>, on_success: fn(R) -> Respons
     match result {
         Ok(Ok(value)) => on_success(value),
         Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
-        Err(error) if error.is_definite() => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        Err(error) if error.advice() != Advice::OutcomeUnknown => {
+            (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+        }
         Err(error @ CallError::Replica(_)) => (StatusCode::GATEWAY_TIMEOUT, error.to_string()),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     }
