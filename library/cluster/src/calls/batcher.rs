@@ -1,21 +1,22 @@
 //! Decides when a leader proposes its next entry.
 //!
 //! A disk does one write at a time. If the leader proposed whenever it had a command, its followers
-//! would begin an fsync for the first, and the commands just behind it would wait for two. So we hold
-//! new commands back until the entries in flight are committed, which also makes for larger batches.
+//! would begin an fsync for the first command, and the commands just behind it would wait for two
+//! fsyncs. So we hold new commands back until the entries in flight are committed, which also makes
+//! for larger batches.
 //!
-//! That only pays if the quorum is about as fast as our own disk. A distant one must not limit us
-//! to one entry per round trip, so we hold back for no longer than our own write took.
+//! That only pays if the quorum is about as fast as our own disk. A distant quorum must not limit
+//! us to one entry per round trip, so we hold back for no longer than our own write took.
 //!
 //! Callers that get their results together tend to come back together, but the first of them wakes
 //! us at once. Its command would get an entry to itself, which costs every replica an fsync, and
-//! the others would have to wait for that. So if we have fewer commands than last time, we linger
-//! for a moment.
+//! the others would have to wait for that fsync. So if we have fewer commands than last time, we
+//! linger for a moment.
 
 use std::mem::take;
 use std::time::{Duration, Instant};
 
-/// Measured with 16 callers of SQLite.
+/// How long we linger for more commands. Measured with 16 callers of SQLite.
 const LINGER: Duration = Duration::from_micros(150);
 /// After a quicker write, lingering would cost more than the entry that it saves.
 const MIN_WRITE_TIME: Duration = Duration::from_micros(200);
@@ -47,8 +48,8 @@ impl Batcher {
         self.hold_until.filter(|until| now < *until)
     }
 
-    /// Decides whether to wait for more than these commands, and if so, begins a short hold. That
-    /// happens at most once for each entry.
+    /// Decides whether to wait for more commands than the `commands` that we have, and if so,
+    /// begins a short hold. We linger at most once for each entry.
     pub(crate) fn lingers(&mut self, commands: usize, now: Instant) -> bool {
         let are_more_likely = commands + NEGLIGIBLE < take(&mut self.expected).min(ENOUGH);
         if are_more_likely {
@@ -77,7 +78,7 @@ impl Batcher {
     }
 
     /// Counts an applied transition, and ends the hold after the last one. Early in a term, some
-    /// are not our proposals, which at worst ends a hold too soon.
+    /// applied transitions are not our proposals, which at worst ends a hold too soon.
     pub(crate) fn on_applied(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
         if self.in_flight == 0 {

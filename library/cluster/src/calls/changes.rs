@@ -1,11 +1,12 @@
 //! Membership changes and leadership transfers, at the replica where they were asked for.
 //!
-//! We keep telling whoever leads what we want, until a leader answers that it is so, or that it
-//! cannot be done. Each time, the leader takes at most one step.
+//! We keep telling whoever leads what we want, until a leader answers that the change is done, or
+//! cannot be made. Each time, the leader takes at most one step.
 //!
-//! To add a replica, we first send a discovery request to its address to learn its ID.
-//! A new voter then takes three changes: `Add`, `Nominate` and `Promote`. If they were one, we would
-//! undo the work of somebody who removes it, or withdraws its nomination, while it catches up.
+//! To add a replica, we first send a discovery request to its address to learn its ID. A new voter
+//! then takes three changes: `Add`, `Nominate` and `Promote`. If they were a single change, we
+//! would undo the work of somebody who removes the new member, or withdraws its nomination, while
+//! it catches up.
 
 use crate::api::address::Address;
 use crate::api::config::Config;
@@ -27,10 +28,10 @@ pub(crate) struct Changes {
     next_id: ChangeID,
     ask_interval: Duration,
     /// How long we keep asking a leader that sees too few replicas for a quorum. Right after an
-    /// election, it just hasn't heard from all of them yet.
+    /// election, the leader just hasn't heard from all replicas yet.
     patience: Duration,
-    /// We wait for members to become ready until a call has only this much time left. If it timed
-    /// out, its caller would learn neither the reason nor the outcome.
+    /// We wait for members to become ready until a call has only this much time left. If the call
+    /// timed out, its caller would learn neither the reason nor the outcome.
     reserve: Duration,
 }
 
@@ -45,8 +46,9 @@ struct Call {
     deadline: Instant,
     /// When we last asked a leader, if we ever have.
     asked_at: Option<Instant>,
-    /// A refusal only speaks for its own term. An earlier leader may have made the change without
-    /// our hearing of it, and somebody else may have undone it since.
+    /// Whether we asked the leader of an earlier term. A refusal only speaks for its own term: an
+    /// earlier leader may have made the change without our hearing of it, and somebody else may
+    /// have undone the change since.
     has_asked_earlier_leader: bool,
     /// When a leader first gave a refusal for which we have `patience`.
     refused_at: Option<Instant>,
@@ -158,7 +160,7 @@ impl Changes {
         let Some(oldest) = self.waiting.iter().map(|call| call.id.number).min() else { return };
         for call in &mut self.waiting {
             let Goal::Change(change) = &call.goal else { continue };
-            // A late refusal from the previous leader says nothing about what this one does.
+            // A late refusal from the previous leader says nothing about what the new leader does.
             if call.term != term {
                 call.term = term;
                 call.has_asked_earlier_leader = call.asked_at.is_some();

@@ -1,9 +1,10 @@
 //! Tells a follower at once when the commands that it has forwarded are committed.
 //!
-//! Its callers only get their outcomes when it applies those commands itself. The core waits a
-//! millisecond before it announces a commit, in case a new entry can carry the commit index. But a
-//! caller with one write in flight has no new entry until it hears of the last. So such a follower
-//! gets a heartbeat of its own, and the others, for whom nobody is waiting, cost no extra message.
+//! The follower's callers only get their outcomes when the follower applies those commands itself.
+//! The core waits a millisecond before it announces a commit, in case a new entry can carry the
+//! commit index. But a caller with one write in flight has no new entry until it hears that its
+//! last write is committed. So such a follower gets a heartbeat of its own, and the others, for
+//! whom nobody is waiting, cost no extra message.
 //!
 //! The response to that heartbeat would only repeat the previous one, so the follower drops it.
 

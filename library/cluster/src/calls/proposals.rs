@@ -42,7 +42,7 @@ impl Proposals {
         self.term
     }
 
-    /// Accepts those of the commands that continue their stream.
+    /// Accepts the forwarded commands that continue their stream.
     pub(crate) fn on_forward(&mut self, from: ReplicaID, forward: Forward, output: &mut Output) {
         let Forward { term, stream, attempt, position, commands } = forward;
         if term != self.term {
@@ -126,7 +126,8 @@ impl Proposals {
     ///
     /// A replica that applies an entry of a later term concludes that its remaining commands are
     /// lost, and sends them again. If the core had appended them in that later term, they would be
-    /// applied twice. It promises not to (see `Cluster::register_status`), and we check that here.
+    /// applied twice. The core promises not to do so (see `Cluster::register_status`), and we check
+    /// that promise here.
     pub(crate) fn assert_appended_in_term(&mut self, term: Term) {
         if take(&mut self.has_appended) {
             assert_eq!(term, self.term, "the core appended the proposals of an earlier term");

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const READ_BYTES: usize = 128;
 
 pub(crate) struct Reads {
-    /// Oldest first, so those that have their index are in front.
+    /// Oldest first, so the reads that already have their read index are in front.
     waiting: VecDeque<Read>,
     /// The reads whose callers have brought an index along, by that index and a serial number.
     at_index: BTreeMap<(Index, u64), Read>,
@@ -118,7 +118,7 @@ impl Reads {
         self.release(wakers);
     }
 
-    /// Lets the reads go ahead for which the local state is recent enough.
+    /// Resolves the reads whose read index the local state has reached.
     fn release(&mut self, wakers: &mut Wakers) {
         let applied = self.applied;
         self.resolve_while(|read| read.index.is_some_and(|index| index <= applied), Ok(()), wakers);

@@ -1,5 +1,6 @@
 //! The leader's side of changes. Each time that a caller asks for a change, we compare the core's
-//! status with what the caller wants, and take one step towards that. All this lasts for one term.
+//! status with what the caller wants, and take one step towards that goal. A `Reconfigurer` lasts
+//! for one term.
 
 use crate::api::address::Address;
 use crate::api::error::AddressError;
@@ -18,11 +19,12 @@ use std::mem::take;
 
 #[derive(Default)]
 pub(crate) struct Reconfigurer {
-    /// By the incarnation of the replica that asks.
+    /// The session of each replica that asks for changes, keyed by its incarnation.
     sessions: HashMap<u64, Session>,
     /// The changes that callers have asked for since the last status.
     change_requests: Vec<ChangeRequest>,
-    /// What we want the core to do, until it has accepted or rejected that, and for which change.
+    /// The request that the core has yet to accept or reject, and the ID of the change that it is
+    /// for.
     request: Option<(Option<ChangeID>, Request)>,
     /// What we have yet to propose.
     proposals: Vec<Transition>,
@@ -47,7 +49,7 @@ pub(crate) struct ChangeRequest {
 }
 
 /// If we forgot a change while its caller still asks for it, we could make it twice, or make it and
-/// also refuse it. So the caller tells us which ones we may forget (thesis §6.3).
+/// also refuse it. So the caller tells us which changes we may forget (thesis §6.3).
 #[derive(Default)]
 struct Session {
     /// The lowest number that the caller may still ask for. We ignore late messages below it.
@@ -59,7 +61,8 @@ struct Session {
 /// What we remember about a change, so that a repeated message does not repeat a step.
 struct ChangeRecord {
     caller: ReplicaID,
-    /// The commit index at its first step. A new voter must have applied that much.
+    /// The commit index at the change's first step. A new voter must have applied the log up to
+    /// this index.
     first_commit: Index,
     /// Once we have proposed a probe, an index that was not committed yet at that time.
     probe: Option<Index>,
@@ -105,7 +108,7 @@ impl Reconfigurer {
     }
 
     /// Takes the next step of the changes that were asked for. The core handles one request at a
-    /// time, so once we have one, the remaining callers have to ask again.
+    /// time, so once `request` is set, the remaining callers have to ask again.
     pub(crate) fn on_status(
         &mut self, status: &Status, addresses: &Addresses, group_health: &GroupHealth,
         output: &mut Output,
@@ -136,7 +139,8 @@ impl Reconfigurer {
             stage: ChangeStage::Begun,
         };
         let record = session.records.entry(id.number).or_insert(new);
-        // Nothing else waits for that entry, because a leader whose store hangs may never append it.
+        // Only changes to the nominees wait for our `Nominate` entry, because a leader whose store
+        // hangs may never append that entry.
         if self.is_nominating && change.concerns_nominees() {
             return;
         }
@@ -208,7 +212,7 @@ impl Reconfigurer {
             (Err(RejectionReason::NoQuorum), _) => {
                 self.finish(id, Err(ChangeError::NotReady(None)), output);
             }
-            // The other rejections pass by themselves, and the caller will ask again.
+            // The other rejections are temporary, and the caller will ask again.
             _ => {}
         }
     }
@@ -236,7 +240,7 @@ fn next_step(
     if transferee.is_some() || status.is_changing {
         return Step::Wait;
     }
-    // No change is in progress, so one that we have appended is committed.
+    // No change is in progress, so a membership that we have appended is committed.
     if record.stage == ChangeStage::Appended {
         return Step::Finish(Ok(()));
     }
@@ -344,7 +348,8 @@ fn step_to_nominee(
     Step::SetNominees(nominees)
 }
 
-/// Leaves out those that a change names as learners, or makes learners again.
+/// The nominees that remain after `change`. A nominee loses its nomination if the change explicitly
+/// names it as a learner, or turns it back into a learner.
 fn nominees_after(
     change: &Change, current: &Membership, wanted: &Membership, nominees: &Nominees,
 ) -> Nominees {
@@ -359,7 +364,8 @@ fn nominees_after(
 }
 
 /// If a change gives up a healthy voter, and leaves no quorum that is ready, returns the phase of a
-/// voter that is not. Getting rid of a broken one makes nothing worse, so that never has to wait.
+/// voter that is not ready. Removing a broken voter makes nothing worse, so such a change never has
+/// to wait.
 fn unready_in_quorum(
     current: &Membership, wanted: &Membership, group_health: &GroupHealth,
 ) -> Option<Phase> {
@@ -377,7 +383,8 @@ fn unready_in_quorum(
     Some(group_health.phase_of(*unready))
 }
 
-/// We are not among the `peers`. We only commit what we have written ourselves.
+/// Whether the member `id` has stored the log up to `index`. We are not among the `peers`, so for
+/// ourselves we use the commit index, because we only commit what we have written.
 fn has_stored(
     id: ReplicaID, index: Index, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
 ) -> bool {
@@ -391,7 +398,7 @@ fn member_at(
 }
 
 /// `None` unless there is a member at each of the `wanted` addresses. If a learner is replacing a
-/// voter at one of them, it is the learner that runs there.
+/// voter at one of these addresses, it is the learner that runs there.
 fn members_at(
     wanted: &BTreeSet<Address>, current: &Membership, addresses: &Addresses,
 ) -> Option<BTreeSet<ReplicaID>> {
@@ -438,17 +445,17 @@ fn step_to_members(
         return Step::Finish(Err(ChangeError::NotReady(Some(phase))));
     }
     // In an idle group, a voter whose disk has hung still answers heartbeats. If the new quorum
-    // needed it, we could neither commit the change nor take it back. So the new voters first have
-    // to write an entry, which we call a *probe*.
+    // needed that voter, we could neither commit the change nor take it back. So the new voters
+    // first have to write an entry, which we call a *probe*.
     if wanted.voters != status.membership.voters {
         let Some(probe) = record.probe else { return Step::Probe };
         if !wanted.reached_by_quorum(|id| has_stored(id, probe, status, peers)) {
             return Step::Wait;
         }
     }
-    // A leader that removed itself would leave the group without one for an election timeout. So we
-    // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2). If that has
-    // failed, or no voter stays, we remove ourselves after all.
+    // A leader that removed itself would leave the group leaderless for an election timeout. So we
+    // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2). If the
+    // handover has failed, or no voter stays, we remove ourselves after all.
     let removes_us = status.leader.is_some_and(|us| !wanted.voters.contains(&us));
     let staying = &wanted.voters & &status.membership.voters;
     let successors = peers.iter().filter(|(id, _)| staying.contains(id));

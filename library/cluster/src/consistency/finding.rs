@@ -1,4 +1,4 @@
-//! Works out what a round has found.
+//! Works out the finding of a consistency check round from the members' reports.
 
 use crate::protocol::check::{DigestOutcome, DigestReport, Finding};
 use little_raft::{Membership, ReplicaID};

@@ -4,8 +4,8 @@
 //! however long their digests take.
 //!
 //! We only send a snapshot once a later round has had the chance to outvote us. If that round ends
-//! in a dispute, or too few members are there to hold one, the snapshot goes out all the same,
-//! because a member must be able to catch up. Its state then counts towards no quorum.
+//! in a dispute, or too few members are there to hold a round, the snapshot goes out anyway,
+//! because a member must be able to catch up. That member's state then counts towards no quorum.
 //!
 //! A digest and a snapshot may each need a copy of the state, so they take turns. A routine round
 //! waits while a member is writing a snapshot, but only until the next round would be due.
@@ -180,8 +180,9 @@ impl ConsistencyCheck {
         }
     }
 
-    /// A member that has not reported to us may be the one for which our predecessor needed a round
-    /// trip. If we agreed on a digest without one, that member could not check its next start.
+    /// Chooses the hashing for the next round. A member that has not reported to us may be the
+    /// reason why the previous leader used `Hashing::AfterRoundTrip`. If we agreed on a digest
+    /// without the round trip, that member could not verify its state at its next start.
     fn needed_hashing(&self, group: &Group<'_>) -> Hashing {
         let was_needed = self.earlier_hashing == Hashing::AfterRoundTrip;
         let is_lossy = |id| self.is_lossy.get(&id).copied().unwrap_or(was_needed);
@@ -267,7 +268,8 @@ fn is_behind_the_log(id: ReplicaID, status: &Status) -> bool {
     peers.get(&id).is_some_and(|peer| peer.snapshot_sent_at.is_some())
 }
 
-/// Whether a member is behind, but needs nothing but our log. Right after an election, they all are.
+/// Whether a member is behind, but needs nothing but our log. Right after an election, all members
+/// are.
 fn is_replaying(id: ReplicaID, status: &Status, health: &GroupHealth) -> bool {
     let is_loading =
         |it: &MemberHealth| health.is_behind(id) && it.applied > 0 && it.progress.is_none();

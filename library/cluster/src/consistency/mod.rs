@@ -13,20 +13,22 @@
 //! can compare its state with it, and needs nobody's help for that.
 //!
 //! A replica that differs from an agreed digest has *diverged*. It refuses calls, saves nothing and
-//! gives its state to nobody, but it still stores the log and votes. That ends in one of three ways:
+//! gives its state to nobody, but it still stores the log and votes. The divergence ends in one of
+//! three ways:
 //!
-//! * After a restart, its data matches. A `State` does once it is back on the previous build,
-//!   because it has saved nothing wrong.
+//! * After a restart, its data matches the digest. A `State` matches once it is back on the
+//!   previous build, because it has saved nothing wrong.
 //! * It gets the leader's data, usually because the operator has asked for that.
 //! * The operator decides to keep its state.
 //!
-//! A few types lose something when they are stored: a decimal "-0.00" comes back as "0.00". A replica
-//! that has loaded such a `State` then differs from those that have not, and that is no fault. We
-//! notice the loss when we write the snapshot, and mark it, along with all snapshots that descend from
-//! it. A replica that has loaded a marked snapshot skips the rounds that hash the state as it is. It
-//! gets the leader to hold rounds in which every replica hashes a copy that it has encoded and decoded.
-//! The first loss may come with the snapshot at a stop, which is too late for such a round. So that
-//! snapshot also says how the loss changes the digest, and the next start can still be checked.
+//! A few types lose something when they are stored: a decimal "-0.00" comes back as "0.00". A
+//! replica that has loaded such a `State` then differs from those that have not, and that is no
+//! fault. We notice the loss when we write the snapshot, and mark that snapshot and all its
+//! descendants. A replica that has loaded a marked snapshot skips the rounds that hash the state as
+//! it is. It gets the leader to hold rounds in which every replica hashes a copy that it has
+//! encoded and decoded. The first loss may come with the snapshot at a stop, which is too late for
+//! such a round. So that snapshot also says how the loss changes the digest, and the next start can
+//! still be checked.
 //!
 //! We know nothing about builds or rollouts. A replica saves its state when it stops, so a new build
 //! has no old commands to apply by its own rules, and members can run different builds for good.
@@ -39,6 +41,6 @@ mod finding;
 pub(crate) mod leader;
 pub(crate) mod replica;
 
-/// After a digest, we wait this many times as long as it took, unless somebody is waiting for the next
-/// one. So reading a large state costs at most 2 % of a core.
+/// After computing a digest, we wait this many times as long as the computation took, unless
+/// somebody is waiting for the next digest. So reading a large state costs at most 2 % of a core.
 pub(crate) const REST_FACTOR: u32 = 50;

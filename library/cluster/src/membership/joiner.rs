@@ -4,8 +4,9 @@
 //! * **A response has a committed membership with our ID,** because we are an initial member or
 //!   were added. We join that group.
 //! * **All initial members are empty, and have the same plan to bootstrap,** or consent to it. Of
-//!   those that have it, the one with the lowest address then draws the group's ID, and stores its
-//!   initial state. The others find their IDs in its responses, and get that state as followers.
+//!   the members that have the plan, the one with the lowest address then generates the group's ID,
+//!   and stores its initial state. The others find their IDs in its responses, and get that state
+//!   as followers.
 //!
 //! A bootstrap has to be unanimous. If a majority were enough, two wiped disks would start a second
 //! group while the third one has the data. A plan is never stored, so a replica with the wrong
@@ -51,16 +52,18 @@ pub(crate) struct Joiner {
     /// How long we rely on the response of another joiner.
     response_lifetime: Duration,
     heard: BTreeMap<Address, Heard>,
-    /// The members that have asked for another replica at our address, and when they last did. A
-    /// member without a leader keeps asking all those in its log. Its response may not list them,
-    /// because after a restart it does not know which membership is committed.
+    /// The members that have asked for another replica at our address, and when they last asked. A
+    /// member without a leader keeps sending discovery requests to all members in its log. Its
+    /// response may not list those members, because after a restart it does not know which
+    /// membership is committed.
     asked_for_another: BTreeMap<Address, Instant>,
-    /// The groups of our name that we have heard of, each with the address of a member. We keep one
-    /// even if all its members come back empty, because that is just what a rollout looks like that
-    /// mounts the wrong volumes.
+    /// The groups of our name that we have heard of, each with the address of a member. We remember
+    /// a group even if all its members come back empty, because that is exactly what happens when a
+    /// rollout mounts the wrong volumes.
     existing: BTreeMap<GroupID, Address>,
-    /// The exception: the groups that our host has left, and that have not shown us a leader. Each
-    /// comes with the time at which we last heard from it.
+    /// The exception to `existing`: the groups that our host has left, and that have not shown us a
+    /// leader, so that we may forget them. Each comes with the time at which we last heard from
+    /// that group.
     presumed_deleted: BTreeMap<GroupID, Instant>,
     /// How the plan of a replica that lists us as an initial member differed from ours, and when.
     dissent: Option<(NotMemberReason, Instant)>,
@@ -144,8 +147,8 @@ impl Joiner {
         Header { from: self.own.id, ..Header::default() }
     }
 
-    /// Our seeds, and whoever has reached out to us. A copy never calls the members in its log,
-    /// because they may be those of production, while it was meant for staging.
+    /// Our seeds, and whoever has reached out to us. A copied directory never calls the members in
+    /// its log, because the copy may be meant for staging, while those members are in production.
     fn discovery_targets(&self) -> BTreeSet<&Address> {
         let known = self.seeds.iter().chain(self.heard.keys()).chain(self.existing.values());
         known.filter(|address| **address != self.own.address).collect()
@@ -174,13 +177,14 @@ impl Joiner {
         }
     }
 
-    /// Takes the groups that our host has left.
+    /// Presumes that `groups`, which our host has left, have been deleted.
     pub(crate) fn presume_deleted(&mut self, groups: BTreeSet<GroupID>, now: Instant) {
         self.presumed_deleted.extend(groups.into_iter().map(|group| (group, now)));
     }
 
     /// Forgets the groups that we presume deleted, once they have fallen silent. While we still
-    /// hear from one, it may just be electing a leader, so we must not bootstrap beside it.
+    /// hear from such a group, it may just be electing a leader, so we must not bootstrap beside
+    /// it.
     pub(crate) fn forget_deleted_groups(&mut self, now: Instant) {
         let is_gone = |group: &GroupID| {
             self.presumed_deleted.get(group).is_some_and(|at| now - *at >= self.response_lifetime)
@@ -322,7 +326,7 @@ impl Joiner {
         if let Some(previous) = &self.previous {
             member_meta.addresses.extend(previous.addresses.clone());
             member_meta.nominations = previous.nominations.clone();
-            // Our data may be a copy of that of a member that is still there.
+            // Our data may have been copied from a member that is still running.
             member_meta.check = CheckMeta { is_copy: true, ..previous.check };
         }
         member_meta

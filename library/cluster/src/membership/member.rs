@@ -1,9 +1,9 @@
 //! A replica that belongs to a group: which packets it may act on, where its peers are, and whether
 //! it is [fenced](FenceReason).
 //!
-//! Nobody keeps calling a member that was removed, and it may have been off at the time. So it is
-//! the replica that has to find out. Whenever it has no leader, it asks its seeds and the members
-//! for the latest committed membership.
+//! Nobody keeps calling a member that was removed, and the member may have been off at the time. So
+//! a removed replica has to find out for itself. Whenever it has no leader, it asks its seeds and
+//! the members for the latest committed membership.
 //!
 //! One kind of removal is not final. With `Config::replacing`, a start without the volume lets an
 //! empty directory take our [seat](Seats). If we find that seat still taken at our own address, no
@@ -46,7 +46,8 @@ pub(crate) struct LocalMember {
     senders: BTreeMap<Address, ReplicaID>,
     /// The latest committed membership that we know, from our own log or from a discovery response.
     committed: CommittedMembership,
-    /// The membership from which we have built `committed`, so that we need not do that each time.
+    /// The membership from which we have built `committed`, so that we only rebuild it after a
+    /// change.
     committed_source: Option<Arc<Membership>>,
     /// The latest membership in our log.
     membership: Arc<Membership>,
@@ -106,7 +107,8 @@ impl LocalMember {
         &self.member_meta
     }
 
-    /// `None` also for the member that we are replacing, because we would only dial ourselves.
+    /// The address of a peer. Returns `None` for the member that we are replacing, because we would
+    /// only dial ourselves.
     pub(crate) fn address_of_peer(&self, id: ReplicaID) -> Option<&Address> {
         self.addresses().get(&id).filter(|address| **address != self.member_meta.address)
     }
@@ -154,8 +156,8 @@ impl LocalMember {
         }
     }
 
-    /// Takes note of a replica that we are asked to add, as the leader. Returns false if an operator
-    /// has removed the seat that it is after.
+    /// Takes note of a replica that we are asked to add, as the leader. Returns false if an
+    /// operator has removed the seat that the newcomer claims.
     pub(crate) fn on_newcomer(&mut self, newcomer: &Newcomer) -> bool {
         if let Some(seat) = newcomer.seat {
             if !self.membership.members().into_iter().any(|id| self.seat_of(id) == seat) {
@@ -208,7 +210,7 @@ impl LocalMember {
         }
     }
 
-    /// `members` are those of the memberships in the message.
+    /// Builds a packet's header. `members` are the members of all memberships in the message.
     pub(crate) fn header(
         &self, to: Option<ReplicaID>, members: BTreeSet<ReplicaID>, stats: PeerStats,
     ) -> Header {
@@ -262,14 +264,14 @@ impl LocalMember {
     }
 
     /// Nobody can stop a sole initial member from bootstrapping a second group after its disk was
-    /// wiped, so it yields to an older one. If several members have agreed on a bootstrap, the
-    /// older group is more likely a leftover.
+    /// wiped, so its new group yields to an older group. If several members have agreed on a
+    /// bootstrap, the older group is more likely a leftover.
     pub(crate) fn yields_to(&self, rival: GroupID) -> bool {
         self.member_meta.bootstrapped_alone && rival < self.member_meta.group
     }
 
-    /// A member of another group of our name has answered at `address`. Returns whether that should
-    /// have been one of ours.
+    /// A member of another group of our name has answered at `address`. Returns whether we expected
+    /// one of our own members there.
     pub(crate) fn on_other_group(&mut self, address: &Address, group: GroupID) -> bool {
         let Some(found_at) = self.member_at(address) else { return false };
         let successor = group.may_succeed(self.group()).then_some(Successor { group, found_at });
@@ -314,8 +316,8 @@ impl LocalMember {
                 self.committed_source = Some(status.membership.clone());
             }
         }
-        // `committed` is never older than our admission. If our log goes beyond it, we may have
-        // been added again, so we wait for a newer one.
+        // `committed` is never older than our admission. If our log goes beyond `committed`, we may
+        // have been added again, so we wait for a newer committed membership.
         let is_conclusive =
             LogId { term: self.committed.term, index: self.committed.index } >= last;
         if is_conclusive && !self.committed.members.contains_key(&self.member_meta.id) {
@@ -332,7 +334,7 @@ impl LocalMember {
             return self.fence(FenceReason::Removed);
         }
         let id = *self.next_id.get_or_insert_with(draw_replica_id);
-        // The next core could not finish an entry or a read that this one has begun.
+        // The next core could not finish an entry or a read that the current core has begun.
         let is_core_idle = status.leader.is_none() && status.applied == status.commit;
         if members.contains_key(&id) && is_core_idle {
             let incarnation = self.member_meta.incarnations.current();
@@ -345,13 +347,13 @@ impl LocalMember {
         }
     }
 
-    /// Whether this is another holder of our seat, and we may take that back.
+    /// Whether `id` is another replica that holds our seat, and we may take the seat back.
     fn is_stand_in(&self, id: ReplicaID) -> bool {
         let has_our_seat = self.seat_of(id) == self.seat_of(self.id());
         self.joining == Joining::Replacing && id != self.id() && has_our_seat
     }
 
-    /// How we ask for our seat, under this ID.
+    /// Builds the request with which we claim our seat under `id`.
     fn claim_seat(&self, id: ReplicaID) -> Newcomer {
         Newcomer {
             id,
@@ -363,8 +365,9 @@ impl LocalMember {
         }
     }
 
-    /// If we are back before our stand-in got its vote, it would stay a learner for good. The leader
-    /// drops it when it is asked to add us.
+    /// If we are back before our stand-in became a voter, the stand-in would stay a learner for
+    /// good. So we claim our seat, because the leader drops the stand-in when it is asked to add
+    /// us.
     pub(crate) fn claim_against_learner(&self) -> Option<Newcomer> {
         let Membership { voters, learners, .. } = &*self.membership;
         let has_stand_in = learners.iter().any(|id| self.is_stand_in(*id));
@@ -424,7 +427,7 @@ impl LocalMember {
         }
     }
 
-    /// Whether we should ask the leader to add a joiner. `group_id` is that of its packet.
+    /// Whether we should ask the leader to add a joiner. `group_id` comes from the joiner's packet.
     pub(crate) fn supports(&self, joiner: &Newcomer, group_id: Option<GroupID>) -> bool {
         let members = &self.committed.members;
         self.could_admit(group_id)

@@ -1,8 +1,9 @@
 //! Who belongs to a group. There are no threads, files or sockets in here.
 //!
 //! Raft assumes that a replica is one disk that never forgets. Operators lose disks, copy them,
-//! restore them, and start them in the wrong place. So they only name addresses, and we draw the
-//! IDs. A replica is one group's directory at one address, and it goes through these stages:
+//! restore them, and start them in the wrong place. So operators only name addresses, and we
+//! generate the IDs. A replica is one group's directory at one address, and it goes through these
+//! stages:
 //!
 //! ```text
 //!              bootstraps the group, or is added            removed, rolled back, ...

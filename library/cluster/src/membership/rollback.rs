@@ -3,11 +3,11 @@
 //! Such a replica has forgotten entries that it acknowledged, and could help to elect a leader that
 //! lacks them. It cannot tell by itself, so its peers have to remember for it.
 //!
-//! Each start of a replica is an *incarnation*, and its metadata lists them, each with how long the
-//! log was afterwards. A member's *high-water mark* says that in a certain incarnation, it held the
-//! log up to a certain committed index. Committed entries are never removed (§5.4), so its
-//! [history](crate::protocol::meta::IncarnationHistory) has to cover that mark for all time. A
-//! copy's history does not, however long it has been running on its own:
+//! Each start of a replica is an *incarnation*, and its metadata lists all incarnations, each with
+//! the length of the log at its end. A member's *high-water mark* says that in a certain
+//! incarnation, it held the log up to a certain committed index. Committed entries are never
+//! removed (§5.4), so its [history](crate::protocol::meta::IncarnationHistory) has to cover that
+//! mark for all time. A copy's history does not, however long it has been running on its own:
 //!
 //! ```text
 //!     1 ────── 2 ────── 3 ──●──     the original, and the mark that a peer has
@@ -17,8 +17,8 @@
 //! Every packet carries all high-water marks. So even a follower remembers another follower's, and
 //! the copy is fenced by the first packet from a peer that remembers the original. But the copy's
 //! own packets must not make that peer forget. So we only move a mark on to a new incarnation once
-//! that has answered our discovery request, which shows that it has seen the old mark and is still
-//! running.
+//! that incarnation has answered our discovery request, which shows that it has seen the old mark
+//! and is still running.
 //!
 //! An incarnation only has a mark once it takes part in replication. Until then it has acknowledged
 //! nothing, so if it is a copy that was started by mistake, the original may still come back.
@@ -32,7 +32,8 @@ pub(crate) struct RollbackDetector {
     own: ReplicaID,
     incarnation: Incarnation,
     marks: HighWaterMarks,
-    /// The members of which we have heard that they are in a new incarnation, with its number.
+    /// The members that we have heard are in a new incarnation, each with that incarnation's
+    /// number.
     unverified: BTreeMap<ReplicaID, usize>,
 }
 
@@ -77,7 +78,8 @@ impl RollbackDetector {
     pub(crate) fn on_verified(&mut self, id: ReplicaID, mark: HighWaterMark) {
         let number = mark.incarnation.number;
         if let Some(known) = self.marks.get_mut(&id).filter(|it| it.incarnation.number < number) {
-            // It has passed the check of the old mark, so it still has those entries.
+            // The new incarnation passed the check against the old mark, so it still has the
+            // entries up to that mark.
             *known = HighWaterMark { index: mark.index.max(known.index), ..mark };
         }
         if self.unverified.get(&id).is_some_and(|heard| *heard <= number) {

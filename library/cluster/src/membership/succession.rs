@@ -5,13 +5,15 @@
 //! addresses. But at the address of their third member, they find a later, restored group. That is
 //! their *successor*, and it makes their own group *obsolete*.
 //!
-//! Production sees the same if one pod starts from a leftover backup, or if staging gets the address
-//! of a dead member. The difference is that production was running when that group was created. So
-//! a group that has had a quorum ever since is *kept*, for good. An operator can keep any other.
+//! A production group also finds a successor if one pod starts from a leftover backup, or if
+//! staging gets the address of a dead member. The difference is that production was running when
+//! the successor was created. So a group that has had a quorum ever since is *kept*, for good. An
+//! operator can keep any other group.
 //!
-//! A member that has just started cannot know which of the two it is in. So an obsolete replica is
-//! not fenced. It only refuses calls, and goes on with Raft. Every packet carries what its sender
-//! knows, and one member that has kept the group is enough to keep it for all.
+//! A member that has just started cannot know which of these two situations it is in. So an
+//! obsolete replica is not fenced. It only refuses calls, and goes on with Raft. Every packet
+//! carries what its sender knows, and one member that has kept the group is enough to keep it for
+//! all.
 
 use crate::protocol::meta::{Succession, Successor, unix_millis};
 use little_raft::Membership;
@@ -46,7 +48,8 @@ impl QuorumTracker {
         self.has_leader.then_some(streak.since)
     }
 
-    /// Call this before anything else, because our machine may have been suspended.
+    /// Ends the streak after a long outage. Call this before any other method, because our machine
+    /// may have been suspended.
     pub(super) fn on_time(&mut self, now: Instant) {
         self.streak.take_if(|streak| now - streak.until > self.shortest_outage);
     }

@@ -11,7 +11,8 @@ pub(crate) struct IndexHistory {
 }
 
 impl IndexHistory {
-    /// Of the values that are older than `max_age`, this only keeps the latest.
+    /// Records that the index has reached `index`. Of the values that are older than `max_age`, we
+    /// only keep the latest.
     pub(crate) fn record(&mut self, index: Index, max_age: Duration, now: Instant) {
         if self.reached.back().is_none_or(|(_, latest)| *latest < index) {
             self.reached.push_back((now, index));
@@ -21,12 +22,13 @@ impl IndexHistory {
         }
     }
 
-    /// When the index was first seen beyond this one, or `None` if it has not got there.
+    /// When we first recorded a value greater than `index`, or `None` if there is no such value
+    /// yet.
     pub(crate) fn passed_at(&self, index: Index) -> Option<Instant> {
         self.reached.iter().find(|(_, reached)| *reached > index).map(|(at, _)| *at)
     }
 
-    /// Forgets the values up to this one.
+    /// Forgets the values up to and including `index`.
     pub(crate) fn forget_up_to(&mut self, index: Index) {
         self.reached.retain(|(_, reached)| *reached > index);
     }

@@ -1,6 +1,6 @@
 //! A replica's [`PeerStats`] say how it is doing. They travel in the header of each packet, so they
-//! cost no packets of their own. A leader has recent ones of all members, and a candidate of all
-//! voters that have answered it.
+//! cost no packets of their own. A leader has recent stats of all members, and a candidate has
+//! those of all voters that have answered it.
 
 use crate::protocol::stats::PeerStats;
 use little_raft::{Membership, ReplicaID};
@@ -33,7 +33,7 @@ impl StatsByPeer {
         self.latest.remove(&id);
     }
 
-    /// Forgets the peers that have been silent for this long.
+    /// Forgets the peers that have been silent for `max_silence`.
     pub(crate) fn expire(&mut self, now: Instant, max_silence: Duration) {
         self.latest.retain(|_, reading| now - reading.heard_at < max_silence);
     }

@@ -10,7 +10,8 @@
 //!
 //! We cannot see the links between other voters, so any move may turn out badly. That is why each
 //! replica remembers `max_rtt`, its longest round trip to a voter when it last led. If a
-//! successor's is much longer than ours, it hands back, and we then stop choosing it.
+//! successor's `max_rtt` is much longer than ours, it hands the leadership back, and we then stop
+//! choosing that replica.
 //!
 //! A handover has to use the very link that is the problem, and is abandoned if the successor does
 //! not catch up within an election timeout. A leader that has failed to hand back therefore falls
@@ -35,9 +36,10 @@ use std::time::{Duration, Instant};
 /// while others are not, so that a checkpoint or a slow restore causes no handover.
 const COOL_DOWN_IN_ELECTIONS: u32 = 10;
 const MAX_DOUBLINGS: u32 = 6;
-/// A handover counts as failed from this many election timeouts after it began, until a cool-down has
-/// passed. The core abandons it after one. We wait two more, because a successor that has died takes
-/// that long to count as unreachable, and then we must not leave the group without a quorum.
+/// A handover counts as failed from this many election timeouts after it began, until a cool-down
+/// has passed. The core abandons the handover after one timeout. We wait two more, because a
+/// successor that has died takes that long to count as unreachable, and then we must not leave the
+/// group without a quorum.
 const FAILED_IN_ELECTIONS: u32 = 3;
 /// A disk or a link is slower than another if it takes this many times as long, and more than this
 /// fraction of the shortest election timeout. By default, that is 50 ms.
@@ -47,16 +49,17 @@ const NOTICEABLE_FRACTION: u32 = 10;
 /// timeout. By default, that is 5 ms.
 const FAR_FRACTION: u32 = 100;
 /// How many cool-downs we remember a write for. If we forgot it sooner, a slow disk with sparse
-/// writes would keep getting its leadership back. If we never did, one slow write could keep an
-/// idle group unbalanced for good.
+/// writes would keep getting its leadership back. If we never forgot it, one slow write could keep
+/// an idle group unbalanced for good.
 const MEMORY_IN_COOL_DOWNS: u32 = 3;
 /// How many cool-downs we remember a `max_rtt` for. It takes two moves to find out whether a link
 /// has recovered, so we rarely try. By default, this is ten minutes.
 const RTT_MEMORY_IN_COOL_DOWNS: u32 = 60;
 /// How many slow writes in a row are more than a hiccup. The value is arbitrary.
 const MAX_SLOW_WRITES: u32 = 8;
-/// The counts that we hear are up to a heartbeat old. So a host makes at most one move for balance
-/// in this many heartbeats, or all its groups would pick the same successor at once.
+/// The counts of `groups_led` that we hear are up to a heartbeat old. So a host makes at most one
+/// move for balance in this many heartbeats, or all its groups would pick the same successor at
+/// once.
 const HEARTBEATS_PER_MOVE: u32 = 2;
 
 /// How many groups a host leads, and when it may next hand one over. Clones share the counts.
@@ -83,7 +86,8 @@ pub(crate) struct Placement {
     /// When we last tried to hand over, if that was for a slow link.
     handed_back_at: Option<Instant>,
     slow_writes: u32,
-    /// The shortest round trip to each voter in this term. Longer ones only show that it was busy.
+    /// The shortest round trip to each voter in this term. Longer round trips only show that the
+    /// voter was busy.
     round_trips: BTreeMap<ReplicaID, Duration>,
     /// Since when we have been unhealthy, while some other voter was ready.
     unhealthy_since: Option<Instant>,
@@ -92,7 +96,8 @@ pub(crate) struct Placement {
 /// How things stand at the leader.
 pub(crate) struct Situation {
     pub(crate) own: PeerStats,
-    /// The other voters that are ready or, if we are stuck and none is, the best there is.
+    /// The other voters that are ready. If we are stuck and no voter is ready, this has the best
+    /// voter that is still working.
     pub(crate) candidates: Vec<Candidate>,
     /// Whether we have written to our log since the previous call.
     pub(crate) has_written: bool,
@@ -107,7 +112,7 @@ pub(crate) struct Situation {
     pub(crate) can_be_spared: bool,
 }
 
-/// How a leader leaves its office.
+/// How a leader gives up the leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Move {
     HandOver { successor: ReplicaID, reason: Reason },
@@ -190,7 +195,8 @@ impl Placement {
         self.round_trips.values().max().copied()
     }
 
-    /// Returns how we should leave our office now, if at all. This runs about once per heartbeat.
+    /// Returns how we should give up the leadership now, if at all. This runs about once per
+    /// heartbeat.
     pub(crate) fn choose(&mut self, situation: &Situation, now: Instant) -> Option<Move> {
         let own = &situation.own;
         let best = situation.candidates.iter().max_by_key(|candidate| {
@@ -217,7 +223,7 @@ impl Placement {
             self.handed_back_at = None;
             return Some(Move::FallSilent);
         }
-        // A divergence does not pass by itself, and only the leader gives snapshots to others.
+        // A divergence does not go away by itself, and only the leader gives snapshots to others.
         let must_leave = own.phase == Phase::Diverged && self.attempts == 0;
         if now < self.quiet_until && !must_leave {
             return None;
@@ -263,8 +269,8 @@ impl Placement {
         candidate.round_trip > self.far && situation.candidates.iter().any(is_much_nearer)
     }
 
-    /// Whether a candidate has reached all voters much sooner than we do. If it is slow to answer
-    /// us now, its own link may be the one that has gone bad since.
+    /// Whether a candidate, when it last led, reached all voters much sooner than we do. If the
+    /// candidate is slow to answer us now, its own link may have gone bad since.
     fn is_nearer(&self, candidate: &Candidate, own: &PeerStats) -> bool {
         let rtts = self.max_rtt_in(own).zip(self.max_rtt_in(&candidate.stats));
         !self.is_slower(&candidate.stats, own)

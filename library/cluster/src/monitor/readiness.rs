@@ -1,8 +1,9 @@
 //! Decides who is *ready*, which is the same as `Phase::Serving` in the leader's health report.
-//! Every planned step that relies on a member goes by this, but votes and elections never do.
+//! Every planned step that relies on a member goes by readiness, but votes and elections never do.
 //!
 //! A member is ready if it is in touch with the leader, its store is in working order, and that
-//! store keeps up. The member knows the first two, and here the leader judges the third:
+//! store keeps up. The member can check the first two conditions itself, and here the leader judges
+//! the third:
 //!
 //! * However short a member's absence was, it has to apply all that it has missed.
 //! * After that, it must not lag far behind the *fastest store*. Under full load, all stores lag
@@ -17,8 +18,9 @@ use super::index_history::IndexHistory;
 use little_raft::{Index, Term};
 use std::time::{Duration, Instant};
 
-/// How far a member may lag, in the longest election timeouts: to become ready, to stay so while its
-/// store stands still, and to stay so at all. By default, the last is half of a call's timeout.
+/// How far a member may lag, in the longest election timeouts: to become ready, to stay so while
+/// its store stands still, and to stay so at all. By default, `MAX_LAG` is half of a call's
+/// timeout.
 const LAG_TO_BECOME_READY: u32 = 1;
 const LAG_AT_STANDSTILL: u32 = 2;
 const MAX_LAG: u32 = 5;
@@ -32,7 +34,7 @@ pub(super) struct ApplyHistory {
 
 /// What the leader remembers of one member's store.
 pub(super) struct ApplyProgress {
-    /// The commit index when we got in touch with it.
+    /// The commit index when we got in touch with the member.
     missed: Index,
     applied: Index,
     applied_at: Instant,
@@ -43,8 +45,8 @@ pub(crate) struct Contact {
     pub(crate) term: Term,
     /// The leader's commit index when we last got in touch with it. `None` while we are out of touch.
     pub(crate) missed: Option<Index>,
-    /// When we first heard from it, or last got a report in which we kept up. Getting back in touch
-    /// does not count, because a slow link does that with every old packet.
+    /// When we first heard from the leader, or last got a report in which we kept up. Getting back
+    /// in touch does not count, because on a slow link, every old packet puts us back in touch.
     pub(crate) confirmed_at: Instant,
 }
 

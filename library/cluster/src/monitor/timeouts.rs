@@ -4,15 +4,15 @@
 //! (§5.6). A replica says nothing while it writes, so on slow disks, followers would depose a
 //! leader that is merely writing, and candidates would give up before their votes arrive.
 //!
-//! We could let a replica tell the others that it is busy. But then they would also wait for a
-//! leader whose disk has hung. Instead, **a follower goes by its own disk.** It writes the same
-//! entries as its leader. If that is slow for both, another leader would do no better. If it is
-//! quick for the follower, a silent leader is replaced as soon as ever.
+//! We could let a replica tell the others that it is busy. But then the others would also wait for
+//! a leader whose disk has hung. Instead, **a follower goes by its own disk.** It writes the same
+//! entries as its leader. If writing is slow for both, another leader would do no better. If
+//! writing is quick for the follower, a silent leader is replaced as quickly as usual.
 //!
 //! A leader or a candidate has to wait for a quorum, so it goes by the quorum's disks as well.
 //!
-//! Rare heartbeats need long timeouts too, but only while there is a leader to send them. During
-//! an election, a replica uses the usual ones.
+//! Rare heartbeats need long timeouts too, but only while there is a leader to send them. During an
+//! election, a replica uses the usual timeouts.
 
 use super::peer_stats::StatsByPeer;
 use crate::protocol::stats::{Measurement, PeerStats};
@@ -23,23 +23,24 @@ use std::time::Duration;
 /// The shortest election timeout has room for this many writes. A leader's write can take three
 /// fsyncs where a follower's took one, and may have to queue behind those of a snapshot.
 const WRITES_PER_TIMEOUT: u32 = 8;
-/// A disk that needs more than this is broken rather than slow. With the default timeouts, it
-/// allows for writes of several seconds.
+/// The most by which we stretch the timeouts. A disk that needs more is broken rather than slow.
+/// With the default timeouts, this factor allows for writes of several seconds.
 const MAX_FACTOR: u32 = 16;
 /// A peer counts as silent after this many of the longest election timeouts. One that has just
 /// become slow needs a while to tell us so.
 const SILENCE_IN_ELECTIONS: u32 = 2;
-/// The core starts an early election after about 1/32 of a timeout, and gives it as long again. A
-/// write that takes more than this fraction would use up too much of that.
+/// The core starts an early election after about 1/32 of a timeout, and gives that election another
+/// 1/32 to finish. A write that takes more than this fraction of a timeout would use up too much of
+/// that time.
 const EARLY_ELECTION_FRACTION: u32 = 128;
 
 pub(crate) struct Timeouts {
     /// The range of the election timeout while the disks are quick.
     shortest: Duration,
     longest: Duration,
-    /// What we have told the core to multiply them by.
+    /// What we have told the core to multiply `shortest` and `longest` by.
     factor: u32,
-    /// What it divides them by during an election.
+    /// What the core's timeouts are divided by during an election.
     speedup: u32,
     /// Whether we have set the core's timeout to zero, and have yet to put it back.
     has_expired: bool,
@@ -68,14 +69,14 @@ impl Timeouts {
     }
 
     /// How long a replica's writes take. A slow write only counts for as long as the timeout that
-    /// it has caused. If the next is slow again, we find out before our timer can fire, because we
-    /// are busy with that write too.
+    /// it has caused. If the next write is slow again, we find out before our timer can fire,
+    /// because we are busy with that write too.
     pub(crate) fn write_time_in(&self, stats: &PeerStats) -> Duration {
         let is_recent = |it: &Measurement| it.age < self.longest * self.factor_for(it.time);
         stats.latest_write.filter(is_recent).map_or(Duration::ZERO, |write| write.time)
     }
 
-    /// How long the writes take that a replica with this status has to wait for.
+    /// The duration of the writes that a replica with this status has to wait for.
     pub(crate) fn write_time_for(
         &self, status: &Status, own_id: ReplicaID, own: &PeerStats, peers: &StatsByPeer,
     ) -> Duration {
@@ -117,7 +118,8 @@ impl Timeouts {
         Hint::ElectionTimeout(Duration::ZERO, Duration::ZERO)
     }
 
-    /// Only powers of two, so that the usual jitter of a disk seldom changes it.
+    /// The factor by which to stretch the timeouts for writes that take `write_time`. It is always
+    /// a power of two, so that the usual jitter of a disk seldom changes it.
     fn factor_for(&self, write_time: Duration) -> u32 {
         let needed = write_time.saturating_mul(WRITES_PER_TIMEOUT);
         let mut factor = 1;
@@ -127,9 +129,9 @@ impl Timeouts {
         factor
     }
 
-    /// Returns the hints that divide this leader's lease by `speedup`. The core takes its length
-    /// from the timeout, which we then put back. A long timeout spreads the early elections of
-    /// many groups over more time, so fewer of them end in a split vote.
+    /// Returns the hints that divide this leader's lease by `speedup`. The core takes the lease's
+    /// length from the election timeout, which we then put back. A long timeout spreads the early
+    /// elections of many groups over more time, so fewer of them end in a split vote.
     pub(crate) fn shorten_lease(&self, leader: ReplicaID, speedup: u32) -> [Hint; 3] {
         let lease = self.shortest() / speedup;
         [Hint::ElectionTimeout(lease, lease), Hint::Streaming(leader), self.hint()]

@@ -39,7 +39,7 @@ impl Announcer {
             if self.term.replace(term).is_some() {
                 self.shared.counters.leader_changes.add(1);
             }
-            // The core has logged it if we have won.
+            // If we won the election ourselves, the core has already logged that.
             if leader != self.shared.mailbox.id() {
                 let leader = list(&[leader].into());
                 log::info!(target: LEADER, "{name} follows {leader} in term {term}");

@@ -33,7 +33,7 @@ use std::sync::atomic::Ordering::SeqCst;
 /// answering while we verify the backup.
 pub(crate) fn call(shared: &Shared, backup: Option<&Path>) -> Result<(), Error> {
     let is_restore = backup.is_some();
-    // Verifying may take minutes, so we check both before and after it.
+    // Verifying may take minutes, so we call `admit` both before and afterwards.
     admit(shared, &shared.calls.lock(), is_restore)?;
     let verify = |path| {
         let data = open(path)?;

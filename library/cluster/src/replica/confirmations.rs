@@ -6,8 +6,8 @@ use little_raft::{ReplicaID, Term};
 use little_raft_system::Limit;
 use std::collections::VecDeque;
 
-/// Limits the memory of a leader that hears from no quorum. Beyond this many, we drop reads and
-/// changes, which their senders repeat. The value is arbitrary.
+/// Limits the memory of a leader that hears from no quorum. Once this many requests are waiting, we
+/// drop new reads and changes, which their senders repeat. The value is arbitrary.
 const MAX_UNCONFIRMED: Limit = Limit::new("unconfirmed reads", 1 << 16, 4);
 
 /// A request that a deposed leader must not act on.

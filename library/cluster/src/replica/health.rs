@@ -31,8 +31,8 @@ fn is_loading(progress: &SnapshotProgress) -> bool {
 
 impl Shared {
     /// The phase that we can tell for ourselves, provided that the replica's thread is running. The
-    /// result may be `Serving` although we are behind or still verifying, which the callers have to
-    /// add.
+    /// result may be `Serving` although we are behind or still verifying, so the callers have to
+    /// check for those two cases.
     pub(super) fn phase(
         &self, lifecycle: &Lifecycle, status: &Status, progress: &[SnapshotProgress], now: Instant,
     ) -> Phase {
@@ -58,7 +58,7 @@ impl Shared {
     }
 
     /// Measures the free space, unless we have done that within an election timeout. If the disk
-    /// hangs, this holds up the replica's thread, which then shows as stuck.
+    /// hangs, the measurement holds up the replica's thread, which then shows as stuck.
     pub(super) fn measure_space(&self, now: Instant) {
         let Some(dir) = &self.dir else { return };
         if self.status.read(|status| status.measure_space_at.is_none_or(|at| now >= at)) {
@@ -70,7 +70,7 @@ impl Shared {
         }
     }
 
-    /// Only reads what is in memory.
+    /// Reports the replica's health, using only what is in memory.
     pub(crate) fn health(&self) -> Health {
         let now = system::now();
         let published = self.status.read(ReplicaStatus::clone);

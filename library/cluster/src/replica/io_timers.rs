@@ -1,5 +1,5 @@
-//! Times the writes to the log and the calls to the store. Other threads can see how long one has
-//! been running, which is how we tell a hung disk from a hung store.
+//! Times the writes to the log and the calls to the store. Other threads can see how long the
+//! current write or call has been running, which is how we tell a hung disk from a hung store.
 
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;

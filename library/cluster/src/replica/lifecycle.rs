@@ -7,7 +7,7 @@
 //!            Missing, Skipping ◄───────┘
 //! ```
 //!
-//! Only `Shared::update_lifecycle` changes it.
+//! Only `Shared::update_lifecycle` changes the stage.
 
 use crate::api::error::{Error, FenceReason, NotMemberReason};
 use crate::api::pending::Wakers;

@@ -3,8 +3,9 @@
 //! The core handles no messages during `Storage::persist`. On a network disk, a read would wait for
 //! the fsync that is in progress, and its confirmation would arrive during the next one. So if the
 //! disk is slow, another thread writes new entries, and `persist` returns at once. That breaks the
-//! contract of `Storage`: the core now counts entries as durable that are not. This module makes up
-//! for it, and the rest of the library only ever sees the durable part of the log.
+//! contract of `Storage`: the core now counts entries as durable that are not. This module
+//! compensates for that breach, and the rest of the library only ever sees the durable part of the
+//! log.
 //!
 //! # The rules
 //!
@@ -12,7 +13,8 @@
 //!
 //! 1. `last` in a response that we send. So we only acknowledge what is on our disk.
 //! 2. `last` in a response that we receive. So a leader only commits what is on its own disk.
-//! 3. `commit` in an `Append` that we receive. So a follower does the same.
+//! 3. `commit` in an `Append` that we receive. So a follower also only commits what is on its own
+//!    disk.
 //!
 //! After each write, the core gets the latest such message of each peer again. In all other cases,
 //! the replica waits for its disk:
@@ -111,7 +113,8 @@ impl Disk {
 }
 
 impl LogWriter {
-    /// `storage` must have been loaded into the log cache, which has all but its `snapshot`.
+    /// `storage` must have been loaded into the log cache, which holds everything except the
+    /// `snapshot`.
     pub(super) fn new(
         shared: Arc<Shared>, storage: AnyStorage, wal: WalHandle,
         snapshot: Option<Snapshot<SnapshotData>>,
@@ -190,8 +193,9 @@ impl LogWriter {
         self.held.insert(from_id, Message::new(from_id, to_id, term, for_later));
     }
 
-    /// Whether this is one of the core's entries that are not durable yet. The first entry of a term
-    /// has a membership, so by rule 4 they all have the term of the last durable entry.
+    /// Whether this is one of the core's entries that are not durable yet. The first entry of a
+    /// term has a membership, so by rule 4 all unwritten entries have the term of the last durable
+    /// entry.
     fn is_unwritten(&self, id: LogId) -> bool {
         self.durable < id && id <= self.last
     }
@@ -283,7 +287,8 @@ impl LogWriter {
         Some(update)
     }
 
-    /// Takes the result of the current write, if that is done. After one failure, this always fails.
+    /// Takes the result of the current write, if the write is done. After one failure, this always
+    /// fails.
     fn end_write(&mut self) -> io::Result<()> {
         if let Some((kind, text)) = &self.failure {
             return Err(io::Error::new(*kind, text.clone()));
@@ -363,7 +368,7 @@ impl Storage<Transition, SnapshotData> for CoreStorage {
     }
 }
 
-/// Returns one update with the effect of both.
+/// Merges two updates into one that has the effect of both.
 fn merge(earlier: Option<Update>, mut later: Update) -> Update {
     let Some(Update { first, mut entries, snapshot, .. }) = earlier else { return later };
     // If the base has reached the earlier entries, a snapshot from the leader has replaced them.

@@ -1,9 +1,9 @@
 //! Looks after the files that the next start needs.
 //!
-//! A running replica hardly reads its files, so it would not notice if somebody deleted them, or
-//! if they went bad. But it still has all that was in them, and can write them again. So we often
-//! check that they exist. Now and then, for each probe, and when a follower reports damage, we also
-//! verify their checksums.
+//! A running replica hardly reads its files, so it would not notice if somebody deleted them, or if
+//! they went bad. But the replica still has their contents, and can write them again. So we often
+//! check that the files exist. Now and then, for each probe, and when a follower reports damage, we
+//! also verify their checksums.
 
 use super::log_writer::LogWriter;
 use super::shared::Shared;
@@ -104,8 +104,8 @@ impl Scrubber {
         self.wal.with(|wal| wal.segment_excess()).unwrap_or(0)
     }
 
-    /// Verifies the files at the next poll, unless that is slow. A probe waits for the result, and
-    /// its entry looks like that of a new leader.
+    /// Verifies the files at the next poll, unless that is slow. A probe waits for the result. We
+    /// cannot tell a probe's `Noop` from a new leader's, so both request a verification.
     pub(super) fn request_verification(&mut self) {
         self.is_requested = true;
     }

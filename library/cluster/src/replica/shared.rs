@@ -72,16 +72,16 @@ pub(crate) struct Shared {
     pub(crate) log: Mutex<LogCache>,
     /// An error or a panic that the core knows nothing of.
     failure: Mutex<Option<io::Error>>,
-    /// Why the replica stopped. This is set once the replica has let go of its network and its
-    /// storage, and has an `Arc` of its own, so that the replica's thread can let go of `Shared`
+    /// Why the replica stopped. The latch is set once the replica has let go of its network and its
+    /// storage. It has an `Arc` of its own, so that the replica's thread can let go of `Shared`
     /// first.
     pub(crate) exit: Arc<Latch<io::Result<()>>>,
     /// When the replica was first told to stop, or began to stop by itself.
     stopping_since: Mutex<Option<Instant>>,
-    /// Whether a consistency check has found something against our data.
+    /// Whether a consistency check has cast doubt on our data.
     pub(super) is_in_doubt: AtomicBool,
     /// Whether the replica has saved its state at its stop, and whether we have stopped waiting for
-    /// that.
+    /// the replica to stop.
     pub(super) has_saved: AtomicBool,
     has_given_up: AtomicBool,
     /// The two ends of the channel that the core calls `recv_transition`.
@@ -163,7 +163,8 @@ impl Shared {
         self.update_calls(|calls, wakers| self.release_reads(calls, wakers));
     }
 
-    /// Lets the reads go ahead that the store has got far enough for.
+    /// Resolves the waiting reads whose read index the store has applied, provided that the store
+    /// may be read.
     pub(super) fn release_reads(&self, calls: &mut Calls, wakers: &mut Wakers) {
         if let Some(applied) =
             self.status.read(|it| it.lifecycle.is_readable().then_some(it.applied))
@@ -177,8 +178,8 @@ impl Shared {
     }
 
     /// Changes the lifecycle, and fails the calls that it no longer allows. Both happen under the
-    /// lock of the calls, so no call can slip in between, and the applier never finds a write still
-    /// waiting whose command it has skipped.
+    /// lock of the calls, so no call can slip in between, and the applier never skips the command
+    /// of a write that is still waiting.
     pub(super) fn update_lifecycle(&self, update: impl FnOnce(&mut Lifecycle)) {
         self.update_calls(|calls, wakers| {
             self.status.edit_and_wake_later(wakers, |status| update(&mut status.lifecycle));
@@ -231,7 +232,8 @@ impl Shared {
         self.has_given_up.load(SeqCst)
     }
 
-    /// Blocks until the replica has let go of its network and its storage, and returns why.
+    /// Blocks until the replica has let go of its network and its storage, and returns why it
+    /// stopped.
     pub(crate) fn wait_until_stopped(&self) -> io::Result<()> {
         match (self.exit.wait(), self.status.stage()) {
             (Err(error), _) => Err(io::Error::new(error.kind(), error.to_string())),

@@ -115,7 +115,7 @@ impl StateLock {
         block_on(poll_fn(|context| self.poll_read(&mut ticket, deadline, context.waker())))
     }
 
-    /// Locks the store for a user, or queues that reader.
+    /// Locks the store for a user, or puts the reader in the queue.
     pub(crate) fn poll_read(
         &self, ticket: &mut Ticket, deadline: Instant, waker: &Waker,
     ) -> Poll<Result<ReadGuard<'_>, Error>> {
@@ -158,8 +158,8 @@ impl StateLock {
         read(self.store.read().as_deref().expect("the store outlives the replica's threads"))
     }
 
-    /// Modifies the store once the readers are done. If it gives up waiting for them, the error is
-    /// [`Error::Stopped`].
+    /// Modifies the store once the readers are done. If we give up waiting for the readers, the
+    /// error is [`Error::Stopped`].
     pub(super) fn modify<R>(
         &self, should_give_up: impl Fn() -> bool,
         modify: impl FnOnce(&mut dyn DynStore) -> io::Result<R>,
@@ -211,8 +211,8 @@ impl StateLock {
     }
 
     /// Drops the store now, so that its files can be opened again, even if a pending read or the
-    /// ticker still refers to us. We cannot if a reader's closure is running, which may be our own
-    /// caller.
+    /// ticker still refers to us. We cannot drop the store while a reader's closure is running, and
+    /// that closure may be our own caller.
     pub(crate) fn release(&self) {
         let store = self.store.try_write_for(CHECK_INTERVAL).and_then(|mut store| store.take());
         drop(store);

@@ -30,7 +30,7 @@ pub(crate) struct ReplicaStatus {
     pub(crate) group_id: Option<u64>,
     /// The addresses of the latest membership.
     pub(crate) members: Addresses,
-    /// The voters among them. Unlike `core`, this outlasts a stop.
+    /// The voters among `members`. Unlike `core`, this field outlasts a stop.
     pub(super) voters: BTreeSet<ReplicaID>,
     /// The last entry that the store has applied or skipped.
     pub(super) applied: Index,
@@ -39,7 +39,8 @@ pub(crate) struct ReplicaStatus {
     /// The index that the store must have applied to be ready, or `None` without recent news from a
     /// leader.
     pub(super) required: Option<Index>,
-    /// When the oldest entry was committed that waits for a working store, if there is one.
+    /// When the oldest entry that is waiting for the store was committed. `None` if there is no
+    /// such entry, or if the store is not making progress.
     pub(super) backlog_since: Option<Instant>,
     /// The latest report of the current leader.
     pub(super) group_health: Option<GroupHealth>,
@@ -143,8 +144,8 @@ impl ReplicaStatus {
         self.core.is_none() && !self.lifecycle.is_stopped()
     }
 
-    /// The part of the status that watchers care about. They are only woken if it changes, and not
-    /// after every heartbeat.
+    /// The part of the status that watchers care about. Watchers are only woken if this summary
+    /// changes, and not after every heartbeat.
     fn summary(&self) -> impl PartialEq + use<> {
         (self.is_loading(), self.update, self.lifecycle.check_running())
     }
@@ -163,8 +164,8 @@ impl StatusWatch {
         self.edit_and_wake_later(&mut Wakers::default(), edit);
     }
 
-    /// Edits the status, and leaves waking the watchers to a caller that holds a lock which they
-    /// may need.
+    /// Edits the status, and leaves it to the caller to wake the watchers, because the caller holds
+    /// a lock that they may need.
     pub(super) fn edit_and_wake_later(
         &self, wakers: &mut Wakers, edit: impl FnOnce(&mut ReplicaStatus),
     ) {

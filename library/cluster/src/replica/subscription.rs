@@ -47,9 +47,10 @@ impl Subscription {
         Subscription { watcher, seen: None }
     }
 
-    /// Resolves with the latest update, as soon as that differs from the one that it returned last.
-    /// The first call resolves right away. Updates in between are skipped, and there is no timeout.
-    /// Once the replica has stopped, the result is [`Error::Stopped`] or [`Error::Fenced`].
+    /// Resolves with the latest update, as soon as it differs from the update that this
+    /// subscription last returned. The first call resolves right away. Updates in between are
+    /// skipped, and there is no timeout. Once the replica has stopped, the result is
+    /// [`Error::Stopped`] or [`Error::Fenced`].
     pub fn changed(&mut self) -> PendingUpdate<'_> {
         PendingUpdate { subscription: self }
     }

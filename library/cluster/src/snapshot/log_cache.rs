@@ -1,4 +1,4 @@
-//! A copy of the core's log. The core keeps its own private, so we follow what it persists. The
+//! A copy of the core's log. The core keeps its log private, so we follow what it persists. The
 //! entries are shared with the core, so this takes little memory.
 
 use crate::protocol::check::{CheckResult, Finding, LoggedRounds};
@@ -12,7 +12,8 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(crate) struct LogCache {
     log: Option<LogUpdate<Transition, ()>>,
-    /// The last entry of the latest snapshot, and the same unless that is a checkpoint.
+    /// The last entry of the latest snapshot or checkpoint. `snapshot_file` has the same entry, or
+    /// `None` for a checkpoint.
     pub(crate) snapshot: LogId,
     snapshot_file: Option<LogId>,
     rounds: LoggedRounds,
@@ -32,7 +33,8 @@ impl LogCache {
                         self.rounds.latest = index;
                         self.rounds.hashing = *hashing;
                     }
-                    // We take the round for a committed index, so it has to lie before its result.
+                    // We treat `result.round` as a committed index, so it has to lie before the
+                    // result's own entry.
                     Transition::VerifyHash(
                         result @ CheckResult { finding: Finding::Agreed(_), .. },
                     ) if result.round < index => {
@@ -59,7 +61,8 @@ impl LogCache {
         self.agreed_for(index).is_some() || self.is_about(self.rounds.latest, index)
     }
 
-    /// Whether a round is about the state after `index`. It is if no command lies between the two.
+    /// Whether the round at index `round` hashed the state after `index`. That is the case if no
+    /// command lies between the two entries.
     fn is_about(&self, round: Index, index: Index) -> bool {
         let is_command = |it: &Transition| matches!(it, Transition::Commands { .. });
         let mut between = self.iter(round + 1..=index);

@@ -1,9 +1,9 @@
 //! The follower's side of a transfer.
 //!
 //! Chunks arrive in order, so one that comes too early shows that we have lost another, and we go
-//! back. If the last ones are lost, nothing would show that. So whenever nothing arrives for a
-//! while, we ask for an empty chunk. Asking for the missing ones instead would clog a link that is
-//! merely slow.
+//! back. If the last chunks are lost, nothing would show that. So whenever nothing arrives for a
+//! while, we ask for an empty chunk. Asking for the missing chunks instead would clog a link that
+//! is merely slow.
 
 use crate::api::health::SnapshotTask;
 use crate::api::progress::{Meter, Meters};
@@ -20,8 +20,8 @@ const CHUNK_BYTES: Limit = Limit::new("bytes in a chunk", 512 << 10, 1024);
 /// How many chunks we ask for in advance. Together, they fill half of what a network queues.
 const WINDOW_CHUNKS: u64 = 8;
 /// A leader repeats its announcement once in each retry interval. After this many intervals without
-/// one, any other announcement may take its place. Otherwise, a single faulty message that claims to
-/// be from the future would keep all real snapshots out.
+/// a repeat, any other announcement may replace the current one. Otherwise, a single faulty message
+/// that claims to be from the future would keep all real snapshots out.
 const MAX_SILENT_INTERVALS: u32 = 10;
 
 /// The snapshot that we are fetching, if there is one.
@@ -31,7 +31,7 @@ pub(crate) struct SnapshotReceiver {
     meters: Meters,
     retry_interval: Duration,
     current: Option<Download>,
-    /// As in the core's latest status.
+    /// The term in the core's latest status.
     term: Term,
     /// We have no use for a snapshot up to this index. Usually, that is the commit index.
     known_up_to: Index,
@@ -92,7 +92,8 @@ impl SnapshotReceiver {
             return Ok(Arrival::Incomplete);
         };
         let id = SnapshotID::of(snapshot);
-        // The core answers these without looking at the snapshot.
+        // The core answers an outdated or useless `InstallSnapshot` without looking at the
+        // snapshot.
         if message.term < self.term || !self.has_use_for(snapshot) {
             return Ok(Arrival::Complete(message));
         }
@@ -177,7 +178,7 @@ impl SnapshotReceiver {
         self.term = term;
         self.has_just_finished = false;
         self.known_up_to = known_up_to;
-        // We keep its file, in case the next leader offers the same snapshot.
+        // We keep the download's partial file, in case the next leader offers the same snapshot.
         self.current.take_if(|it| it.announcement.term < term || it.id.last.index <= known_up_to);
         if let Some(download) = &mut self.current
             && now - download.active_at >= self.retry_interval
@@ -188,7 +189,7 @@ impl SnapshotReceiver {
     }
 }
 
-/// Later announcements are greater.
+/// A key for ordering announcements, in which later announcements are greater.
 fn recency(announcement: &RaftMessage) -> (Term, Duration) {
     let Body::InstallSnapshot { sent_at, .. } = announcement.body else {
         return Default::default();

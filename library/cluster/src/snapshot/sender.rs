@@ -1,7 +1,7 @@
-//! The leader's side. It takes over each follower that the core wants to send a snapshot, until the
-//! core's own log reaches back far enough. Such a follower gets entries from the write-ahead log if
-//! that still has them, and otherwise the one snapshot that we have on *offer*. We also take over a
-//! follower that the log could serve, if a snapshot would be smaller.
+//! The leader's side of a transfer. The sender takes over each follower that the core wants to send
+//! a snapshot, until the core's own log reaches back far enough. Such a follower gets entries from
+//! the write-ahead log if they are still there, and otherwise the one snapshot that we have on
+//! *offer*. We also take over a follower that the log could serve, if a snapshot would be smaller.
 //!
 //! The core always picks its latest snapshot. But that may be a checkpoint without bytes, and a
 //! long transfer would never end if each new snapshot restarted it. So we keep an offer for as long
@@ -22,8 +22,8 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Keeps a faulty follower from asking for more than it can hold. It is far above what ours ask
-/// for.
+/// Keeps a faulty follower from asking for more than it can hold. The limit is far above what our
+/// own followers ask for.
 const MAX_CHUNK_BYTES: u64 = 16 << 20;
 /// We do nothing more for a follower that has been silent for this long. By then, its connection
 /// counts as dead. Its next rejection brings it back.
@@ -77,9 +77,10 @@ pub(crate) struct SnapshotSender {
 
 /// A follower that has rejected a message, or has asked for a snapshot.
 struct Follower {
-    /// Whether it is up to us to catch it up. Until then, we only keep track of its responses.
+    /// Whether it is up to us to catch this follower up. Until then, we only keep track of its
+    /// responses.
     is_ours: bool,
-    /// Its log matches ours up to here. That is at least its commit index (§5.4).
+    /// The follower's log matches ours up to this index, which is at least its commit index (§5.4).
     matched: Index,
     heard_at: Instant,
     /// Whether it has asked for a snapshot, however far its log goes.
@@ -97,7 +98,8 @@ struct Follower {
 enum Route {
     /// It is not far behind, so it gets the log for now.
     Undecided,
-    /// We hold its entries back, unless the transfer has not begun by then.
+    /// The follower gets a snapshot, so we hold its entries back. If the transfer has not begun by
+    /// `until`, it gets the log after all.
     Snapshot {
         until: Instant,
     },
@@ -106,11 +108,11 @@ enum Route {
 
 /// Which snapshots we may offer.
 pub(crate) struct Supply {
-    /// None before this index will do.
+    /// A snapshot must reach at least this index.
     pub(crate) floor: Index,
-    /// Whether we can expect to get a new one.
+    /// Whether we can expect to get a new snapshot.
     pub(crate) can_take_one: bool,
-    /// About how large that would be, or 0 if we have to try.
+    /// Roughly how large a new snapshot would be, or 0 if we can only find out by taking one.
     pub(crate) expected_bytes: u64,
 }
 
@@ -163,8 +165,9 @@ impl SnapshotSender {
         Some(message)
     }
 
-    /// Tracks a follower's progress from a message of our term, before the core gets it.
-    /// One that `has_new_snapshot` gets no other if we can help it, or it might never catch up.
+    /// Tracks a follower's progress from a message of our term, before the core gets it. A follower
+    /// that `has_new_snapshot` gets no further snapshot if we can help it, or it might never catch
+    /// up.
     pub(crate) fn on_incoming(
         &mut self, message: &RaftMessage, has_new_snapshot: bool, now: Instant,
     ) {
@@ -183,8 +186,9 @@ impl SnapshotSender {
         {
             follower.route = Route::Snapshot { until: now + MAX_OPTIONAL_WAIT };
         }
-        // Messages arrive in order, so the rejection of a later one shows that a batch was lost.
-        // A follower whose store is behind neither takes one nor rejects anything, and gets no more.
+        // Messages arrive in order, so the rejection of a later message shows that a batch was
+        // lost. A follower whose store is behind neither accepts a batch nor rejects anything, so
+        // it gets no more batches.
         if success {
             follower.batches.retain(|batch| batch.last > last.index);
         } else if follower.batches.back().is_some_and(|batch| sent_at > batch.sent_at) {
@@ -192,7 +196,8 @@ impl SnapshotSender {
         }
     }
 
-    /// A follower may have more than it knows to be committed, and we only keep what it lacks.
+    /// Raises each follower's `matched` to its high-water mark. A follower may have more entries
+    /// than it knows to be committed, and we only keep the entries that it lacks.
     pub(crate) fn on_marks(&mut self, marks: &HighWaterMarks) {
         for (id, follower) in &mut self.followers {
             follower.matched = follower.matched.max(marks.get(id).map_or(0, |mark| mark.index));
@@ -357,7 +362,7 @@ impl SnapshotSender {
     }
 
     /// Returns the next batch of old entries for each follower that is ready for one. `has_room`
-    /// says whether the network would take it.
+    /// says whether the network would take a batch for that follower.
     pub(crate) fn old_entries(
         &mut self, commit: Index, has_room: impl Fn(ReplicaID) -> bool,
     ) -> io::Result<Vec<(ReplicaID, RaftBody)>> {
@@ -382,7 +387,8 @@ impl SnapshotSender {
         Ok(messages)
     }
 
-    /// `None` if that snapshot is no longer on offer. Our next announcement then replaces it.
+    /// Returns the chunk that a follower asks for, or `None` if its snapshot is no longer on offer.
+    /// Our next announcement then gives the follower the new offer.
     pub(crate) fn on_fetch(
         &mut self, from: ReplicaID, fetch: Fetch, meters: &Meters, now: Instant,
     ) -> Option<Reply> {
@@ -421,7 +427,7 @@ impl OfferedSnapshot {
         self.snapshot.data.size
     }
 
-    /// Whether so much has been written since that a new snapshot is worth its cost.
+    /// Whether the log has grown so much since this snapshot that a new snapshot is worth its cost.
     fn is_stale(&self, wal: &WalHandle) -> bool {
         let since = wal.bytes_after(self.index());
         since > self.size() / SAVING_FRACTION && self.size() + since > SHORT_LOG_BYTES.get() as u64
@@ -433,7 +439,7 @@ impl Follower {
         matches!(self.route, Route::Snapshot { .. })
     }
 
-    /// The last entry that it has, or that is on its way in a batch.
+    /// The last entry that the follower has, or that is on its way in a batch.
     fn sent_up_to(&self) -> Index {
         self.batches.back().map_or(0, |batch| batch.last).max(self.matched)
     }

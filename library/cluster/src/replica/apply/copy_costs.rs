@@ -10,7 +10,8 @@ use std::time::Duration;
 const CHEAP_CLONE: Duration = Duration::from_millis(2);
 /// To save the copy, we accept a pause that is this many times as long.
 const MAX_SLOWDOWN: u32 = 3;
-/// The same, if the copy would be a second one. Beyond this, a clone most likely shares its data.
+/// Like `MAX_SLOWDOWN`, but for when another copy of the state exists already. If hashing is slower
+/// than a clone by more than this factor, the clone most likely shares its data.
 const MAX_SLOWDOWN_BESIDE_COPY: u32 = 10;
 
 /// How long the state has last taken to be cloned, and to be hashed in one pass.
@@ -21,7 +22,8 @@ pub(super) struct CopyCosts {
 }
 
 impl CopyCosts {
-    /// The state was cloned for a snapshot. If it has grown much, we no longer know its hash's time.
+    /// The state was cloned for a snapshot. If the clone took much longer than the last one, the
+    /// state has grown, and `hash_time` is out of date.
     pub(super) fn on_clone(&mut self, time: Duration) {
         if time > 2 * self.clone_time {
             self.hash_time = None;
@@ -29,7 +31,7 @@ impl CopyCosts {
         self.clone_time = time;
     }
 
-    /// A scan has taken this `time`, and has had the state locked during the `pause` at its start.
+    /// Records a scan that took `time` in total, and kept the state locked for the initial `pause`.
     pub(super) fn on_scan(&mut self, was_in_place: bool, pause: Duration, time: Duration) {
         if was_in_place {
             self.hash_time = Some(pause);

@@ -1,13 +1,13 @@
 //! Decides when to take a snapshot, and so when the log is compacted (§7).
 //!
 //! If a snapshot has to write out all data, the next one is due when the log has grown by the size
-//! of the last, which keeps the cost of snapshots proportional to the cost of the log. If a
-//! consistency check finds that the state has shrunk since, we go by its new size.
+//! of the last snapshot, which keeps the cost of snapshots proportional to the cost of the log. If
+//! a consistency check finds that the state has shrunk since, we go by its new size.
 //!
-//! The core keeps the entries between its last two snapshots, for followers that are a little behind.
-//! If those take much memory, we make it drop them, because we can also send them from the disk. And if
-//! the log is far longer than usual, as after a slow snapshot, a failed one or many restarts, another
-//! snapshot is due at once.
+//! The core keeps the entries between its last two snapshots, for followers that are a little
+//! behind. If those entries take much memory, we make the core drop them, because we can also send
+//! them from the disk. And if the log is far longer than usual, as after a slow snapshot, a failed
+//! one or many restarts, another snapshot is due at once.
 //!
 //! A small state is also saved once it is quiet, and a check has agreed with it. If all replicas crash
 //! and come back with a new build, that build then has no commands to apply by its own rules.
@@ -27,15 +27,17 @@ use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
-/// The least interval between snapshots while a follower catches up. It has to reach the start of
-/// the log before that moves on, so this covers a round trip of 100 ms at 40 MB/s.
+/// The least interval between snapshots while a follower catches up. The follower has to reach the
+/// start of the log before the next compaction moves that start, so this value covers a round trip
+/// of 100 ms at 40 MB/s.
 const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
 /// For a member that is down, we keep at least this fraction of `catch_up_bytes`, however small a
 /// snapshot would be. By default, that is 16 MiB.
 const RETAINED_FRACTION: usize = 32;
 /// Up to this size, a quiet state is worth a snapshot after each check. That takes a few milliseconds.
 const SMALL_STATE_BYTES: usize = 1 << 20;
-/// A log usually spans up to two intervals, and a little more. Beyond this many, it is oversized.
+/// A log usually spans up to two intervals, and a little more. A log that spans more than this many
+/// intervals is oversized.
 const MAX_INTERVALS: usize = 3;
 /// After a failed snapshot, we try to shrink an oversized log again after this many election
 /// timeouts.
@@ -43,7 +45,8 @@ const RETRY_IN_ELECTIONS: u32 = 30;
 /// Freeing fewer bytes than this is not worth an extra entry. The value must exceed what that entry
 /// takes itself.
 const MIN_RECLAIMED_BYTES: Limit = Limit::new("bytes that are worth an entry", 1 << 20, 4096);
-/// More of the log before the latest snapshot is not worth keeping in memory. The value is arbitrary.
+/// We keep at most this many bytes of the log before the latest snapshot in memory. The value is
+/// arbitrary.
 const MAX_EARLIER_BYTES: Limit = Limit::new("bytes of log before a snapshot", 8 << 20, 256);
 /// A log that is shorter than this is not worth a warning.
 const LONG_LOG_BYTES: usize = 64 << 20;
@@ -59,7 +62,7 @@ pub(crate) struct SnapshotPolicy {
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
-    /// That snapshot, for as long as the core has the log before it.
+    /// The latest snapshot, for as long as the core still has the log before it.
     to_repeat: Option<Snapshot<SnapshotData>>,
     /// The size that we expect of the next snapshot.
     state_size: usize,
@@ -73,18 +76,21 @@ pub(crate) struct SnapshotPolicy {
     /// The end of a pause after a failed snapshot. Until then, we do nothing about an oversized
     /// log.
     paused_until: Option<Instant>,
-    /// When we next ask for the entry that another snapshot needs.
+    /// When we next ask the leader for a new entry, without which the core takes no further
+    /// snapshot.
     ask_at: Option<Instant>,
-    /// Each replica draws at how many percent of the interval it takes its next snapshot, so that
-    /// they don't all pause at once.
+    /// The percentage of the interval at which the next snapshot is due. Each replica picks it at
+    /// random, so that the replicas don't all pause at once.
     due_percent: usize,
-    /// Whether the next snapshot is due at once, and when a lost one may make it so again.
+    /// Whether the next snapshot is due at once, and the earliest time at which a lost snapshot may
+    /// set `is_urgent` again.
     is_urgent: bool,
     urgent_again_at: Option<Instant>,
     /// Whether a snapshot has not made any progress for a long time.
     is_stalled: bool,
-    /// Whether we have queued a digest since the latest one was done. We don't count them, because a
-    /// store that lags by more than a round always has one in its queue, and would take no snapshots.
+    /// Whether we have queued a digest since the latest digest finished. We don't count the queued
+    /// digests, because a store that lags by more than a round always has one in its queue, and
+    /// would take no snapshots.
     is_digesting: bool,
     is_durable: bool,
     /// The index of the last snapshot that we have begun, whatever has become of it.
@@ -105,7 +111,7 @@ pub(crate) struct SnapshotPolicy {
 enum ForFollower {
     Idle,
     Taking,
-    /// The latest attempt has failed, and the next has to wait until then.
+    /// The latest attempt failed, and the next attempt has to wait until `retry_at`.
     Failed {
         retry_at: Instant,
     },
@@ -206,7 +212,8 @@ impl SnapshotPolicy {
         self.is_in_memory && (is_taking || self.is_digesting)
     }
 
-    /// Whether a backup has to wait for that copy. It does not wait for one that is getting nowhere.
+    /// Whether a backup has to wait because the state already has a copy in memory. A backup does
+    /// not wait for a stalled snapshot.
     pub(crate) fn holds_up_backups(&self) -> bool {
         self.has_copy() && !self.is_stalled
     }
@@ -309,7 +316,8 @@ impl SnapshotPolicy {
         self.has_disk && self.to_repeat.is_some() && self.earlier_bytes > MAX_EARLIER_BYTES.get()
     }
 
-    /// Returns the latest snapshot. If the core gets that a second time, it drops the log before it.
+    /// Returns the latest snapshot. When the core gets the same snapshot a second time, it drops
+    /// the log before that snapshot.
     pub(crate) fn repeat_snapshot(&mut self) -> Option<Snapshot<SnapshotData>> {
         self.earlier_bytes = 0;
         self.to_repeat.take()
@@ -371,7 +379,8 @@ impl SnapshotPolicy {
         interval
     }
 
-    /// A snapshot from the leader may have overtaken this one, which is then of no use.
+    /// Handles the result of a snapshot for the core. Our snapshot is of no use if a snapshot from
+    /// the leader has overtaken it.
     pub(crate) fn on_taken(&mut self, taken: Taken, now: Instant) -> Consequence {
         self.is_taking = false;
         self.paused_until = Some(now + self.config.longest_election_timeout() * RETRY_IN_ELECTIONS);

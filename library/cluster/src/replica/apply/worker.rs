@@ -33,7 +33,7 @@ const MAINTENANCE_REST_FACTOR: u32 = 4;
 
 pub(crate) struct ApplyWorker {
     shared: Arc<Shared>,
-    /// What we have of the entry that the core is in the middle of.
+    /// The commands so far of the entry that the core is in the middle of applying.
     entry: Vec<Transition>,
     queue: Arc<Queue>,
     thread: Option<JoinHandle>,
@@ -126,8 +126,9 @@ impl ApplyWorker {
         self.applier.lock()
     }
 
-    /// Takes note of the entries after `queued` that the core knows to be committed, but has left for
-    /// a later iteration, as it does after a slow fsync. They don't count if we only skip them.
+    /// Takes note of the entries after `queued` that the core knows to be committed, but has left
+    /// for a later iteration, as it does after a slow fsync. These entries don't count towards the
+    /// backlog while the store is skipping the log.
     pub(crate) fn on_commit_index(&mut self, queued: Index, commit: Index) {
         self.bytes_in_core = if queued < commit && self.shared.status.stage().is_applying() {
             self.shared.log.lock().bytes_in(queued + 1..=commit, MAX_BACKLOG_BYTES.get())
@@ -183,8 +184,8 @@ impl Work {
                     queue.put_back(unfinished);
                 }
             }),
-            // A restore may take as long as it likes, so we show its progress rather than time it.
-            // So may a digest at the start, which waits for the previous scan.
+            // A restore may take arbitrarily long, so we show its progress rather than time it. We
+            // don't time a digest at the start either, because it waits for the previous scan.
             Work::Restore(snapshot) => applier.restore(&snapshot),
             Work::Digest(Purpose::Start, hashing) => {
                 applier.compute_digest(Purpose::Start, hashing)

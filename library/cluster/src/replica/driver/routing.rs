@@ -57,7 +57,7 @@ impl Driver {
         let mut calls = self.shared.calls.lock();
         if let Some(leadership) = self.leadership {
             // Only a write that finds the queue empty wakes this thread. So while we could not
-            // propose the writes anyway, it is cheaper to leave them there.
+            // propose the writes anyway, it is cheaper to leave them in the queue.
             if !is_holding && may_write {
                 calls.writes.send(leadership, now, &mut output);
             }
@@ -212,7 +212,8 @@ impl Driver {
                 decline_entries(body, committed);
                 Some(message)
             }
-            // We fetch the bytes and take note of the index before the core can apply the same limit.
+            // The core rejects such an index too, but by then we would have fetched the bytes and
+            // recorded the index.
             (Body::InstallSnapshot { snapshot, .. }, _)
                 if snapshot.last_included_index >= Index::MAX / 2 =>
             {
