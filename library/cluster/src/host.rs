@@ -110,7 +110,7 @@ impl Host {
     ///
     /// `initial_state` is what a new group starts with, for example the content of a backup. It
     /// only matters during the bootstrap, and must be the same for all initial members. A [`Store`]
-    /// is also the object that the replica works on, so open the same one at every start. It may
+    /// is also the object that the replica works on, so open the same store at every start. It may
     /// still be restoring a snapshot or replaying the log when this returns.
     ///
     /// # Errors
@@ -149,7 +149,8 @@ impl Host {
     /// To delete a group, stop it on every host, and then erase it on each host. That frees its
     /// name. A member that was down can be erased when it comes back. Until then, that member
     /// cannot harm a new group of that name, but no replica that hears from it bootstraps such a
-    /// group. If one has heard from it, you may have to restart that host afterwards.
+    /// group. If a replica has heard from the old member, you may have to restart that replica's
+    /// host afterwards.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] if the group is running, or any error of the disk. The call is

@@ -1,10 +1,10 @@
-//! Holds a large encoded value. Reading frees it block by block, so whatever is made from it can
-//! take over its memory.
+//! Holds a large encoded value. Reading frees it block by block, so the value that is decoded from
+//! the blocks can reuse their memory.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 
-/// Small enough that an allocator serves it from the same memory as the parts of a state.
+/// Small enough that an allocator serves a block from the same memory as the parts of a state.
 const BLOCK_BYTES: usize = 64 << 10;
 
 /// A queue of bytes, which is what [`encode_large`](crate::encode_large) returns. Neither reading

@@ -1,6 +1,6 @@
 //! Serde presents a `Vec<u8>` as a list of numbers, and each command is hashed six times on its way
 //! through three replicas. A byte has only 256 values, so we look its hash up in a table. The
-//! result is the same as without one.
+//! result is the same as without the table.
 
 use serde::Serialize;
 use std::any::type_name;
@@ -15,8 +15,8 @@ pub(crate) fn is_byte<T>() -> bool {
 #[inline]
 pub(crate) fn sum_of_bytes(bytes: impl Iterator<Item: Serialize>, hashes: &[u64; 256]) -> u64 {
     bytes.fold(0, |sum, entry| {
-        // Serializing an entry is the only way to get at its value. The optimizer makes that one
-        // load.
+        // Serializing an entry is the only way to get at its value. The optimizer reduces the
+        // serialization to a single load.
         let mut byte = [0];
         let _ = postcard::to_slice(&entry, &mut byte);
         sum.wrapping_add(hashes[usize::from(byte[0])])

@@ -83,8 +83,8 @@ struct Walk {
     types: RefCell<Vec<(Type, Cursor)>>,
 }
 
-/// Serde's name of a type, and Rust's. The first lacks the module, and the second may be that of a
-/// wrapper such as a `Box`.
+/// Serde's name of a type, and Rust's. Serde's name lacks the module, and Rust's may name a wrapper
+/// such as a `Box`.
 type Type = [&'static str; 2];
 
 #[derive(Clone, Copy)]
@@ -109,7 +109,7 @@ struct Context<'a> {
 /// Serializes the parts of a collection or a struct.
 struct Parts<'a> {
     context: Context<'a>,
-    /// How many enclosing types there were before this one.
+    /// How many enclosing types there were before we entered this value.
     depth: usize,
     /// Whether this is a struct with `#[serde(flatten)]`, which serde presents as a map of unknown
     /// length.
@@ -356,15 +356,15 @@ impl<'a> Serializer for Context<'a> {
 }
 
 /// An enum with `#[serde(tag)]` is presented as a struct whose first field names the variant.
-/// Returns that name, if `value` looks like one.
+/// Returns that name, if `value` looks like a tag.
 fn as_tag<V: Serialize + ?Sized>(value: &V) -> Option<String> {
     let is_adjacent_tag = type_name::<V>().ends_with("::AdjacentlyTaggedEnumVariant");
     let text = (type_name::<V>() == "str" || is_adjacent_tag).then(|| as_text(value))??;
-    // A handwritten `Serialize` may pass any text in just the same way, such as a list of words.
+    // A handwritten `Serialize` may pass any string in just the same way, such as a list of words.
     (!text.contains([' ', ','])).then_some(text)
 }
 
-/// The text, if the value is a string or a variant without data.
+/// The value as a string, if it is a string or a variant without data.
 fn as_text<V: Serialize + ?Sized>(value: &V) -> Option<String> {
     rmp_serde::from_slice(&rmp_serde::to_vec(value).ok()?).ok()
 }
@@ -454,7 +454,8 @@ impl ser::SerializeMap for Parts<'_> {
             self.serialize_key(key)?;
             return self.serialize_value(value);
         };
-        // We cannot tell where the fields of a flattened variant end, so it is not in their path.
+        // We cannot tell where the fields of a flattened variant end, so the variant is not in the
+        // path of those fields.
         if let Some(variant) = as_tag(value) {
             self.context.variant(variant.into());
         }

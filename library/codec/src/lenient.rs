@@ -1,9 +1,9 @@
 //! Lets a variant that was stored without any data gain its first field.
 //!
 //! MessagePack stores such a variant as just its name, and `rmp_serde` refuses to read that as a
-//! variant with fields, even if they all have defaults. So we stand between it and the user's
-//! types. Only `struct_variant` does anything. The rest makes sure that we also get to see nested
-//! values.
+//! variant with fields, even if they all have defaults. So we stand between `rmp_serde` and the
+//! user's types. Only `struct_variant` does anything. The rest makes sure that we also get to see
+//! nested values.
 
 use serde::de::value::MapDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess};
@@ -40,7 +40,8 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Lenient<A> {
     }
 }
 
-/// Reads the fields of a variant. If it has no data, this never runs, and leaves the visitor alone.
+/// Reads the fields of a variant. If the variant has no data, this seed never runs, and the visitor
+/// stays unused.
 struct VariantData<'a, V> {
     fields: &'static [&'static str],
     visitor: &'a mut Option<V>,

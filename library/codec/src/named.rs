@@ -31,15 +31,15 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// About how many bytes one place takes in a footer.
 const USUAL_PLACE_BYTES: usize = 32;
 
-/// Why a value cannot be encoded or decoded. The text is the reason, such as "it is nested too
+/// Why a value cannot be encoded or decoded. The string is the reason, such as "it is nested too
 /// deeply".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CodecError(String);
 
 #[derive(Serialize, Deserialize)]
 struct Footer<'a> {
-    /// The digest of the writer's value. The reader's value nearly always has the same, and then
-    /// the reader need not look at the places.
+    /// The digest of the writer's value. The reader's value nearly always has the same digest, and
+    /// then the reader need not look at the places.
     digest: u64,
     /// The places of the writer's inventory, in the order of their IDs.
     #[serde(borrow)]
@@ -69,14 +69,14 @@ enum Fidelity {
     Readable,
     /// The encoding is in the format that the fewest types have trouble with.
     PlainFormat,
-    /// Only numbers and texts have changed.
+    /// Only numbers and strings have changed.
     SameShape,
 }
 
 /// Encodes a value with the names of its fields and variants, and checks that it can be decoded.
 ///
-/// We take the format from which the value comes back most faithfully. A type may also change it by
-/// itself, as a decimal does that reads "-0.00" as 0.00, and we accept that.
+/// We take the format from which the value comes back most faithfully. A type may also change the
+/// value by itself, as a decimal does that reads "-0.00" as 0.00, and we accept that.
 ///
 /// # Errors
 /// If the value cannot be serialized or deserialized, or is nested more than 128 levels deep. Each
@@ -103,8 +103,8 @@ pub fn encode_state<V: Serialize + DeserializeOwned>(value: &V) -> Result<Encode
     encode_with(value, Fidelity::Readable)
 }
 
-/// Like [`encode`], but only numbers and texts may come back changed. A state has to be stored
-/// somehow, whereas a command is better refused than applied as another one.
+/// Like [`encode`], but only numbers and strings may come back changed. A state has to be stored
+/// somehow, whereas it is better to refuse a command than to apply a different command.
 ///
 /// # Errors
 /// As for [`encode`], or if the value comes back as another variant of an `untagged` enum, for
@@ -158,10 +158,11 @@ fn encode_with<V: Serialize + DeserializeOwned>(
 }
 
 /// Like [`encode`], but for a large value that you want to keep. The check uses up the bytes while
-/// it builds its copy, and then we write them again, so that memory never holds both.
+/// it builds its copy, and then we write the bytes again, so that memory never holds both the bytes
+/// and the copy.
 ///
-/// That only works for a value which comes back unchanged from our first format. Any other takes as
-/// much memory as in [`encode`].
+/// That only works for a value which comes back unchanged from our first format. Any other value
+/// takes as much memory as in [`encode`].
 ///
 /// # Errors
 /// As for [`encode`].
@@ -231,7 +232,7 @@ pub fn digest_exactly(value: &impl Serialize) -> Result<u64, CodecError> {
 }
 
 /// Like [`digest_exactly`], but also ignores the order of lists, because a `HashSet` looks like
-/// one.
+/// a list to serde.
 ///
 /// # Errors
 /// As for [`digest`].
@@ -242,13 +243,14 @@ pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, CodecError> {
 /// What a simulation compares of two states, also across releases.
 #[derive(Clone, Copy, Debug)]
 pub struct StateDigest {
-    /// A digest that ignores the order within lists and texts, because a `HashSet` may be written
+    /// A digest that ignores the order within lists and strings, because a `HashSet` may be written
     /// as either.
     pub in_any_order: u64,
     /// A digest in which order counts. It is `None` if nobody has asked for it, or if we have seen
     /// that the order is arbitrary, which we cannot always see.
     pub in_order: Option<u64>,
-    /// About how many bytes the encoded state has, if we know that. Equal states may differ in this.
+    /// About how many bytes the encoded state has, if we know that. Equal states may have different
+    /// sizes.
     pub encoded_bytes: Option<usize>,
 }
 
@@ -266,7 +268,7 @@ impl From<u64> for StateDigest {
     }
 }
 
-/// Hashes a value in one pass, so that replicas can compare theirs.
+/// Hashes a value in one pass, so that replicas can compare their states.
 ///
 /// # Errors
 /// As for [`digest`].

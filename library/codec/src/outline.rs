@@ -38,8 +38,9 @@ impl Outline {
         Some(Outline { bytes: value.to_vec() })
     }
 
-    /// Describes the first field or key at which this differs, as in "at `seats[3].price`, it has 5
-    /// instead of 7". Fields and keys are taken in sorted order. `None` if we see no difference.
+    /// Describes the first field or key at which this value differs from `expected`, as in "at
+    /// `seats[3].price`, it has 5 instead of 7". Fields and keys are taken in sorted order. `None`
+    /// if we see no difference.
     pub fn difference(&self, expected: &Outline) -> Option<String> {
         let found = self.decode()?;
         let expected = expected.decode()?;
@@ -86,7 +87,7 @@ fn first_difference(
 }
 
 /// Sorts all lists unless their order counts. MessagePack writes `None` as it does `()`, and we
-/// take it for the former, which is far more common.
+/// read both as `None`, which is far more common.
 fn normalized(value: &Value, order: Order) -> Value {
     match value {
         Value::Unit => Value::Option(None),

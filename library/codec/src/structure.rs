@@ -20,12 +20,12 @@ use std::sync::LazyLock;
 
 /// The seed for the digest of a map. Each kind of value has a different, arbitrary seed, so that an
 /// empty list differs from an empty map, for example. The other seeds are the literals from 3 to 14
-/// in the serializer below. This one has a name because structs use it too. Digests are stored and
+/// in the serializer below. This seed has a name because structs use it too. Digests are stored and
 /// compared across releases, so no seed may ever change.
 const MAP: u64 = 12;
 
-/// What MessagePack puts before a text or a collection. It is less for short ones, and only more from
-/// 65,536 entries on.
+/// What MessagePack puts before a string or a collection. The real header is smaller for short
+/// values, and is only larger from 65,536 entries on.
 const HEADER_BYTES: usize = 3;
 
 /// What each byte adds to the digest of a list, for [`Between::RoundTrip`].
@@ -39,7 +39,7 @@ static BYTE_HASHES: LazyLock<[u64; 256]> = LazyLock::new(|| {
 pub struct Structure {
     /// A hash that is the same for equal values, and almost always differs otherwise.
     pub digest: u64,
-    /// About how many bytes the value takes in MessagePack, and rather more than fewer.
+    /// About how many bytes the value takes in MessagePack, erring on the high side.
     pub size: u32,
     /// The value is empty: 0, an empty list, `None` or the like.
     is_empty: bool,
@@ -60,13 +60,13 @@ pub enum Between {
     /// A value and a copy of it that has been serialized and decoded. We only want to know whether
     /// anything was lost, so a sequence may come back in a different order, as a `HashSet` does.
     RoundTrip,
-    /// Like `RoundTrip`, but all numbers and all texts count as the same.
+    /// Like `RoundTrip`, but all numbers and all strings count as the same.
     Shapes,
     /// The states of two replicas, which may run different releases. Like `Versions`, but `Some(0)`
-    /// is not empty, and order does not count. Even the bytes of a text may be in any order, because
-    /// a type may write its `HashSet` as one text.
+    /// is not empty, and order does not count. Even the bytes of a string may be in any order,
+    /// because a type may write its `HashSet` as one string.
     Replicas,
-    /// Like `Replicas`, but order counts in texts, and in the lists of the standard library.
+    /// Like `Replicas`, but order counts in strings, and in the lists of the standard library.
     Releases,
 }
 
@@ -128,8 +128,8 @@ pub fn mix(a: u64, b: u64) -> u64 {
     (product as u64) ^ ((product >> 64) as u64)
 }
 
-/// Hashes a string of bytes. Most are the names of fields and types, so once this is inlined, the
-/// compiler does the work.
+/// Hashes a string of bytes. Most inputs are the names of fields and types, so once this function
+/// is inlined, the compiler does the work.
 #[inline(always)]
 pub fn mix_bytes(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();

@@ -31,8 +31,8 @@ pub(crate) enum Format {
     Ron = 2,
 }
 
-/// The encodings that we try, in order. The first one writes a sequence
-/// of bytes as one binary string, which is fast, but some types cannot read that back.
+/// The encodings that we try, in order. The first encoding writes a sequence of bytes as one binary
+/// string, which is fast, but some types cannot read that back.
 pub(crate) const ATTEMPTS: [(Format, BytesMode); 3] = [
     (Format::MessagePack, BytesMode::ForceIterables),
     (Format::MessagePack, BytesMode::Normal),

@@ -1,8 +1,8 @@
 //! Files and directories. The methods do what their namesakes in `std::fs` do, and fail with the
 //! errors of the operating system.
 //!
-//! Only its owner can read what we create. A log contains all of a program's data, so anybody who
-//! can read it bypasses the program's own access control.
+//! The files and directories that we create can only be read by their owner. A log contains all of
+//! a program's data, so anybody who can read it bypasses the program's own access control.
 
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, OpenOptions, TryLockError};
@@ -31,10 +31,10 @@ pub enum Access {
 /// What we know about a file or a directory without reading it.
 #[derive(Clone, Copy, Debug)]
 pub struct Metadata {
-    /// Its length in bytes.
+    /// The file's length in bytes.
     pub len: u64,
-    /// Identifies it, wherever it is moved. This is always 0 on Windows, which does not let anybody
-    /// replace a directory that has open files.
+    /// Identifies the file or directory, wherever it is moved. The ID is always 0 on Windows, which
+    /// does not let anybody replace a directory that has open files.
     pub id: u128,
     /// Whether it is a directory.
     pub is_dir: bool,
@@ -43,9 +43,9 @@ pub struct Metadata {
 /// The size of a file system, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
-    /// How much of it this process may still use.
+    /// How much space this process may still use.
     pub free: u64,
-    /// All of it.
+    /// The total size, whether used or free.
     pub total: u64,
 }
 
@@ -105,7 +105,7 @@ pub trait OpenFile: Read + Write + Seek + Debug + Send + Sync {
     /// Also makes the times and permissions durable.
     fn sync_all(&self) -> io::Result<()>;
 
-    /// Returns a second handle, which shares this one's position and lock.
+    /// Returns a second handle, which shares this handle's position and lock.
     fn try_clone(&self) -> io::Result<File>;
 
     /// Takes an exclusive advisory lock, without waiting for it.

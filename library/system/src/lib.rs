@@ -36,9 +36,9 @@ pub fn files() -> &'static dyn FileSystem {
 /// The file descriptors of a process.
 #[derive(Clone, Copy, Debug)]
 pub struct Descriptors {
-    /// How many it has open, or 0 if they cannot be listed.
+    /// How many descriptors the process has open, or 0 if they cannot be listed.
     pub open: u64,
-    /// How many it may have open.
+    /// How many descriptors the process may have open.
     pub limit: u64,
 }
 

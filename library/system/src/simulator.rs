@@ -1,7 +1,7 @@
 //! What a simulator has to provide, and how it takes over.
 //!
-//! It runs all threads of all its processes on one real thread, and switches between them only
-//! within the methods below. So code that it runs must never block in any other way.
+//! A simulator runs all threads of all its processes on one real thread, and switches between them
+//! only within the methods below. So code that it runs must never block in any other way.
 
 use crate::Descriptors;
 use crate::files::FileSystem;
@@ -43,7 +43,7 @@ pub enum Observation<'a> {
     Persisting(&'a dyn Any),
     /// The storage is about to get this update, which may combine several of the core's.
     Writing(&'a dyn Any),
-    /// That update is durable.
+    /// The update from the last `Writing` is durable.
     Written,
     /// The store has just applied the log up to this index, or has restored a snapshot up to there.
     #[allow(missing_docs)]
@@ -60,7 +60,8 @@ pub enum Observation<'a> {
     /// The calling thread has submitted an encoded command. `call` is a random number.
     #[allow(missing_docs)]
     Submitted { call: u64, command: &'a [u8] },
-    /// The caller of that command is about to get its outcome or an error.
+    /// The caller that submitted the command with this `call` number is about to get its outcome or
+    /// an error.
     #[allow(missing_docs)]
     Returning { call: u64, result: Result<&'a dyn Any, &'a dyn Debug> },
 }
@@ -77,31 +78,33 @@ pub fn observe(observation: Observation<'_>) {
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum Action<'a> {
-    /// It has encoded a packet. This leaves out the bytes of a snapshot that may follow.
+    /// The replica has encoded a packet. The slice leaves out the bytes of a snapshot that may
+    /// follow.
     Packs(&'a [u8]),
-    /// It decodes a packet, likewise without those bytes.
+    /// The replica decodes a packet. As in `Packs`, the slice leaves out the bytes of a snapshot.
     Unpacks(&'a [u8]),
     /// A message from a peer has passed all checks of its sender, and goes to its handler.
     Handles(&'a dyn std::fmt::Debug),
     /// The calling thread has written a snapshot or a backup to a file.
     WritesSnapshot { checksum: u32 },
-    /// That file is a durable snapshot now, and ends at this entry.
+    /// The file from `WritesSnapshot` is a durable snapshot now, and ends at this entry.
     StoresSnapshot { term: usize, index: usize },
-    /// It has decided to save its state as of the entry at `index`.
+    /// The replica has decided to save its state as of the entry at `index`.
     BeginsSnapshot { index: usize, purpose: SnapshotPurpose },
-    /// It tells the operator that a snapshot has failed.
+    /// The replica tells the operator that a snapshot has failed.
     ReportsFailedSnapshot,
-    /// It begins or ceases to hide its state from callers because of the consistency check.
+    /// The replica begins or ceases to hide its state from callers because of the consistency
+    /// check.
     Shows { is_trusted: bool },
-    /// It is asked for a read index or a change.
+    /// The replica is asked for a read index or a change.
     ReceivesRequest(RequestID),
-    /// It answers with a read index.
+    /// The replica answers with a read index.
     GrantsRead { request: RequestID, index: usize },
-    /// It goes on to decide about a change.
+    /// The replica goes on to decide about a change.
     AcceptsChange(RequestID),
-    /// It asks its core for a new membership.
+    /// The replica asks its core for a new membership.
     ChangesMembers(RequestID),
-    /// It has computed the digest of its state for a round of the consistency check.
+    /// The replica has computed the digest of its state for a round of the consistency check.
     Digests { round: usize, state: u64 },
 }
 
@@ -117,7 +120,7 @@ pub enum SnapshotPurpose {
 }
 
 impl Action<'_> {
-    /// Shows this to the simulator. Does nothing in a real process.
+    /// Shows this action to the simulator. Does nothing in a real process.
     #[inline]
     pub fn observe(self) {
         observe(Observation::Acting(self));
@@ -170,9 +173,9 @@ pub trait Simulator {
     /// May let other threads run first, as a real scheduler could.
     fn preempt(&self);
 
-    /// Blocks until `is_ready` or the deadline, and returns whether it was the former. `is_ready`
-    /// must neither block nor change anything, and only a thread of the same process may make it
-    /// true.
+    /// Blocks until `is_ready` or the deadline, and returns whether `is_ready` came true.
+    /// `is_ready` must neither block nor change anything, and only a thread of the same process may
+    /// make it true.
     fn block_until(&self, deadline: Option<Instant>, is_ready: &mut dyn FnMut() -> bool) -> bool;
 
     /// The process's own copy of the `static` at this address.
@@ -193,13 +196,13 @@ pub trait Simulator {
 
 /// A `Replica` of the core that has loaded its storage, along with its two notification channels.
 pub trait LoadedReplica {
-    /// Its `Raft`, whose types this package does not know.
+    /// The replica's `Raft`, whose types this package does not know.
     fn raft(&mut self) -> &mut dyn Any;
 
     /// Whether either channel has a notification.
     fn is_notified(&self) -> bool;
 
-    /// Whether it has been told to stop.
+    /// Whether the replica has been told to stop.
     fn should_halt(&self) -> bool;
 
     /// Calls `Replica::iterate`.

@@ -17,27 +17,29 @@ pub trait Network {
     fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Arc<dyn Stream>>;
 }
 
-/// An open port. Dropping it closes it.
+/// An open port. Dropping it closes the port.
 pub trait Port: Send {
-    /// Where it listens.
+    /// The address at which the port listens.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
     /// Returns the next connection, and where it comes from.
     fn accept(&self) -> io::Result<(Arc<dyn Stream>, SocketAddr)>;
 }
 
-/// One end of a connection, which delivers bytes in order and without gaps. `TcpStream` is one.
+/// One end of a connection, which delivers bytes in order and without gaps. `TcpStream` is an
+/// example.
 ///
 /// Each stream gets a thread of its own, so its methods may block. Only
 /// [`shut_down`](Self::shut_down) is ever called from other threads. Dropping a stream must not
-/// block. It should close the connection once it has sent what it has taken.
+/// block. A dropped stream should close the connection once it has sent the bytes that `send`
+/// accepted.
 pub trait Stream: Send + Sync {
     /// Waits for some bytes, and returns how many it has read. 0 means that the peer has closed the
     /// connection.
     ///
     /// # Errors
     /// `TimedOut` or `WouldBlock` after the read timeout, and the stream must stay usable then.
-    /// After any other error, we drop it.
+    /// After any other error, we drop the stream.
     fn receive(&self, buffer: &mut [u8]) -> io::Result<usize>;
 
     /// Takes at least one of the bytes, and returns how many. Nothing is ever flushed, so don't
@@ -54,8 +56,8 @@ pub trait Stream: Send + Sync {
         0
     }
 
-    /// Sets how long each later `receive` and `send` may block. It is called before the first one,
-    /// and may be called again. Neither time is zero.
+    /// Sets how long each later `receive` and `send` may block. This method is called before the
+    /// first `receive` or `send`, and may be called again. Neither timeout is zero.
     ///
     /// # Errors
     /// If the connection is broken.
@@ -121,7 +123,8 @@ struct TcpPort {
 }
 
 /// If another thread is just starting a program, that child has a copy of our socket for a moment.
-/// Closing ours would then leave the port open, and a host that restarts could not listen at it.
+/// Closing our copy would then leave the port open, and a host that restarts could not listen at
+/// it.
 #[cfg(target_os = "linux")]
 impl Drop for TcpPort {
     fn drop(&mut self) {

@@ -1,8 +1,9 @@
 //! Locks, like those of `parking_lot`.
 //!
-//! A simulated thread can be suspended while it holds a lock, for example during an fsync. If the
-//! next one then blocked on that lock, it would block the whole simulator. So it first waits in the
-//! simulator until the lock is free. Locks are also where simulated threads get preempted.
+//! A simulated thread can be suspended while it holds a lock, for example during an fsync. If
+//! another thread then blocked on that lock, it would block the whole simulator. So a thread first
+//! waits in the simulator until the lock is free. Locks are also where simulated threads get
+//! preempted.
 
 use crate::simulator::simulator;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -32,12 +33,12 @@ impl<T> Mutex<T> {
         Mutex { inner: parking_lot::Mutex::new(value) }
     }
 
-    /// The value, which needs no lock, because nobody else can have it.
+    /// The value, which needs no lock, because `&mut self` rules out any other access.
     pub fn get_mut(&mut self) -> &mut T {
         self.inner.get_mut()
     }
 
-    /// Blocks until it has the lock.
+    /// Blocks until the calling thread has the lock.
     #[inline]
     pub fn lock(&self) -> MutexGuard<'_, T> {
         wait_in_simulator(None, || !self.inner.is_locked());
@@ -81,7 +82,7 @@ impl<T> RwLock<T> {
 #[derive(Debug, Default)]
 pub struct Condvar {
     inner: parking_lot::Condvar,
-    /// Simulated threads wait for this to change.
+    /// Simulated threads wait for this counter to change.
     notifications: AtomicUsize,
 }
 
@@ -107,8 +108,8 @@ impl Condvar {
         }
     }
 
-    /// Gives up the lock until there is a notification, or the deadline passes. Returns whether it
-    /// was the former.
+    /// Gives up the lock until there is a notification, or the deadline passes. Returns whether
+    /// there was a notification.
     pub fn wait<T>(&self, guard: &mut MutexGuard<'_, T>, deadline: Option<Instant>) -> bool {
         if let Some(simulator) = simulator() {
             let seen = self.notifications.load(Relaxed);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 pub use std::thread::panicking;
 
-/// A thread that can be waited for. Dropping this lets the thread run on.
+/// A thread that can be waited for. Dropping the handle lets the thread run on.
 #[derive(Debug)]
 pub struct JoinHandle(Thread);
 
@@ -123,7 +123,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
 
 struct Sleeper {
     thread: thread::Thread,
-    /// A simulated thread waits for this instead of parking.
+    /// A simulated thread waits for this flag instead of parking.
     is_woken: AtomicBool,
 }
 

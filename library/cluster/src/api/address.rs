@@ -131,7 +131,7 @@ impl<'de> Deserialize<'de> for Address {
     }
 }
 
-/// A group's name is also that of its directory, on file systems that may ignore case.
+/// A group's name also names its directory, and some file systems ignore case.
 pub(crate) fn check_group_name(name: &str) -> io::Result<()> {
     let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
     if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {

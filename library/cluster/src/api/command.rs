@@ -6,7 +6,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// A command of a [`Store`](crate::Store). Any type that implements `Serialize` and `Deserialize`
 /// is already a command, and is stored with the names of its fields, as
-/// [`State`](crate::State#changing-your-types) explains. Implement this for a type that has an
+/// [`State`](crate::State#changing-your-types) explains. Implement `Encode` for a type that has an
 /// encoding of its own, such as a protobuf message.
 ///
 /// ```

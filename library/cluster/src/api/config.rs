@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
-/// We cut timeouts down to this, because `Duration::MAX` would overflow the clock.
+/// The upper limit for timeouts, because `Duration::MAX` would overflow the clock.
 const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// The settings of a replica. [`Replica::new`](little_raft::Replica::new) explains the timeouts.
@@ -44,9 +44,9 @@ pub struct Config {
     /// hosts spread their groups evenly. Give a distant replica a negative priority, so that it
     /// only leads if it has to. Default: 0.
     pub leader_priority: i32,
-    /// The replica takes a snapshot when the log has grown by about this many bytes, or the size of
-    /// the previous snapshot if that is more. After a burst, the log shrinks back by itself.
-    /// `docs/sizing.md` in the repository says how much memory and disk space that takes.
+    /// The replica takes a snapshot when the log has grown by about this many bytes, or by the size
+    /// of the previous snapshot if that snapshot is larger. After a burst, the log shrinks back by
+    /// itself. `docs/sizing.md` in the repository says how much memory and disk space that takes.
     ///
     /// For a store that keeps its
     /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 1 MiB.
@@ -251,8 +251,8 @@ impl Config {
         self.heartbeat_interval / self.slowdown()
     }
 
-    /// How long an existing group gets to reach a replica before that bootstraps another. It does so
-    /// once in each heartbeat interval, whether or not it has a leader.
+    /// How long a replica listens for an existing group before it bootstraps a new group. An
+    /// existing group contacts the replica once per heartbeat interval, with or without a leader.
     pub(crate) fn listening_time(&self) -> Duration {
         let extra = self.heartbeat_interval - self.retry_interval();
         self.shortest_election_timeout() / self.slowdown() + extra.min(CENTURY)

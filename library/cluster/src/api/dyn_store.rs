@@ -28,7 +28,7 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn digest(&self) -> io::Result<Option<u64>>;
     fn scan(&self) -> io::Result<Option<Scan>>;
     fn scan_directly(&self, in_place: bool) -> io::Result<Option<Scan>>;
-    /// Whether it is a [`State`](crate::State).
+    /// Whether the store is a [`State`](crate::State).
     fn is_value(&self) -> bool;
     fn is_in_memory(&self) -> bool;
 }
@@ -134,7 +134,7 @@ impl dyn DynStore {
         (self as &dyn Any).downcast_ref().expect("a store never changes its type")
     }
 
-    /// Its digest or the result of its scan, which runs on this thread.
+    /// The store's digest, or else the result of its scan, which runs on the calling thread.
     pub(crate) fn digest_or_scan(&self) -> io::Result<Option<u64>> {
         match self.digest()? {
             Some(digest) => Ok(Some(digest)),

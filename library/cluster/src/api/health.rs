@@ -27,9 +27,9 @@ pub struct Health {
     /// quorum.
     pub is_verifying: bool,
     /// Problems that don't stop the replica, such as a disk that is filling up or a peer that it
-    /// has to ignore. The texts are for people, and may change in any release.
+    /// has to ignore. The messages are for people, and may change in any release.
     pub warnings: Vec<String>,
-    /// Why the replica's latest snapshot failed, if it did. This is among the warnings too.
+    /// Why the replica's latest snapshot failed, if it did. The error also appears in `warnings`.
     pub snapshot_error: Option<String>,
     /// The address of the leader, if this replica is hearing from one.
     pub leader: Option<String>,
@@ -39,9 +39,9 @@ pub struct Health {
     pub commit: Index,
     /// The index up to which this replica has applied the log.
     pub applied: Index,
-    /// For how long a committed entry has been waiting for a store that is working, if that is longer
-    /// than [`Config::call_timeout`](crate::Config::call_timeout). Calls time out meanwhile, although
-    /// the phase is `Serving`. This is among the warnings too.
+    /// How long a committed entry has been waiting for a busy store, if the wait is longer than
+    /// [`Config::call_timeout`](crate::Config::call_timeout). Calls time out meanwhile, although
+    /// the phase is `Serving`. The delay also appears in `warnings`.
     pub overdue_backlog: Option<Duration>,
     /// The last entry in the replica's latest snapshot or checkpoint, or 0 if it has none.
     pub snapshot_index: Index,
@@ -64,8 +64,8 @@ pub struct Health {
     pub write_time: Duration,
     /// The free space on the disk with the replica's directory, in bytes. `None` if we cannot tell.
     pub free_bytes: Option<u64>,
-    /// The replica warns while it has less free space than this, which is what its log and a backup or
-    /// a follower's snapshot may take. `None` if `free_bytes` is.
+    /// The space that the replica's log and a backup or a follower's snapshot may take. The replica
+    /// warns while `free_bytes` is lower. `None` if `free_bytes` is `None`.
     pub needed_bytes: Option<u64>,
     /// What the replica has counted since its start. This is not serialized.
     #[serde(skip)]
@@ -105,7 +105,7 @@ pub struct MemberHealth {
     pub is_voter: bool,
     /// What the member is doing.
     pub phase: Phase,
-    /// The index up to which the leader's log is durable there.
+    /// The index up to which the member has durably stored the leader's log.
     pub stored: Index,
     /// The index up to which the member has applied the log.
     pub applied: Index,
@@ -167,7 +167,8 @@ impl MemberHealth {
 pub struct Note {
     /// The content of the note.
     pub bytes: Vec<u8>,
-    /// How long ago that was, not counting the time on the network. No wall clock is involved.
+    /// How long ago the note was published, not counting the time on the network. No wall clock is
+    /// involved.
     pub age: Duration,
 }
 

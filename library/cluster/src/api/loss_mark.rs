@@ -1,5 +1,6 @@
-//! What precedes a `State` in its snapshot if the state comes back changed, or descends from one that
-//! did. The module `consistency` explains why that matters.
+//! A mark that precedes a `State` in its snapshot if the state changes when it is loaded again, or
+//! descends from a state that changed in this way. The module `consistency` explains why that
+//! matters.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ pub(crate) enum LossMark {
     First(DigestChange),
 }
 
-/// The digest of a state that was stored, and that of the copy which its writer has read back.
+/// The digest of a state that was stored, and the digest of the copy that the writer read back.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct DigestChange {
     pub(crate) stored: u64,
@@ -39,8 +40,9 @@ impl LossMark {
 }
 
 impl DigestChange {
-    /// Turns the digest of a loaded state into the one that it had before it was stored. If a build
-    /// reads the snapshot differently from its writer, its digest stays as it is, and so differs.
+    /// Turns the digest of a loaded state into the digest that the state had before it was stored.
+    /// If a build reads the snapshot differently than the writer did, `digest` is returned
+    /// unchanged, so the difference still shows.
     pub(crate) fn undo(self, digest: u64) -> u64 {
         if digest == self.loaded { self.stored } else { digest }
     }

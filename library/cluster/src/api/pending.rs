@@ -47,12 +47,12 @@ struct Count {
     began_at: Instant,
 }
 
-/// The callers whose results are ready. They are woken when this is dropped, so that it can be done
-/// for a whole batch at once, and without holding a lock that they will need next.
+/// The callers whose results are ready. Dropping `Wakers` wakes them, so we can wake a whole batch
+/// at once, and without holding a lock that the callers will need next.
 #[derive(Default)]
 pub(crate) struct Wakers {
     wakers: Vec<Waker>,
-    /// When their calls have ended. We only read the clock once for the batch.
+    /// When the calls ended. We only read the clock once for the batch.
     now: Option<Instant>,
 }
 
@@ -89,7 +89,7 @@ impl Slot {
 }
 
 impl Pending<()> {
-    /// Has the call counted when it ends, or now if it has ended already.
+    /// Adds the call to `counters` when it ends, or right away if it has already ended.
     pub(crate) fn counted(
         self, counters: &Arc<Counters>, kind: CallKind, began_at: Instant,
     ) -> Self {
@@ -114,7 +114,7 @@ impl Pending<()> {
         self.slot.lock().call = Some(call);
     }
 
-    /// Names the type of the outcome that a write is going to get. Only the handle knows it.
+    /// Names the type of the outcome that a write is going to get. Only the handle knows that type.
     pub(crate) fn with_outcome<V>(self) -> Pending<V> {
         Pending { slot: self.slot, value: PhantomData }
     }

@@ -33,7 +33,7 @@ pub enum Phase {
     Stopped,
     /// The leader does not hear from this member. It may be down, cut off, or stuck on its disk.
     Unreachable,
-    /// We don't know how this member is doing, because only a leader does.
+    /// We don't know how this member is doing, because only a leader knows that.
     #[default]
     Unknown,
 }

@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-/// The meters of one replica. Clones refer to the same ones.
+/// The meters of one replica. Clones share the same meters.
 #[derive(Clone, Default)]
 pub(crate) struct Meters {
     running: Arc<Mutex<Vec<Weak<Reading>>>>,
     is_cancelled: Arc<AtomicBool>,
 }
 
-/// Counts the bytes of a task, which is over once this is dropped.
+/// Counts the bytes of a task, which ends when the meter is dropped.
 pub(crate) struct Meter {
     reading: Arc<Reading>,
     max_bytes: u64,
@@ -31,7 +31,7 @@ struct Reading {
     bytes: AtomicU64,
     total: Option<u64>,
     began_at: Instant,
-    /// The bytes when we last looked, and since when there have been that many.
+    /// The value of `bytes` when we last looked, and when we first saw that value.
     seen: Mutex<(u64, Instant)>,
 }
 
@@ -76,7 +76,7 @@ impl Meters {
 }
 
 impl Meter {
-    /// Makes what is [`Metered`] fail with [`Error::Invalid`] beyond this many bytes.
+    /// Makes a [`Metered`] reader or writer fail with [`Error::Invalid`] beyond this many bytes.
     pub(crate) fn up_to(self, max_bytes: u64) -> Meter {
         Meter { max_bytes, ..self }
     }
@@ -87,7 +87,7 @@ impl Meter {
 }
 
 /// A reader or a writer that moves a meter. It also remembers its first error, because the user's
-/// code may swallow that, as a `BufWriter` does when it is dropped.
+/// code may swallow the error, as a `BufWriter` does when it is dropped.
 pub(crate) struct Metered<T> {
     inner: T,
     meter: Meter,

@@ -63,7 +63,7 @@ impl Scan {
     }
 
     /// Hashes a copy of your data, whatever the order of its maps and sets. The copy is encoded and
-    /// decoded first, so what it loses in a snapshot makes no difference.
+    /// decoded first, so anything that a snapshot would lose does not affect the hash.
     pub fn of_value<V: Serialize + DeserializeOwned + Send + 'static>(copy: V) -> Scan {
         Scan { run: Box::new(|_, with_order| Ok(digest_of_loaded_copy(copy, with_order)?)) }
     }

@@ -35,21 +35,22 @@ type WriteView = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 
 enum Data {
     Stream(WriteView),
-    /// The clone of a `State`. Unlike a stream, we can look into it, and read it back.
+    /// The clone of a `State`. Unlike a stream, a value can be inspected and read back.
     Value(Box<dyn Value>),
 }
 
-/// How to write a [`State`]. Both also check that their output can be decoded again.
+/// How to write a [`State`]. Both encoders also check that their output can be decoded again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Encoder {
     /// Needs little memory, but fails with [`ErrorKind::Unsupported`] for a few unusual types.
     Streaming,
-    /// Handles those too.
+    /// Also handles the types that `Streaming` cannot.
     Buffered,
 }
 
 impl Encoder {
-    /// Calls `write` with the streaming encoder, and again with the other if that is needed.
+    /// Calls `write` with the streaming encoder, and again with the buffered encoder if streaming
+    /// is unsupported.
     pub(crate) fn try_both<R>(mut write: impl FnMut(Encoder) -> io::Result<R>) -> io::Result<R> {
         match write(Encoder::Streaming) {
             Err(error) if error.kind() == ErrorKind::Unsupported => write(Encoder::Buffered),
@@ -144,8 +145,8 @@ impl SnapshotWriter {
         }
     }
 
-    /// A hash that ignores order, because two equal `HashMap`s are written in different ones. Fails
-    /// if the data cannot be written. Not part of the public API.
+    /// A hash that ignores order, because two equal `HashMap`s may be written in different orders.
+    /// Fails if the data cannot be written. Not part of the public API.
     #[doc(hidden)]
     pub fn fingerprint(self) -> io::Result<u64> {
         match self.data {

@@ -52,8 +52,8 @@ use serde::{Serialize, de::DeserializeOwned};
 /// that command.
 ///
 /// To delete a command, retire it in one release, and delete it in the next. The first release no
-/// longer submits it. Each replica saves its state when it [stops](crate::Handle::stop), so the
-/// second release never sees the old entries.
+/// longer submits the command. Each replica saves its state when it [stops](crate::Handle::stop),
+/// so the second release never sees the old entries.
 pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The commands that change the value.
     type Command: Serialize + DeserializeOwned;

@@ -1,7 +1,7 @@
 //! Counts what a replica has done since its start, for metrics.
 //!
 //! Every call passes through here, so we only add to a few atomic numbers. Whoever exports the metrics
-//! copies those now and then.
+//! copies the numbers now and then.
 
 use super::error::Error;
 use std::sync::atomic::AtomicU64;
@@ -14,7 +14,7 @@ use std::time::Duration;
 pub struct Statistics {
     /// The writes that were submitted here, and have ended.
     pub writes: CallStatistics,
-    /// The linearizable reads, and those at a bookmark. Stale reads do not count.
+    /// The linearizable reads, and the reads at a bookmark. Stale reads do not count.
     pub reads: CallStatistics,
     /// An operator's calls, such as changes of members, checks and snapshots.
     pub operator_calls: CallStatistics,
@@ -22,9 +22,10 @@ pub struct Statistics {
     pub log_writes: Histogram,
     /// How many leaders the replica has followed or been, apart from its first. Each term counts once.
     pub leader_changes: u64,
-    /// How long the replica's own snapshots and checkpoints have taken, and those for followers.
+    /// How long the replica's snapshots and checkpoints have taken, including snapshots for
+    /// followers.
     pub snapshots_taken: Histogram,
-    /// How many of those have failed instead.
+    /// How many snapshots and checkpoints have failed.
     pub snapshots_failed: u64,
     /// How many snapshots the replica has received from a leader.
     pub snapshots_received: u64,
@@ -36,13 +37,13 @@ pub struct Statistics {
 pub struct CallStatistics {
     /// How long the successful calls have taken.
     pub succeeded: Histogram,
-    /// How many have ended with [`Error::OutcomeUnknown`].
+    /// How many calls have ended with [`Error::OutcomeUnknown`].
     pub unknown: u64,
-    /// How many have ended with [`Error::Timeout`].
+    /// How many calls have ended with [`Error::Timeout`].
     pub timed_out: u64,
-    /// How many have ended with [`Error::Busy`].
+    /// How many calls have ended with [`Error::Busy`].
     pub busy: u64,
-    /// How many have ended with any other error.
+    /// How many calls have ended with any other error.
     pub refused: u64,
 }
 
@@ -56,8 +57,8 @@ pub struct Histogram {
 const BUCKETS: usize = Histogram::BOUNDS.len() + 1;
 
 impl Histogram {
-    /// The upper bounds of the buckets, in seconds. A last bucket takes the rest. They include the
-    /// thresholds of etcd's alerts.
+    /// The upper bounds of the buckets, in seconds. A last bucket takes the rest. The bounds
+    /// include the thresholds of etcd's alerts.
     pub const BOUNDS: [f64; 16] = [
         0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
         60.0,

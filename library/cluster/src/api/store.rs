@@ -66,10 +66,10 @@ use std::path::PathBuf;
 ///
 /// With just these three methods, a replica takes a snapshot whenever it compacts its log. At each
 /// start, it restores the latest snapshot and applies the rest of the log again, so your store
-/// needs neither transactions nor fsyncs. If your store has both, store each batch's [`Position`],
-/// and implement [`committed`](Self::committed) and [`sync`](Self::sync). Then a start continues
-/// where the store left off, and a snapshot is only taken for a backup, or for a replica that is
-/// too far behind.
+/// needs neither transactions nor fsyncs. If your store does have transactions and fsyncs, store
+/// each batch's [`Position`], and implement [`committed`](Self::committed) and
+/// [`sync`](Self::sync). Then a start continues where the store left off, and a snapshot is only
+/// taken for a backup, or for a replica that is too far behind.
 ///
 /// Either way, an effect outside of the store, like the message above, is repeated when a command
 /// is applied again, and skipped when a snapshot takes the place of a command.
@@ -107,7 +107,8 @@ pub trait Store: Send + Sync + 'static {
     const IS_IN_MEMORY: bool = Self::IS_VALUE;
 
     /// Applies the commands that are waiting. Begin a transaction, call [`Batch::for_each`], and commit.
-    /// Nobody reads the store meanwhile, and callers only get their outcomes once this has succeeded.
+    /// Nobody reads the store meanwhile, and callers only get their outcomes once `apply` has
+    /// succeeded.
     ///
     /// The result must be deterministic, and **each replica forms its own batches.** So a command
     /// has to see what the earlier commands in its batch have written. A batch may be empty, and
@@ -140,7 +141,7 @@ pub trait Store: Send + Sync + 'static {
     /// The position that [`Batch::for_each`] has returned for the latest committed batch. **A crash
     /// must leave the data and the position exactly as they were after some batch,** unless it
     /// interrupts a restore. `None` if the store is new, or keeps no position. Fail with [`outdated`]
-    /// if this build cannot use that data.
+    /// if this build cannot use the store's data.
     fn committed(&self) -> StoreResult<Option<Position>> {
         Ok(None)
     }
@@ -149,9 +150,9 @@ pub trait Store: Send + Sync + 'static {
     /// next. A store that keeps its position has to implement this, and its replica stops at the
     /// first start if it does not. If each of your commits is durable anyway, return `Ok(())`.
     ///
-    /// Use your database's own call for this if it has one, because **a commit that changes nothing
-    /// may make no fsync.** With SQLite in WAL mode, set `synchronous = FULL`, increase a counter in
-    /// a table, and go back to `NORMAL`. `PRAGMA wal_checkpoint` is no substitute: while a view is
+    /// Use your database's own sync call if it has one, because **a commit that changes nothing may
+    /// make no fsync.** With SQLite in WAL mode, set `synchronous = FULL`, increase a counter in a
+    /// table, and go back to `NORMAL`. `PRAGMA wal_checkpoint` is no substitute: while a view is
     /// open, it can succeed without having synced the latest commits.
     fn sync(&mut self) -> StoreResult<()> {
         match self.committed()? {
@@ -188,7 +189,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// A hash of the data, which must be the same for stores that have applied the same commands,
     /// whether or not they have restored a snapshot on the way, and **in every release.** Without
-    /// this or a [`scan`](Self::scan), a replica that differs is not
+    /// a digest or a [`scan`](Self::scan), a replica that differs is not
     /// [noticed](crate::Config::consistency_check_interval).
     ///
     /// Commands wait while this runs, so a large store should keep a running hash, such as the sum
@@ -236,22 +237,23 @@ pub(crate) type AnyOutcome = Box<dyn Any + Send>;
 /// Our side of a [`Batch`].
 pub(crate) trait CommandSource {
     fn next(&mut self) -> Option<(Bytes, Term)>;
-    /// These two are about the command that `next` has returned last.
+    /// `on_name` and `on_outcome` refer to the command that `next` returned last.
     fn on_name(&mut self, name: &'static str);
     fn on_outcome(&mut self, outcome: AnyOutcome);
-    /// Only the audit lets this fail.
+    /// Only fails in the audit, which uses that to interrupt a batch.
     fn finish(&mut self) -> StoreResult<Position>;
 }
 
 impl<S: Store> Batch<'_, S> {
     /// Calls `execute` with each command and its term, and keeps the outcomes for the callers. To
     /// refuse a command, say so in its outcome. Only fail for a local problem, such as a disk
-    /// error. Returns the position that belongs in the same transaction, if your store keeps one.
+    /// error. Returns the position that belongs in the same transaction, if your store keeps its
+    /// position.
     ///
-    /// The term is that of the leader that appended the command, and is the same at every replica.
-    /// A task that runs at the leader can put [its own term](crate::health::Update::term) into its
-    /// commands, so that you can ignore those commands if that leader has been deposed in the
-    /// meantime.
+    /// The term is the one in which a leader appended the command, and is the same at every
+    /// replica. A task that runs at the leader can put [its own term](crate::health::Update::term)
+    /// into its commands, so that you can ignore those commands if that leader has been deposed in
+    /// the meantime.
     ///
     /// # Errors
     /// The error from `execute`, or [`outdated`] if a command cannot be decoded. Return the error,
@@ -340,8 +342,8 @@ pub fn differs(reason: impl Display) -> StoreError {
 pub struct Position {
     pub(crate) owner: Owner,
     pub(crate) last: LogId,
-    /// How many commands of the next entry it has too. We only split a store's entry to find a fatal
-    /// command.
+    /// How many commands of the entry after `last` the store has also applied. We only split an
+    /// entry across batches to find a fatal command.
     pub(crate) commands: usize,
 }
 
@@ -349,8 +351,8 @@ pub struct Position {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) group: u64,
-    /// The first replica ID that its directory had. Unlike the current ID, this survives a move to
-    /// another address.
+    /// The first ID that the replica's directory had. Unlike the current ID, the first ID survives
+    /// a move to another address.
     pub(crate) replica: ReplicaID,
 }
 
@@ -359,7 +361,7 @@ impl Position {
     pub(crate) const NOWHERE: Position =
         Position::after(Owner { group: 0, replica: 0 }, LogId { term: 0, index: 0 });
 
-    /// What a store has while a backup is being restored into it.
+    /// The position of a store while a backup is being restored into it.
     pub(crate) const RESTORING: Position =
         Position { owner: Owner { group: 0, replica: 1 }, ..Position::NOWHERE };
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 /// How often we look whether a silent thread should be cancelled. The value is arbitrary.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Holds up a store's commands until you have frozen a view of it. See
+/// Holds up a store's commands until you have frozen a view of the store. See
 /// [`SnapshotWriter::borrowing`](crate::SnapshotWriter::borrowing).
 pub struct Freeze<'a, T> {
     pipe: &'a Pipe,

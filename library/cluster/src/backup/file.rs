@@ -1,4 +1,4 @@
-//! Gets a state out of a group, so that it can become the initial state of a new one.
+//! Gets a state out of a group, so that it can become the initial state of a new group.
 
 use super::target::{BackupTarget, MAGIC, explain};
 use crate::api::dyn_store::DynStore;
@@ -169,7 +169,7 @@ pub(crate) fn open(path: &Path) -> io::Result<SnapshotData> {
     open_with_info(path).map(|(_, data)| data)
 }
 
-/// Returns what follows the info too. `None` if it is damaged.
+/// Decodes the `BackupInfo`, and returns it with the bytes after it. `None` if the info is damaged.
 fn take_info(bytes: &[u8]) -> Option<(BackupInfo, &[u8])> {
     let (info, rest) = postcard::take_from_bytes(bytes).ok()?;
     let checksum = crc32fast::hash(&bytes[..bytes.len() - rest.len()]);

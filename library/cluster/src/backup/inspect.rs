@@ -54,8 +54,8 @@ pub fn list_groups(dir: impl AsRef<Path>) -> io::Result<Vec<String>> {
 /// [`inspect`], this is quick, and also works while that replica is running.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidInput`] if this cannot be the name of a group, or if its directory belongs
-/// to another group. Any other error means that there are files which we cannot read.
+/// [`ErrorKind::InvalidInput`] if `group` is not a valid name, or if its directory belongs to
+/// another group. Any other error means that there are files which we cannot read.
 pub fn has_data(dir: impl AsRef<Path>, group: &str) -> io::Result<bool> {
     check_group_name(group)?;
     let meta = read_meta(&group_path(dir.as_ref(), group), group)?;

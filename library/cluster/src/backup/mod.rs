@@ -5,8 +5,8 @@
 //! longer run, [`inspect()`] tells you what each replica has, and [`recover()`] rebuilds the state
 //! from their directories.
 
-// `file` writes and reads backups, `target` puts a new one in its place, `recover` rebuilds a state from the logs of stopped replicas,
-// and `inspect` describes one such replica.
+// `file` writes and reads backups, `target` moves a new backup into place, `recover` rebuilds a
+// state from the logs of stopped replicas, and `inspect` describes one such replica.
 
 pub(crate) mod file;
 pub(crate) mod inspect;

@@ -1,7 +1,7 @@
 //! Gets the state out of a group that cannot run any more, to bootstrap a new group from it.
 //!
 //! This is an election among directories (§5.4.1). Every committed entry is on a quorum, so the
-//! most up-to-date log of any quorum has all of them.
+//! most up-to-date log of any quorum has every committed entry.
 
 use super::file::unreadable;
 use crate::api::address::check_group_name;
@@ -36,7 +36,7 @@ const BATCH_BYTES: usize = 1 << 20;
 pub struct Recovered<S> {
     /// The state after the whole log.
     pub state: S,
-    /// The last entry of that log.
+    /// The last entry of the log that was applied.
     pub last: LogId,
 }
 
@@ -54,7 +54,7 @@ pub struct Recovery {
 
 impl Recovery {
     /// Needs the directories of a quorum, and keeps every write that was ever acknowledged. Use it
-    /// if that quorum has new addresses.
+    /// if a quorum has survived, but its replicas have new addresses.
     pub fn from_quorum() -> Recovery {
         Recovery { needs_quorum: true, stops_at_fatal_command: false, state_dir: None }
     }
@@ -75,9 +75,9 @@ impl Recovery {
         Recovery { stops_at_fatal_command: true, ..self }
     }
 
-    /// Uses the state in `dir`, **even if that has [diverged](Error::Diverged),** and never falls back
-    /// to another. `dir` must be spelled like one of the directories that you give to [`recover`].
-    /// The rest of the log is applied as usual.
+    /// Uses the state in `dir`, **even if that state has [diverged](Error::Diverged),** and never
+    /// falls back to another directory. `dir` must be spelled like one of the directories that you
+    /// give to [`recover`]. The rest of the log is applied as usual.
     ///
     /// This is for a group without a healthy member, and for a replica that is right although the
     /// others have outvoted it. The result may contradict answers that callers have received.
@@ -93,7 +93,7 @@ pub(super) struct Survivor {
     host_dir: PathBuf,
     pub(super) member_meta: MemberMeta,
     dir: LogDir,
-    /// `None` if it has not received anything yet.
+    /// `None` if the replica has not received anything yet.
     log: Option<LogUpdate<Transition, ()>>,
     pub(super) last: LogId,
     pub(super) applied_record: AppliedRecord,
@@ -197,7 +197,7 @@ fn read_survivors(dirs: &[PathBuf], group: &str) -> io::Result<Vec<Survivor>> {
 fn elect<'a>(
     survivors: &'a [Survivor], group: &str, recovery: &Recovery,
 ) -> io::Result<&'a Survivor> {
-    // A repeated call has to pick the same one, whatever the order of its directories.
+    // A repeated call has to pick the same survivor, whatever the order of its directories.
     let newest = survivors.iter().max_by_key(|survivor| (survivor.last, survivor.member_meta.id));
     let newest = newest.ok_or_else(|| no_state(format!("the group {group}")))?;
     if recovery.needs_quorum {
@@ -213,7 +213,8 @@ fn find_fatal_command<'a>(
     if !recovery.stops_at_fatal_command {
         return Ok(None);
     }
-    // Once the others die at each start, the last replica may never learn that it is committed.
+    // Once the other replicas crash at each start, the last replica may never learn that the fatal
+    // command is committed. So a replica need not name the command.
     let is_not_past = |survivor: &Survivor, fatal: &CommandPlace| {
         survivor.applied_record.survived < fatal.index
             && survivor.fatal_command.as_ref().is_none_or(|it| it == fatal)
@@ -359,8 +360,8 @@ impl Survivor {
         })
     }
 
-    /// We apply entries that may not be committed, so the old replica must not take the result for
-    /// its own.
+    /// The owner of a recovered store. We apply entries that may not be committed, so the old
+    /// replica must not mistake the recovered store for its own.
     fn recovery_owner(&self) -> Owner {
         let own = self.member_meta.owner();
         Owner { replica: !own.replica, ..own }

@@ -13,9 +13,9 @@ pub(super) const MAGIC: &str = "little_raft_cluster backup";
 
 /// A backup that is being written, for a tool that gets its bytes from another process.
 ///
-/// The bytes go to a temporary file beside the final one, whose name ends with
-/// `.little-raft-partial`. Only [`finish`](Self::finish) replaces an earlier backup. If you drop the
-/// target instead, the temporary file is deleted. After a kill, the next backup deletes it.
+/// The bytes go to a temporary file beside the final file, with `.little-raft-partial` appended to
+/// its name. Only [`finish`](Self::finish) replaces an earlier backup. If you drop the target
+/// instead, the temporary file is deleted. After a kill, the next backup deletes the leftover file.
 #[derive(Debug)]
 pub struct BackupTarget {
     path: PathBuf,
@@ -28,8 +28,8 @@ impl BackupTarget {
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] if `file` is a symbolic link, or anything else that is not a
-    /// backup. [`ErrorKind::ResourceBusy`] if another backup is being written to it. Any error of the
-    /// disk.
+    /// backup. [`ErrorKind::ResourceBusy`] if another backup is being written to `file`. Any error
+    /// of the disk.
     pub fn create(file: impl AsRef<Path>) -> io::Result<BackupTarget> {
         let path = absolute(file)?;
         let partial_path = path.with_added_extension("little-raft-partial");
@@ -52,7 +52,7 @@ impl BackupTarget {
             self.file.sync_all()?;
             check_replaceable(&self.path)?;
             rename_open(&self.file, &self.partial_path, &self.path)?;
-            // Without this, a power loss could undo the rename.
+            // Without this fsync, a power loss could undo the rename.
             sync_dir(self.path.parent().unwrap_or(&self.path))
         };
         finish().map_err(|error| self.explain(error))
@@ -127,7 +127,8 @@ fn is_name_of(path: &Path, file: &File) -> bool {
     id_of(files().metadata(path)) == id_of(file.metadata())
 }
 
-/// Unlike the errors of a data directory, this gives no advice about replacing a replica.
+/// Adds context to an I/O error. Unlike the errors of a data directory, the message gives no advice
+/// about replacing a replica.
 pub(super) fn explain(error: io::Error, verb: &str, path: &Path) -> io::Error {
     io::Error::new(error.kind(), format!("cannot {verb} the backup {}: {error}", path.display()))
 }

@@ -52,14 +52,14 @@ use std::{fmt, io};
 use stretch::Stretch;
 use wire::{Content, Envelope, estimate_size, pack, unpack};
 
-/// How often a replica introduces itself. That is twice as often as it takes for a missing address to
-/// cause a warning.
+/// How often a replica introduces itself. The interval is half the time after which a missing
+/// address causes a warning.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a [`Control`] looks whether its change is complete. The value is arbitrary.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A network between processes, over TCP unless you choose another [`Transport`]. You choose the
-/// IDs here, and must never reuse that of a replica whose disk was lost. A [`Host`](crate::Host)
+/// IDs here, and must never reuse the ID of a replica whose disk was lost. A [`Host`](crate::Host)
 /// takes care of that for you.
 ///
 /// ```
@@ -76,14 +76,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 ///
 /// The network connects and reconnects in the background, resolves host names again on every
 /// attempt, and gives its replicas [`Hint`]s about their peers. It learns the address of any
-/// replica that writes to it. So you only have to tell a new member where all the others are, and
-/// they can keep their old arguments, even if the new member has the address of an old one.
+/// replica that sends it a packet. So you only have to tell a new member where all the others are.
+/// The existing members can keep their old arguments, even if the new member has the address of an
+/// old member.
 ///
 /// We close a connection with a warning if it delivers a corrupt frame, or comes from another
 /// cluster. **Without TLS, anybody who can reach the port and knows the cluster ID can pose as a
 /// replica.**
 ///
-/// Clones refer to the same network. The port is closed once they and all endpoints are dropped.
+/// Clones refer to the same network. The port is closed once all clones and all endpoints are
+/// dropped.
 #[derive(Clone)]
 pub struct TcpNetwork {
     id: ReplicaID,
@@ -112,7 +114,8 @@ impl TcpNetwork {
         Ok(TcpNetwork { id: identity.replica, multiplexer, contacts: Contacts::default() })
     }
 
-    /// The address by which the others know us. If you asked for port 0, it has the real one.
+    /// The address by which the others know us. If you asked for port 0, the address has the actual
+    /// port.
     pub fn address(&self) -> &str {
         self.multiplexer.own_address().as_str()
     }
@@ -135,7 +138,8 @@ impl TcpNetwork {
     /// and returns at once.
     ///
     /// # Errors
-    /// If no thread can be started for the stream. It is dropped then, and the peer dials again.
+    /// If no thread can be started for the stream. The stream is then dropped, and the peer dials
+    /// again.
     pub fn accept(&self, stream: impl Stream + 'static) -> io::Result<()> {
         self.multiplexer.accept(stream)
     }
@@ -173,7 +177,7 @@ enum AddressBook {
     Tcp(Contacts),
 }
 
-/// All endpoints of a [`TcpNetwork`] share these.
+/// The peers' addresses, which all endpoints of a [`TcpNetwork`] share.
 type Contacts = Arc<Mutex<BTreeMap<ReplicaID, Contact>>>;
 
 struct Contact {
@@ -188,7 +192,8 @@ impl AddressBook {
         Some(contacts.lock().get(&id)?.address.clone())
     }
 
-    /// There can be several, because a machine that loses its disk comes back with a new ID.
+    /// An address can have several IDs, because a machine that loses its disk comes back with a new
+    /// ID.
     fn ids_at(&self, address: &Address) -> Vec<ReplicaID> {
         let AddressBook::Tcp(contacts) = self else { return Vec::from_iter(address.as_id()) };
         contacts.lock().iter().filter(|(_, it)| it.address == *address).map(|(id, _)| *id).collect()
@@ -204,9 +209,9 @@ impl AddressBook {
     /// Notes where a packet from replica `id` came from. Without this, a process that is restarted
     /// with its old arguments could not answer a leader that was added since.
     ///
-    /// Fails with the address that the user has set, if that is another one. If two processes
-    /// passed for one replica, one of them could acknowledge an entry, and the other vote for a
-    /// candidate that lacks it.
+    /// If the user has configured a different address for `id`, fails with the configured address.
+    /// If two processes passed for one replica, one of them could acknowledge an entry, and the
+    /// other vote for a candidate that lacks it.
     fn learn(&self, id: ReplicaID, address: &Address) -> Result<(), Address> {
         let AddressBook::Tcp(contacts) = self else { return Ok(()) };
         let mut contacts = contacts.lock();
@@ -215,7 +220,7 @@ impl AddressBook {
             Some(known) if known.is_configured => return Err(known.address.clone()),
             _ => {}
         }
-        // We learn one ID per address, so that a faulty peer cannot fill our memory with them.
+        // We learn one ID per address, so that a faulty peer cannot fill our memory with IDs.
         contacts.retain(|_, contact| contact.is_configured || contact.address != *address);
         contacts.insert(id, Contact { address: address.clone(), is_configured: false });
         Ok(())
@@ -227,8 +232,9 @@ impl AddressBook {
 /// Dropping it disconnects the replica.
 ///
 /// It also keeps slow machines from harming the cluster. A follower takes no new entries while 16 MiB
-/// of committed ones wait to be applied, and one that is far behind gets 8 MiB at a time. Call
-/// [`with_election_timeout`](Self::with_election_timeout) to allow for slow disks and snapshots too.
+/// of committed entries wait to be applied, and a follower that is far behind gets 8 MiB at a time.
+/// Call [`with_election_timeout`](Self::with_election_timeout) to allow for slow disks and
+/// snapshots too.
 ///
 /// ```
 /// use little_raft_cluster::transport::ChannelNetwork;
@@ -248,7 +254,7 @@ pub struct Endpoint {
     /// The two ends of the channel for the requests of a [`Control`].
     send_request: Sender<(Request, Reply)>,
     requests: Receiver<(Request, Reply)>,
-    /// For the requests that the core has taken, in order.
+    /// The reply channels for the requests that the core has taken, in order.
     replies: VecDeque<Reply>,
     requests_handled: usize,
     next_introduction: Instant,
@@ -260,19 +266,19 @@ pub struct Endpoint {
     /// A `Handle` keeps bytes in its log, so it stores such an entry and only stops applying. Here
     /// the log holds the user's own types, so we cannot even store it. If we went on answering the
     /// leader's heartbeats, it would stay in office without ever committing anything. So we ignore
-    /// it for the rest of its term. If a quorum does that, it elects another leader, which replaces
-    /// those entries.
+    /// the leader for the rest of its term. If a quorum does that, it elects another leader, which
+    /// replaces the unreadable entries.
     unreadable_leader: Option<(ReplicaID, Term)>,
-    /// A term in which we lead, and have an entry that we cannot send. For the same reason, we say
-    /// nothing more in that term.
+    /// A term in which we lead, and have an entry that we cannot send. We send nothing more in that
+    /// term, because we would otherwise stay in office without ever committing anything.
     silent_term: Option<Term>,
     /// The bytes of the appends that have not been applied yet, by the index of their last entry.
     unapplied: BTreeMap<Index, usize>,
-    /// Whether too many of those are committed.
+    /// Whether the committed appends in `unapplied` have reached `MAX_BACKLOG_BYTES`.
     is_behind: bool,
     /// `None` unless we know the replica's election timeout.
     stretch: Option<Stretch>,
-    /// Our own hints, for the core to take along with those of the network.
+    /// Our own hints, for the core to take along with the network's hints.
     hints: Vec<Hint>,
     removals: Removals,
 }
@@ -349,15 +355,16 @@ impl Endpoint {
         self
     }
 
-    /// Tells the endpoint the replica's shortest election timeout, so that it can stretch that while
-    /// the disks or the snapshots are slow. Otherwise, those cause one election after another (§5.6).
+    /// Tells the endpoint the replica's shortest election timeout, so that the endpoint can stretch
+    /// the timeout while the disks or the snapshots are slow. Otherwise, such delays cause one
+    /// election after another (§5.6).
     ///
     /// For ten minutes after a slow iteration, the timeout is at least four times as long as that
-    /// took, and at most 16 times `shortest`. Once the endpoint has changed the timeout, the longest
-    /// is always twice the shortest.
+    /// iteration took, and at most 16 times `shortest`. Once the endpoint has changed the timeout,
+    /// the longest is always twice the shortest.
     ///
-    /// [`Control::status`] also needs this to tell whether the replica is stuck, and assumes 500 ms
-    /// without it.
+    /// [`Control::status`] also needs the timeout to tell whether the replica is stuck, and assumes
+    /// 500 ms by default.
     pub fn with_election_timeout(mut self, shortest: Duration) -> Endpoint {
         self.stretch = Some(Stretch::new(shortest, system::now()));
         self.status.latest.lock().election_timeout = shortest;
@@ -392,7 +399,7 @@ impl Endpoint {
             if status.leader.is_some() && !members.contains(&to_id) {
                 continue;
             }
-            // If it is dropped, the next introduction will do.
+            // If the packet is dropped, the next introduction will do.
             self.tell(to_id, &address, Content::Introduction);
         }
     }
@@ -416,7 +423,7 @@ impl Endpoint {
         }
     }
 
-    /// Learns who has sent a packet. Returns whether it is for us, or why we refuse it.
+    /// Learns who has sent a packet. Returns whether the packet is for us, or why we refuse it.
     fn admit(&self, packet: &Received, envelope: &Envelope<&[u8]>) -> Result<bool, String> {
         let Envelope { from_id, to_id, .. } = *envelope;
         if packet.group_id != Some(self.group_id) {
@@ -424,8 +431,9 @@ impl Endpoint {
         }
         let is_from_core = matches!(envelope.content, Content::Raft(_));
         if to_id != self.id() {
-            // We may have the address of a replica that we replace. It gets messages until we have
-            // its vote, and introductions for as long as our peers keep their old arguments.
+            // We may have the address of a replica that we replace. Messages for the old replica
+            // keep arriving until we have taken over its vote, and introductions for as long as our
+            // peers keep their old arguments.
             if is_from_core && !self.is_waiting_for_vote() {
                 self.sender.mailbox.logger.warn_if_lasting(NETWORK, &format!(
                     "ignores {}, which takes it for replica {to_id}: check its addresses, or remove \
@@ -449,7 +457,8 @@ impl Endpoint {
         latest.status.as_ref().is_some_and(|it| !it.membership.voters.contains(&self.id()))
     }
 
-    /// Returns the message in a packet, unless it has none or we have to ignore it.
+    /// Returns the message in a packet, or `None` if the packet has no message or we have to ignore
+    /// it.
     fn receive<T, D>(&mut self, packet: &Received) -> Option<Message<T, D>>
     where
         T: Serialize + DeserializeOwned,
@@ -532,7 +541,8 @@ impl Endpoint {
         }
     }
 
-    /// Only committed entries count. The others may need later ones in order to be committed.
+    /// Only committed entries count. An uncommitted entry may need later entries in order to be
+    /// committed.
     fn update_backlog(&mut self, status: &Status) {
         self.unapplied = self.unapplied.split_off(&(status.applied + 1));
         let backlog: usize = self.unapplied.range(..=status.commit).map(|(_, bytes)| bytes).sum();
@@ -676,7 +686,7 @@ pub enum ControlError {
 /// What a [`Control`] has to do next for a request.
 enum Step {
     Request(Request),
-    /// This stands in the way, and may pass by itself.
+    /// An obstacle stands in the way, but may go away by itself.
     Wait(ControlError),
     Done,
 }
@@ -733,7 +743,8 @@ impl Control {
         })
     }
 
-    /// Makes another voter the leader (thesis §3.10), and blocks until it leads. Call it at the leader.
+    /// Makes another voter the leader (thesis §3.10), and blocks until that voter leads. Call this
+    /// method at the current leader.
     ///
     /// # Errors
     /// [`RejectionReason::InvalidTransferee`] if `to` is no voter, and otherwise as for
@@ -789,11 +800,13 @@ impl Control {
     }
 
     /// Whether a leader has told the replica, since it was started, that it has been removed. You can
-    /// stop it then. The leader does not say so of a replica that it has begun to add again, and this
-    /// becomes false again as soon as a leader writes to the replica.
+    /// stop the replica then. The leader does not confirm the removal of a replica that it has
+    /// begun to add again, and the result becomes false again as soon as a leader writes to the
+    /// replica.
     ///
-    /// A removed replica may miss the news, because the leader only sends that once. So don't wait for
-    /// it: once [`change_members`](Self::change_members) has returned, you can stop the replica anyway.
+    /// A removed replica may miss the news, because the leader only sends the notice once. So don't
+    /// wait for `is_removed`: once [`change_members`](Self::change_members) has returned, you can
+    /// stop the replica anyway.
     pub fn is_removed(&self) -> bool {
         self.latest.lock().is_removed
     }
@@ -836,7 +849,7 @@ fn has_answered(id: ReplicaID, before: &Status, now: &Status) -> bool {
     progress_of(id, now).acked_at > progress_of(id, before).acked_at
 }
 
-/// Whether it also has the entries that were committed at the first.
+/// Whether a peer has answered since `before`, and has the entries that were committed by then.
 fn has_caught_up(id: ReplicaID, before: &Status, now: &Status) -> bool {
     has_answered(id, before, now) && progress_of(id, now).matched >= before.commit.max(1)
 }

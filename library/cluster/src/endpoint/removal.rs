@@ -1,13 +1,14 @@
 //! Tells a replica on the two traits that it has been removed.
 //!
-//! A replica cannot tell that from its own log. Suppose that it is removed while it is down, and added
-//! again later. On its way to the end of the log, it gets a committed membership that lacks it, and
-//! has no way of knowing that more is to come. So the leader has to say it, in three packets:
+//! A replica cannot tell from its own log that it has been removed. Suppose that it is removed
+//! while it is down, and added again later. On its way to the end of the log, it gets a committed
+//! membership that lacks it, and has no way of knowing that more is to come. So the leader has to
+//! tell the replica, which takes three packets:
 //!
 //! 1. When the leader stops writing to a replica, it sends a *notice.*
 //! 2. The notice may have waited behind megabytes of entries, and the replica may be a member again
-//!    by now. So the replica asks whether it is still true.
-//! 3. If it is, the leader *confirms* the removal.
+//!    by now. So the replica asks whether it is still removed.
+//! 3. If so, the leader *confirms* the removal.
 //!
 //! Nothing is sent twice, so a removed replica may miss the news.
 
@@ -59,7 +60,7 @@ impl Removals {
     }
 }
 
-/// Whether the latest committed membership lacks this replica, and so do all later ones.
+/// Whether the latest committed membership lacks this replica, and so do all later memberships.
 pub(super) fn shows_removal(status: &Status, id: ReplicaID) -> bool {
     match &status.role {
         Role::Leader { peers, .. } => !peers.contains_key(&id),

@@ -1,12 +1,12 @@
 //! Stretches the election timeout of a replica on the two traits while its iterations are slow.
 //!
-//! The rules are those of a `Handle`, in [`Timeouts`]. But a `Handle` times its own writes, and takes
-//! its snapshots on another thread. Here the replica's thread does all of that, out of our sight, so
-//! we time the whole iteration instead.
+//! We follow the same rules as a `Handle`, which are in [`Timeouts`]. But a `Handle` times its own
+//! writes, and takes its snapshots on another thread. Here the replica's thread does all of that,
+//! out of our sight, so we time the whole iteration instead.
 //!
 //! We also have to remember a slow iteration for much longer. A leader may take its snapshot before
-//! its followers have heard that theirs are due, and so they only know from the previous snapshot
-//! how long it is going to be silent.
+//! its followers have heard that their own snapshots are due, so they only know from the previous
+//! snapshot how long the leader is going to be silent.
 
 use crate::monitor::peer_stats::StatsByPeer;
 use crate::monitor::timeouts::Timeouts;
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 /// which does no harm at that rate. Within this time, a leader that hangs is replaced later.
 const MEMORY: Duration = Duration::from_secs(600);
 /// An iteration counts as this many writes. `Timeouts` leaves room for the several fsyncs that a
-/// leader may need in a row, and an iteration already includes those.
+/// leader may need in a row, and an iteration already includes those fsyncs.
 const WRITES_PER_ITERATION: u32 = 2;
 
 pub(super) struct Stretch {
@@ -30,7 +30,7 @@ pub(super) struct Stretch {
     busy_since: Option<Instant>,
     /// When the previous iteration ended.
     idle_since: Option<Instant>,
-    /// The slowest recent iteration, and when we last saw one that was about as slow.
+    /// The slowest recent iteration, and when we last saw an iteration that was about as slow.
     slowest: Duration,
     slowest_at: Instant,
 }
@@ -48,8 +48,9 @@ impl Stretch {
         }
     }
 
-    /// The replica is in an iteration. Returns the write time for its packets. That includes this
-    /// iteration, because a candidate has to hear of a slow disk along with the first vote from it.
+    /// The replica is in an iteration. Returns the write time to report in its packets. That time
+    /// includes the current iteration, because a candidate has to learn that a voter's disk is slow
+    /// along with that voter's first vote.
     pub(super) fn on_busy(&mut self, now: Instant) -> Duration {
         let busy_since = *self.busy_since.get_or_insert(now);
         self.slowest.max(now - busy_since) / WRITES_PER_ITERATION
@@ -64,7 +65,7 @@ impl Stretch {
         &mut self, own_id: ReplicaID, status: &Status, now: Instant,
     ) -> Vec<Hint> {
         // An iteration without any messages can be slow too, if it stores a snapshot. We don't see it
-        // begin, but a replica sleeps for two heartbeats at most, which is less than this.
+        // begin, but a replica sleeps for two heartbeats at most, which is less than `usual`.
         let has_woken_by = self.idle_since.replace(now).map(|since| since + self.usual);
         let began = self.busy_since.take().or(has_woken_by).unwrap_or(now);
         let time = now.saturating_duration_since(began);

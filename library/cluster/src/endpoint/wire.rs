@@ -43,7 +43,7 @@ pub(super) enum Content<B> {
     Raft(Message<Encoded<B>, ()>),
 }
 
-/// What takes the place of an entry's transitions. They have either one `All`, or a `One` for each.
+/// The encoded form of an entry's transitions: either a single `All`, or a `One` per transition.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Encoded<B> {
     All(B),
@@ -156,12 +156,12 @@ pub(super) fn estimate_size<T: Serialize>(entry: &Entry<T>) -> usize {
 }
 
 /// Checks that an [`Endpoint`](super::Endpoint) can send a transition, and that a
-/// [`DiskStorage`](crate::storage::DiskStorage) can store it. Returns the most bytes that it takes
-/// in either.
+/// [`DiskStorage`](crate::storage::DiskStorage) can store it. Returns the most bytes that the
+/// transition takes on the network or on disk.
 ///
 /// Call this before you queue a transition that a client has had a say in. The core cannot take back
-/// what you have proposed, so a transition that cannot be encoded costs its leader the office, or
-/// stops it. Use the size to limit your queue, and what you hand over at a time.
+/// what you have proposed, so a transition that cannot be encoded makes its leader lose the
+/// leadership or stop. Use the size to limit your queue, and what you hand over at a time.
 ///
 /// ```
 /// use little_raft_cluster::endpoint::check_transition;

@@ -1,4 +1,4 @@
-//! What the consistency check sends, logs and stores. The module `consistency` explains it.
+//! What the consistency check sends, logs and stores. The module `consistency` explains the check.
 
 use little_raft::Index;
 use serde::{Deserialize, Serialize};
@@ -26,10 +26,11 @@ pub(crate) enum Urgency {
 /// How all replicas hash a `State` in a round. Any other store ignores this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hashing {
-    /// As it is, in one pass.
+    /// The state is hashed as it is, in one pass.
     #[default]
     Direct,
-    /// After it has been encoded and decoded, because the state loses something in a snapshot.
+    /// The state is encoded and decoded before it is hashed, because it loses something in a
+    /// snapshot.
     AfterRoundTrip,
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct DigestReport {
 pub struct CheckResult {
     /// The index of the round's `ComputeHash`.
     pub round: Index,
-    /// What the leader has made of the reports.
+    /// What the leader concluded from the reports.
     pub finding: Finding,
     /// How the digests were computed.
     pub hashing: Hashing,
@@ -70,7 +71,7 @@ pub struct CheckResult {
 pub enum Finding {
     /// A quorum has this digest, so it binds every replica.
     Agreed(u64),
-    /// Nobody has reported another digest, but too few vouch for this one.
+    /// Nobody has reported another digest, but too few vouch for this digest.
     Unconfirmed(u64),
     /// The digests differ, and none has a quorum.
     Disputed,
@@ -84,8 +85,8 @@ pub(crate) struct LoggedRounds {
     /// The index of the last `ComputeHash`, and its hashing.
     pub(crate) latest: Index,
     pub(crate) hashing: Hashing,
-    /// The last result with an agreed digest. It is about a committed entry, so it is true even if
-    /// its own entry never gets committed.
+    /// The last result with an agreed digest. The result describes a committed entry, so it holds
+    /// even if the `VerifyHash` entry that carries it is never committed.
     pub(crate) agreed: Option<CheckResult>,
 }
 

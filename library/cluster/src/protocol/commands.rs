@@ -1,7 +1,7 @@
 //! The form in which commands travel, from the caller's replica to the leader and through the log.
 //!
-//! A small command costs less to apply than to allocate, queue and lock for. So those that are
-//! waiting together are packed into one buffer, and treated as one until the store gets them.
+//! A small command costs less to apply than to allocate, queue and lock for. So commands that are
+//! waiting together are packed into one buffer, and treated as a unit until the store gets them.
 
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ const MAX_COUNT: usize = 32;
 /// A command of more bytes than this is not worth copying, and stays by itself.
 const MAX_SMALL_BYTES: usize = 2 << 10;
 
-/// Consecutive commands of one stream. As an iterator, it takes them off its front.
+/// Consecutive commands of one stream. Iterating removes the commands from the front.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked")]
 pub struct Commands {
@@ -32,7 +32,8 @@ struct Unchecked {
 impl TryFrom<Unchecked> for Commands {
     type Error = &'static str;
 
-    /// Each command takes memory, so two bytes must not pass for hundreds of them.
+    /// Each command takes memory, so a peer must not be able to claim hundreds of commands in two
+    /// bytes.
     fn try_from(Unchecked { count, bytes }: Unchecked) -> Result<Commands, Self::Error> {
         if bytes.len() < 2 * usize::from(count.saturating_sub(1)) {
             return Err("there are more commands than their bytes have room for");

@@ -15,7 +15,7 @@ pub(crate) fn convert_update<T, D, NewT, NewD>(
     Ok(LogUpdate { term, voted_for, base, membership, first, entries, snapshot })
 }
 
-/// `transitions` converts those of one entry.
+/// `transitions` converts the transitions of one entry.
 pub(crate) fn convert_message<T, D, NewT, NewD>(
     message: Message<T, D>, transitions: impl Fn(&Arc<Vec<T>>) -> Result<Vec<NewT>, CodecError>,
     state: impl FnOnce(D) -> Result<NewD, CodecError>,

@@ -23,7 +23,7 @@ pub(crate) struct Header {
     pub(crate) succession: Succession,
     /// Since when the group has kept its quorum, in milliseconds since 1970.
     pub(crate) quorum_since: Option<u64>,
-    /// The nominees, if the message has a snapshot, which may cover the entry that has named them.
+    /// The nominees. They only accompany a snapshot, which may replace the entry that named them.
     pub(crate) nominations: Option<Nominations>,
 }
 

@@ -17,13 +17,13 @@ pub(crate) const ENTRY_BYTES: usize = 512;
 /// One item of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Transition {
-    /// An empty transition. The core appends one for each new leader, and the library whenever it
-    /// needs an entry.
+    /// An empty transition. The core appends a `Noop` for each new leader, and the library appends
+    /// one whenever it needs an entry.
     Noop,
     /// Commands that the user has submitted at one replica.
     Commands {
-        /// The stream of the commands, by which the replica that has submitted them recognizes
-        /// them.
+        /// The stream of the commands, which lets the submitting replica recognize its own
+        /// commands.
         stream: StreamID,
         /// The encoded commands.
         commands: Commands,
@@ -109,7 +109,7 @@ pub(crate) fn last_entry_before_checks<D>(log: &LogUpdate<Transition, D>) -> Log
     })
 }
 
-/// The last entry of a stored log or an update, or its base if there are no entries after that.
+/// The last entry of a stored log or an update, or its base if no entries follow the base.
 pub(crate) fn last_entry<D>(log: &LogUpdate<Transition, D>) -> LogId {
     let term = log.entries.last().map_or(log.base.term, |entry| entry.term);
     LogId { term, index: log.first + log.entries.len() - 1 }

@@ -7,10 +7,11 @@ use std::{fmt, io};
 
 /// Distinguishes one cluster from all others. It is written as 16 hexadecimal digits.
 ///
-/// Generate one when you bootstrap a cluster, and give it to all of its replicas. If you throw the
-/// cluster away and start over, generate a new one. Both clusters count their terms and entries
-/// from the beginning, so a replica that is left over from the first would seem to agree with the
-/// second while holding entirely different data. That is why the ID is random rather than a name.
+/// Generate an ID when you bootstrap a cluster, and give it to all of the cluster's replicas. If
+/// you throw the cluster away and start over, generate a new ID. Both clusters count their terms
+/// and entries from the beginning, so a replica that is left over from the first would seem to
+/// agree with the second while holding entirely different data. That is why the ID is random rather
+/// than a name.
 ///
 /// ```
 /// use little_raft_cluster::storage::ClusterID;

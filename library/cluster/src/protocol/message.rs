@@ -36,8 +36,9 @@ pub(crate) enum PeerMessage {
     ReadRequest(ReadRequestID),
     /// The leader's answer to a `ReadRequest`.
     ReadIndex { request: ReadRequestID, index: Index },
-    /// Asks the leader of `term` to take the next step of a change. It is repeated until answered.
-    /// The sender has stopped asking for all changes whose numbers are below `oldest`.
+    /// Asks the leader of `term` to take the next step of a change. The request is repeated until
+    /// it is answered. The sender has stopped asking for all changes whose numbers are below
+    /// `oldest`.
     Change { id: ChangeID, oldest: u64, term: Term, change: Change },
     /// The leader's answer to a `Change`, once the leader can do nothing more about it.
     Changed { id: ChangeID, result: Result<(), ChangeError> },
@@ -120,7 +121,8 @@ impl ChangeID {
 pub(crate) enum Change {
     /// The replica is a member. If it is not one yet, it becomes a learner.
     Add(Newcomer),
-    /// The nominee is a voter, in the place of those that it replaces. It has to be ready first.
+    /// The nominee is a voter, in the place of any members that it replaces. The nominee has to be
+    /// ready first.
     Promote(Newcomer),
     /// No member has this address.
     Remove(Address),
@@ -147,7 +149,8 @@ impl Change {
     }
 }
 
-/// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.
+/// Why the leader cannot carry out a change. Each variant is explained at its counterpart in
+/// `Error`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ChangeError {
     WrongAddress(AddressError),

@@ -15,13 +15,14 @@ use std::collections::{BTreeMap, VecDeque};
 /// a JSON number.
 const ID_MASK: u64 = (1 << 48) - 1;
 
-/// Every log begins with a snapshot of the initial state. It has term 0, because no leader created
-/// it, and index 1, because a replica with an empty log would otherwise seem to have it already.
+/// Every log begins with a snapshot of the initial state. The snapshot has term 0, because no
+/// leader created it. It has index 1, because a replica with an empty log would otherwise seem to
+/// have the snapshot already.
 pub(crate) const ORIGIN: LogId = LogId { term: 0, index: 1 };
 
-/// The ID of a group, which is drawn at its bootstrap, and is never 0. It begins with the time in
-/// milliseconds, so of two groups, the later one has the greater ID if the clocks were about right.
-/// The lowest bit says whether the group was restored from a backup.
+/// The ID of a group, which is generated at its bootstrap, and is never 0. It begins with the time
+/// in milliseconds, so of two groups, the later one has the greater ID if the clocks were about
+/// right. The lowest bit says whether the group was restored from a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GroupID(pub(crate) u64);
 
@@ -79,7 +80,7 @@ pub(crate) struct Succession {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Successor {
     pub(crate) group: GroupID,
-    /// The member of ours at whose address the restored group was found.
+    /// The member of our group at whose address the restored group was found.
     pub(crate) found_at: ReplicaID,
 }
 
@@ -104,7 +105,8 @@ pub(crate) fn unix_millis() -> u64 {
 }
 
 impl GroupID {
-    /// The time takes the 42 bits above this many, which is enough until the year 2109.
+    /// The time is shifted left by this many bits. The remaining 42 bits are enough until the
+    /// year 2109.
     const TIME_SHIFT: u32 = 22;
 
     pub(crate) fn draw(is_restored: bool) -> GroupID {
@@ -114,7 +116,7 @@ impl GroupID {
     }
 
     /// Whether an operator may have meant this group to replace `other`. A group that was not
-    /// restored may be an empty one that wiped disks have created by accident.
+    /// restored may be an empty group that wiped disks have created by accident.
     pub(crate) fn may_succeed(self, other: GroupID) -> bool {
         let GroupID(bits) = self;
         bits & 1 == 1 && self > other
@@ -127,8 +129,9 @@ impl GroupID {
     }
 
     /// The term before the group's first election. Terms serve as fencing tokens, so they must
-    /// exceed all that a predecessor has used, even after its last backup. The time does, because
-    /// no group holds an election every millisecond. It does not fit into 32 bits, though.
+    /// exceed every term that an earlier group has used, even after its last backup. The time in
+    /// milliseconds is high enough, because no group holds an election every millisecond. The time
+    /// does not fit into 32 bits, though, so 32-bit machines start at 0.
     pub(crate) fn initial_term(self) -> Term {
         if Term::BITS < u64::BITS { 0 } else { self.created_at() as Term }
     }
@@ -147,13 +150,13 @@ impl ReplicaMeta {
     }
 
     /// The ID with which this directory starts at an address. We store nothing for a new address,
-    /// so a start at the wrong one leaves no trace.
+    /// so a start at the wrong address leaves no trace.
     pub(crate) fn id_at(&self, address: &Address) -> ReplicaID {
         let bits = match self {
             ReplicaMeta::Initialized(member_meta) if member_meta.address == *address => {
                 return member_meta.id;
             }
-            // If somebody copies the directory here a second time, that must be yet another
+            // If somebody copies the directory here a second time, the copy must become yet another
             // replica.
             ReplicaMeta::Initialized(_) => return draw_replica_id(),
             // Several machines may have been cloned from one image with an uninitialized replica.
@@ -204,8 +207,8 @@ impl CommittedMembership {
 }
 
 /// How many earlier incarnations the metadata keeps, so that a crash loop cannot make it grow
-/// without end. We cannot check a high-water mark that is older than these, so we accept it. The
-/// value is arbitrary.
+/// without end. We cannot check a high-water mark that is older than these incarnations, so we
+/// accept it. The value is arbitrary.
 pub(crate) const MAX_EARLIER: usize = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 //!
 //! * `message`: every message between two replicas.
 //! * `discovery`: the header of each packet, and how replicas find each other.
-//! * `stats`: what they report about their health.
+//! * `stats`: what replicas report about their health.
 //! * `packet`: an encoded message, as a transport sees it.
 //! * `commands`, `entry`: what the log holds.
 //! * `backlog`: how a follower that is too far behind declines entries.

@@ -2,10 +2,11 @@
 //! to outlive its caller and the leader. The nominee asks for its vote as soon as it serves.
 //!
 //! Each change of the nominees is an entry in the log. The log gets compacted, so every replica
-//! copies them to its metadata, and they travel in the header of each `InstallSnapshot`.
+//! copies the nominees to its metadata, and they travel in the header of each `InstallSnapshot`.
 //!
-//! A nomination means nothing unless its replica is a learner. So we need no entry to end it at a
-//! promotion or a removal, but must withdraw it before that replica becomes a learner again.
+//! A nomination means nothing unless its replica is a learner. So a promotion or a removal needs no
+//! entry to end the nomination, but we must withdraw the nomination before that replica becomes a
+//! learner again.
 
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
@@ -17,8 +18,8 @@ pub(crate) type Nominees = BTreeMap<ReplicaID, Nomination>;
 /// The wish to make one learner a voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nomination {
-    /// When the leader made the nomination, as the time since 1970. This is only shown, and decides
-    /// nothing.
+    /// When the leader made the nomination, as the time since 1970. The time is only for display,
+    /// and no decision depends on it.
     pub(crate) made_at: Duration,
     /// Whether the nominee may take the place of a member that has its address or directory.
     pub(crate) may_replace: bool,

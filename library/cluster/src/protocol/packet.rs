@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::io::{self, Cursor, Read};
 
 /// We stop adding commands to an entry, and entries to a packet, at this many bytes. Heartbeats
-/// queue up behind a packet, and at 100 Mbit/s, one of this size takes a little less than the
+/// queue up behind a packet, and at 100 Mbit/s, a packet of this size takes a little less than the
 /// default heartbeat interval.
 pub(crate) const BATCH_BYTES: Limit = Limit::new("bytes in a batch", 1 << 20, 64);
 
@@ -21,7 +21,7 @@ pub(crate) const MAX_PACKET_BYTES: usize = MAX_COMMAND_BYTES + (2 << 20);
 
 /// A packet on its way out. It is a reader, so that a chunk can be sent straight from its file.
 pub(crate) struct Packet {
-    /// The ID that tells groups of the same name apart. It is the group's own or, for an
+    /// The ID that tells groups of the same name apart. It is the group's own ID or, for an
     /// `Endpoint`, a checksum of the initial members. `None` if the sender has no data yet.
     pub(crate) group_id: Option<GroupID>,
     /// How many bytes have not been read yet.

@@ -1,9 +1,9 @@
 //! The content of a snapshot or a backup: the bytes that a store has written, and their CRC-32. The
-//! checksum stays with them all the way from the replica that wrote them to the one that restores
-//! them.
+//! checksum travels with the bytes all the way from the replica that wrote the snapshot to the
+//! replica that restores it.
 //!
 //! A snapshot can be larger than memory, so a [`SnapshotData`] only refers to its bytes, which are
-//! in a file unless the replica has no disk. It may also have none:
+//! in a file unless the replica has no disk. In two cases, a `SnapshotData` has no bytes at all:
 //!
 //! * In a message, it only announces the size and the checksum, and the follower fetches the bytes.
 //! * A store that keeps its own position need not write out its data to compact the log. Such a
@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 const CHECKSUM_BYTES: usize = size_of::<u32>();
 
-/// Refers to the bytes of a snapshot. Clones refer to the same ones.
+/// Refers to the bytes of a snapshot. Clones refer to the same bytes.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SnapshotData {
     /// The size of the snapshot in bytes.
@@ -66,7 +66,7 @@ struct SharedFile {
 }
 
 /// The last reference to a file is often dropped on the replica's thread, which must not wait while
-/// its blocks are freed.
+/// the file's blocks are freed.
 impl Drop for SharedFile {
     fn drop(&mut self) {
         if let Some(file) = self.file.get_mut().take() {
@@ -93,8 +93,8 @@ impl SnapshotData {
     }
 
     /// Refers to a snapshot that begins at `start`, and ends with its checksum, which is not
-    /// verified yet. Returns `None` if the file is too short for that. `close` gets the file once the
-    /// last reference to it is gone.
+    /// verified yet. Returns `None` if the file is too short to hold a checksum. `close` gets the
+    /// file once the last reference to it is gone.
     pub(crate) fn in_file(
         mut file: File, path: &Path, start: usize, close: impl Fn(File) + Send + Sync + 'static,
     ) -> io::Result<Option<SnapshotData>> {

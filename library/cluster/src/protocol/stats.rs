@@ -14,8 +14,8 @@ pub(crate) struct PeerStats {
     /// digest. Its `phase` does not show that.
     pub(crate) is_verifying: bool,
     pub(crate) applied: Index,
-    /// The replica's commit index. A follower needs the leader's from here, because the core only
-    /// tells it of commits for which it has the entries.
+    /// The replica's commit index. A follower needs this field to learn the leader's commit index,
+    /// because the core only reports commits for which the follower has the entries.
     pub(crate) commit: Index,
     pub(crate) progress: Option<SnapshotProgress>,
     /// How long the latest write to the replica's log took.
@@ -45,7 +45,8 @@ impl PeerStats {
 }
 
 /// How long something took, and how long ago that was. An idle replica cannot see its disk recover,
-/// nor a follower its links, so whoever uses this has to forget it after a while.
+/// and a follower cannot see its links recover, so whoever uses a measurement has to discard it
+/// after a while.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Measurement {
     pub(crate) time: Duration,

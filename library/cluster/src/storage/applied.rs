@@ -2,7 +2,8 @@
 //! store, the furthest that the store has ever got, and the members' high-water marks.
 //!
 //! Raft does not store the commit index, so after a restart a replica would have to wait for a
-//! leader before it could apply its log again. With this file, it can do that by itself.
+//! leader before it could apply its log again. With this file, the replica can replay its log
+//! without a leader.
 //!
 //! The values change with every entry, and a second fsync would double the cost of a write, so we
 //! never sync the file. A stale file is safe. We replay less of the log after a restart, and may
@@ -74,7 +75,7 @@ impl AppliedFile {
             for (id, HighWaterMark { incarnation, index }) in marks {
                 numbers.extend([*id, incarnation.number, incarnation.nonce as usize, *index]);
             }
-            // If the text is shorter than the previous one, what remains of that is never read.
+            // If the new text is shorter than the old text, the leftover bytes are never read.
             let text = to_line(&[applied.index, applied.term, survived]) + &to_line(&numbers);
             let _ = self.file.rewind().and_then(|()| self.file.write_all(text.as_bytes()));
             self.written = AppliedRecord { applied, survived, marks: marks.clone() };

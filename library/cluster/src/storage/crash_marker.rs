@@ -2,9 +2,9 @@
 //!
 //! Such a command is in the log, so it kills every replica again at each start. We therefore only
 //! need to watch the entries that the log had at our start and that we have never survived, and a
-//! running replica pays nothing. Before each of their commands, we write its place into the file
-//! `applying`, and afterwards we take it out again. A process that dies loses none of its writes,
-//! so this needs no fsync.
+//! running replica pays nothing. Before we apply a command of such an entry, we write the command's
+//! place into the file `applying`, and afterwards we clear the place again. A process that dies
+//! loses none of its writes, so this needs no fsync.
 //!
 //! If it is a store's commit that fails, any command of that batch may be to blame. We then record
 //! where the batch ended, and the next start gives each command up to there a commit of its own.
@@ -26,11 +26,11 @@ const NAME: &str = "applying";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CommandPlace {
-    /// The index of its entry.
+    /// The index of the command's entry.
     pub index: Index,
-    /// Its number within that entry, counting from 1.
+    /// The command's number within its entry, counting from 1.
     pub number: usize,
-    /// What [`Store::name_of`](crate::Store::name_of) calls it.
+    /// What [`Store::name_of`](crate::Store::name_of) calls the command.
     pub name: Option<String>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct CrashMarker {
     watched: RangeInclusive<Index>,
     /// The last entry of a batch whose commit has failed in an earlier run, or 0.
     failed_batch: Index,
-    /// Whether we have written something, and not taken it out yet.
+    /// Whether we have written a marker, and not cleared it yet.
     is_set: bool,
 }
 

@@ -14,12 +14,12 @@ use std::sync::Arc;
 const MANIFEST: &str = "manifest";
 const MAGIC: &str = "little_raft_cluster manifest";
 
-/// An open data directory. It stays locked for as long as this exists.
+/// An open data directory. It stays locked for as long as this value exists.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
     manifest: Mutex<Arc<Manifest>>,
-    /// What the file has. It stays locked during a write.
+    /// The manifest as it is on disk. This mutex stays locked during a write.
     written: Mutex<Arc<Manifest>>,
     /// The names of the groups that are running or being erased.
     reserved: Mutex<BTreeSet<String>>,
@@ -81,7 +81,7 @@ impl DataDir {
     }
 
     /// Changes the manifest, and makes that durable. Groups that do this at the same time share a
-    /// write. After an error, the change may still become durable with a later one.
+    /// write. After an error, the change may still become durable with a later write.
     pub(crate) fn edit(&self, edit: impl FnOnce(&mut Manifest)) -> io::Result<()> {
         edit(Arc::make_mut(&mut self.manifest.lock()));
         let mut written = self.written.lock();
@@ -96,15 +96,17 @@ impl DataDir {
     /// Writes the manifest again if it is missing or corrupt.
     pub(crate) fn repair_manifest(&self) -> io::Result<()> {
         let path = self.path.join(MANIFEST);
-        // Every group calls this, so we only verify the checksum, and don't decode all their names.
+        // Every group calls this, so we only verify the checksum, and don't decode the groups'
+        // names.
         if !is_damaged(read_value::<()>(&path, MAGIC)) {
             return Ok(());
         }
         self.write(|| write_value(&path, MAGIC, &**self.written.lock()))
     }
 
-    /// Runs `write`, unless somebody has replaced the directory since we opened it. That would make
-    /// us overwrite another replica's files or, if it happens meanwhile, lose what we wrote.
+    /// Runs `write`, unless somebody has replaced the directory since we opened it. We would then
+    /// overwrite another replica's files or, if the directory is replaced during `write`, lose what
+    /// we wrote.
     pub(crate) fn write(&self, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.lock.check_not_replaced(&self.path)?;
         write()?;

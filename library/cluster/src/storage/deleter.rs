@@ -4,8 +4,8 @@
 //! file systems are that slow with any file. If the replica waited for that, it would miss its
 //! heartbeats.
 //!
-//! A deletion that runs late must not hit a newer file of the same name. The name of a segment never
-//! comes back. That of a snapshot can, so we first rename a snapshot to `*.deleted`, which is quick.
+//! A deletion that runs late must not hit a newer file of the same name. A segment's name is never
+//! reused. A snapshot's name can be, so we first rename a snapshot to `*.deleted`, which is quick.
 //! A stop drops the deletions that have not begun, and the next start finds their files again.
 
 use super::files::{Lock, list_dir, remove};
@@ -23,7 +23,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 const SUFFIX: &str = ".deleted";
-/// Closing a smaller file takes less than a millisecond, even if that frees it.
+/// Closing a smaller file takes less than a millisecond, even if closing frees its space.
 const LARGE_FILE_BYTES: u64 = 1 << 20;
 
 /// Clones share one thread. The default is a deleter that has stopped, and so deletes nothing.
@@ -39,7 +39,7 @@ struct Running {
     dir: Arc<LockedDir>,
 }
 
-/// Whoever has this keeps the directory locked.
+/// Keeps the directory locked for as long as this value exists.
 struct LockedDir {
     path: PathBuf,
     lock: Arc<Lock>,
@@ -92,14 +92,15 @@ impl Deleter {
         Ok(())
     }
 
-    /// Closes a snapshot's file. If the file has been deleted, that is when its space is freed.
+    /// Closes a snapshot's file. If the file has been deleted, closing it frees its space.
     pub(crate) fn close_snapshot(&self, file: File) {
         if file.metadata().is_ok_and(|metadata| metadata.len >= LARGE_FILE_BYTES) {
             self.free_snapshot(move || drop(file));
         }
     }
 
-    /// Snapshots go before segments, because the next snapshot waits for them.
+    /// Snapshots go before segments, because the next snapshot waits until the old snapshots are
+    /// freed.
     fn free_snapshot(&self, free: impl FnOnce() + Send + 'static) {
         if let Some(running) = &mut *self.running.lock() {
             let snapshots = self.snapshots.clone();
@@ -123,14 +124,15 @@ impl Deleter {
         for name in list_dir(&dir.path)?.iter().filter(|name| name.ends_with(SUFFIX)) {
             self.delete(dir.path.join(name));
         }
-        // If the previous run has stopped for lack of space, our first write would do the same.
+        // If the previous run has stopped for lack of space, our first write would fail too.
         if check_room(&dir.path).is_err() {
             self.wait();
         }
         Ok(())
     }
 
-    /// Blocks until all files are freed. Nobody can add any meanwhile, so this is only for a start.
+    /// Blocks until all files are freed. Nobody can queue a deletion meanwhile, so only call this
+    /// during a start.
     pub(crate) fn wait(&self) {
         if let Some(running) = &*self.running.lock() {
             running.thread.wait();

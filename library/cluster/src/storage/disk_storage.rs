@@ -34,7 +34,8 @@ use std::path::{Path, PathBuf};
 /// decoded again, so you can delete it from your program.
 ///
 /// A transition that cannot be encoded stops the leader that has proposed it, and leaves the log
-/// intact. Use [`check_transition`](crate::endpoint::check_transition) to refuse it beforehand.
+/// intact. Use [`check_transition`](crate::endpoint::check_transition) to refuse such a transition
+/// beforehand.
 #[derive(Debug)]
 pub struct DiskStorage<T, D = Vec<u8>> {
     wal: Wal<Bytes, Bytes>,
@@ -48,9 +49,10 @@ impl<T, D> DiskStorage<T, D> {
     ///
     /// # Errors
     /// * [`ErrorKind::NotFound`] if no replica was created there.
-    /// * [`ErrorKind::InvalidInput`] if it belongs to another replica or another cluster.
-    /// * [`ErrorKind::InvalidData`] if it has another format version.
-    /// * [`ErrorKind::ResourceBusy`] if another process has it open.
+    /// * [`ErrorKind::InvalidInput`] if the directory belongs to another replica or another
+    ///   cluster.
+    /// * [`ErrorKind::InvalidData`] if the directory has another format version.
+    /// * [`ErrorKind::ResourceBusy`] if another process has the directory open.
     pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<DiskStorage<T, D>> {
         let dir = dir.as_ref().to_path_buf();
         Ok(DiskStorage { wal: Wal::open(&dir, identity)?, dir, unchecked: &[], data: PhantomData })
@@ -125,7 +127,7 @@ where
     }
 }
 
-// The types make no difference here. Fixing them saves the caller from having to name any.
+// The types make no difference here. Fixing them to `()` saves the caller from having to name any.
 impl DiskStorage<()> {
     /// Creates the data directory of a new replica, along with any missing parents.
     ///

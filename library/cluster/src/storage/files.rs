@@ -13,7 +13,8 @@ use std::time::Duration;
 pub(crate) fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     /// `ENFILE` and `EMFILE`, which have these numbers on every Unix.
     const OUT_OF_DESCRIPTORS: [Option<i32>; 2] = [Some(23), Some(24)];
-    /// Both are arbitrary. After a minute, it is more likely a leak than a burst.
+    /// `PAUSE` and `PATIENCE` are arbitrary. After a minute, the cause is more likely a leak than a
+    /// burst.
     const PAUSE: Duration = Duration::from_millis(10);
     const PATIENCE: Duration = Duration::from_secs(60);
     let began = now();
@@ -44,7 +45,7 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
         return sync_dir(parent);
     }
     // An earlier attempt may have been killed before its fsync. We create one level at a time, so
-    // that can only concern the deepest directory that exists.
+    // only the deepest directory that exists can lack its fsync.
     match sync_dir(parent) {
         Err(error) if is_out_of_reach(&error) => Ok(()),
         result => result,
@@ -52,7 +53,7 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Whether an fsync has failed because the directory is not ours or is read-only, like the one
-/// above a mounted volume. We cannot have created anything in it then.
+/// above a mounted volume. We cannot have created anything in such a directory.
 fn is_out_of_reach(error: &io::Error) -> bool {
     use ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
     matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | InvalidInput | Unsupported)
@@ -91,15 +92,15 @@ pub fn write_atomically<R>(
         rename_open(&file, &temporary, path).map(|()| result)
     };
     let result = replace().inspect_err(|_| drop(files().remove_file(&temporary)))?;
-    // Without this, a power loss could undo the rename.
+    // Without this fsync, a power loss could undo the rename.
     sync_dir(path.parent().unwrap_or(path))?;
     Ok(result)
 }
 
 /// Renames a file that we have written, unless `from` no longer leads to it.
 ///
-/// If somebody has replaced the directory with a copy in the meantime, the file of that name is
-/// only as complete as it was at that moment.
+/// If somebody has replaced the directory with a copy in the meantime, the file of that name only
+/// has what we had written when the copy was made.
 ///
 /// # Errors
 /// If `from` is another file, or if the disk fails.
@@ -116,7 +117,7 @@ pub(crate) fn rename_open(file: &File, from: &Path, to: &Path) -> io::Result<()>
 #[derive(Debug)]
 pub(crate) struct Lock {
     file: File,
-    /// Identifies that file, wherever it is moved.
+    /// Identifies `file`, wherever it is moved.
     id: u128,
 }
 

@@ -1,4 +1,4 @@
-//! What our files have in common: their first line, and the error for one that makes no sense.
+//! What our files have in common: their first line, and the error for a corrupt file.
 
 use super::files::{explain, open_patiently, write_atomically};
 use crate::protocol::packet::encode_sized;

@@ -1,8 +1,9 @@
 //! The directory of one group.
 //!
-//! Its file `meta` decides what the other files mean. While that says `Uninitialized`, they mean
-//! nothing. So writing the metadata is the one atomic step with which a log comes into use or goes
-//! out of it: to join, we create the log first, and to erase, we delete it afterwards.
+//! Its file `meta` decides what the other files mean. While `meta` says `Uninitialized`, the other
+//! files are ignored. So writing the metadata is the one atomic step with which a log comes into
+//! use or goes out of it: to join, we create the log first, and to erase, we delete the log
+//! afterwards.
 
 use super::data_dir::{DataDir, Reservation, settle};
 use super::files::{list_dir, remove, sync_dir};
@@ -34,7 +35,8 @@ pub(crate) struct LogDir {
     pub(crate) identity: Identity,
 }
 
-/// The content of the file `meta`. With the two names, we notice a directory in the wrong place.
+/// The content of the file `meta`. The names of the cluster and the group let us notice a directory
+/// in the wrong place.
 #[derive(Serialize, Deserialize)]
 struct MetaFile {
     cluster: String,

@@ -18,11 +18,11 @@ use std::sync::{Arc, Weak};
 const MIN_SEGMENT_BYTES: Limit = Limit::new("smallest segment", 64 << 10, 512);
 const MAX_SEGMENT_BYTES: Limit = Limit::new("largest segment", 64 << 20, 2048);
 
-/// It never gets a snapshot, so its type for their data is `()`.
+/// A group's write-ahead log never stores a snapshot, so its type for snapshot data is `()`.
 type GroupWal = Wal<Transition, ()>;
 
-/// Lets the replica's thread use the write-ahead log, although that belongs to the core. For a
-/// replica in memory, it refers to nothing, and has no entries.
+/// Lets the replica's thread use the write-ahead log, although the core owns the log. For a replica
+/// in memory, the handle refers to nothing, and has no entries.
 #[derive(Clone, Default)]
 pub(crate) struct WalHandle(Weak<Mutex<GroupWal>>);
 

@@ -20,8 +20,8 @@
 
 // * `data_dir`, `group_dir`: the directories of a host and of a group, with `manifest` and `meta`.
 // * `wal`: the write-ahead log.
-// * `snapshot_files`: the snapshots beside it.
-// * `log`: combines those two into the `Storage` of a group.
+// * `snapshot_files`: the snapshots beside the write-ahead log.
+// * `log`: combines `wal` and `snapshot_files` into the `Storage` of a group.
 // * `deleter`: frees old segments and snapshots in the background.
 // * `applied`, `crash_marker`: the files `applied` and `applying`.
 // * `replica_storage`: hides whether a replica is on disk or, in a test, in memory.

@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 
 /// We fsync a large file every time we have written this many bytes, which takes a slow disk about
 /// a tenth of a second. If we synced the whole file at once, the log's fsyncs would be stuck behind
-/// it.
+/// that one long fsync.
 pub(crate) const STEP: u64 = 8 << 20;
 const STEP_BYTES: Limit = Limit::new("bytes between fsyncs", STEP as usize, 512);
 

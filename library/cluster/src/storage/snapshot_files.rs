@@ -1,9 +1,10 @@
 //! The files with a group's snapshots.
 //!
 //! They are not part of the write-ahead log, so that another thread can write them. A file is
-//! complete and durable before the log is compacted up to it. At a start, the one that counts is
-//! the newest whose last entry is in the log. Any that are newer came from a leader, just before a
-//! crash. A checkpoint has no file, so if there is none, the store itself has to be recent enough.
+//! complete and durable before the log is compacted up to it. At a start, we use the newest
+//! snapshot whose last entry is in the log. Any newer snapshot came from a leader, just before a
+//! crash. A checkpoint has no file, so if we find no snapshot, the store itself has to be recent
+//! enough.
 
 use super::deleter::Deleter;
 use super::files::write_atomically;
@@ -55,15 +56,15 @@ impl SnapshotFiles {
     }
 
     /// Writes a durable file with the state after the entry `last`. `Paced` does the fsync in small
-    /// steps, so that it does not hold up those of the log.
+    /// steps, so that it does not hold up the log's fsyncs.
     pub(crate) fn create(
         &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
         self.write(last, writer, encoder, meter, &|| Ok(()))
     }
 
-    /// Like [`create`](Self::create), for a clean stop. That frees nothing, so it must leave room
-    /// for the log.
+    /// Like [`create`](Self::create), for a clean stop. A snapshot at a stop frees no space, so it
+    /// must leave room for the log.
     pub(crate) fn create_at_stop(
         &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
     ) -> io::Result<()> {
@@ -87,7 +88,7 @@ impl SnapshotFiles {
     }
 
     /// Somebody may have replaced the directory since we opened it. A corrupt identity is no sign of
-    /// that, and the scrubber is going to write it again.
+    /// that, and the scrubber is going to rewrite the identity.
     fn check_dir(&self) -> io::Result<()> {
         match check_owner(&self.dir.path, self.dir.identity) {
             Err(error) if error.kind() == ErrorKind::InvalidData => Ok(()),
@@ -114,8 +115,8 @@ impl SnapshotFiles {
         Ok((self.data_at(file, &self.dir.path, 0)?, loss))
     }
 
-    /// Opens the file for a snapshot that the leader has announced, and deletes those for any
-    /// others.
+    /// Opens the file for a snapshot that the leader has announced, and deletes the partial files
+    /// of any other snapshots.
     pub(crate) fn open_partial(
         &self, announced: &Snapshot<SnapshotData>,
     ) -> io::Result<(PartialFile, Prefix)> {
@@ -156,7 +157,8 @@ impl SnapshotFiles {
         self.open(&self.path(last), last)?.restore(&Meters::default(), "", |_| Ok(()))
     }
 
-    /// A start opens the snapshot even if the store has no need for it.
+    /// Deletes a snapshot whose file is malformed. A start opens the snapshot even if the store
+    /// does not need it, and would fail on such a file.
     pub(crate) fn delete_if_malformed(&self, last: LogId) -> io::Result<()> {
         match self.open(&self.path(last), last) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -194,7 +196,7 @@ impl SnapshotFiles {
         self.delete(|name| is_older(name) && !name.ends_with(".new"))
     }
 
-    /// Deletes all snapshots but one, and any files that a crash has left behind.
+    /// Deletes all snapshots except `kept`, and any files that a crash has left behind.
     pub(crate) fn delete_all_but(&self, kept: Option<LogId>) -> io::Result<()> {
         let is_other = |name: &str| name.ends_with(".state") && last_of(name) != kept;
         self.delete(|name| {

@@ -2,12 +2,12 @@
 //!
 //! A replica stops if its log cannot grow. Snapshots for followers, backups and compacted entries
 //! can all be done without, or done again later, so they must never be what fills the disk. They
-//! fail once the free space is down to a *reserve*. A replica's own snapshots may use that, because
-//! it cannot compact its log without them.
+//! fail once the free space is down to a *reserve*. A replica's own snapshots may use the reserve,
+//! because the replica cannot compact its log without them.
 //!
-//! The operator should hear of that before a backup fails. So a replica keeps a [`SpaceEstimate`],
-//! and warns while the free space is less than the reserve plus that estimate. We never refuse
-//! anything because of an estimate.
+//! The operator should hear that space is short before a backup fails. So a replica keeps a
+//! [`SpaceEstimate`], and warns while the free space is less than the reserve plus that estimate.
+//! We never refuse anything because of an estimate.
 
 use super::paced::STEP;
 use little_raft_system::files::Space;
@@ -15,7 +15,7 @@ use little_raft_system::{self as system, Descriptors};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-/// We only check after each step of a file, so a reserve has to be larger than that. The upper
+/// We only check after each step of a file, so a reserve has to be larger than a step. The upper
 /// limit is the size of the largest segment of a log.
 const MIN_RESERVE_BYTES: u64 = 2 * STEP;
 const MAX_RESERVE_BYTES: u64 = 64 << 20;
@@ -39,7 +39,8 @@ pub(crate) struct SpaceEstimate {
 
 impl SpaceEstimate {
     /// The free space with which a backup or a follower's snapshot has room, even if the replica takes
-    /// a snapshot of its own at the same time. Those `in_progress` are already using theirs.
+    /// a snapshot of its own at the same time. `in_progress` counts the snapshots and backups that
+    /// are under way, and so already take up their space.
     pub(crate) fn needed(self, space: Space, in_progress: usize) -> u64 {
         let at_once: u64 = if self.is_durable { 1 } else { 2 };
         let to_come = at_once.saturating_sub(in_progress as u64);
@@ -48,7 +49,7 @@ impl SpaceEstimate {
     }
 }
 
-/// The size of a file, or of all files in a directory. They may come and go, so we ignore errors.
+/// The size of a file, or of all files in a directory. Files may come and go, so we ignore errors.
 pub(crate) fn bytes_at(path: &Path) -> u64 {
     let Ok(metadata) = system::files().metadata(path) else { return 0 };
     if !metadata.is_dir {
@@ -64,7 +65,8 @@ fn reserve_of(space: Space) -> u64 {
 
 /// Checks that the disk with this path is not down to the space that we keep for the log, which is
 /// 64 MiB, or less on a tiny disk. We call this while we write a backup or a follower's snapshot. If
-/// your snapshots need temporary files, call it after every few megabytes of those.
+/// your snapshots need temporary files, call it after every few megabytes that you write to those
+/// files.
 ///
 /// # Errors
 /// [`ErrorKind::StorageFull`] if the disk has no more room. If we cannot tell, the check succeeds.

@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Changes that are less than this far apart may get the same time of modification.
 const CLOCK_TICK: Duration = Duration::from_millis(16);
 
-/// A directory that is removed when this is dropped.
+/// A directory that is removed when this value is dropped.
 pub(super) struct TempDir {
     pub(super) path: PathBuf,
 }
@@ -53,7 +53,8 @@ struct Content {
 
 impl Image {
     /// A store may compact its files while we read them, and no kill would leave a mix of old and
-    /// new ones. So we read until we get the same twice, which is what was there in between.
+    /// new ones. So we read the directory until two reads in a row are equal, which shows that it
+    /// had this content between them.
     pub(super) fn of(root: &Path) -> io::Result<Image> {
         let read = || {
             let mut image = Image::default();
@@ -89,7 +90,8 @@ impl Image {
                 return Err(io::Error::other(format!("{} is a symbolic link", name.display())));
             }
         }
-        // This comes last, so that it shows if a file has slipped past us.
+        // We read the directory's time of modification last, so that it reveals a file that was
+        // created or deleted while we were reading.
         self.dirs.insert(dir.into(), fs::metadata(root.join(dir))?.modified()?);
         Ok(())
     }

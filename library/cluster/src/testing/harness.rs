@@ -34,7 +34,7 @@ pub(super) struct Harness {
     disks: BTreeMap<ReplicaID, Disk>,
     running: BTreeMap<ReplicaID, Arc<Shared>>,
     commands: Commands,
-    /// The last entry that the audit has seen. `None` if it is switched off.
+    /// The last entry that the audit has seen. `None` if the audit is switched off.
     pub(super) audited: Mutex<Option<Index>>,
     /// The ID that `open` gets for the audit's next store.
     next_spare: AtomicUsize,
@@ -251,7 +251,8 @@ impl Storage<Transition, SnapshotData> for Recorder {
             let commands = entry.transitions.iter().flat_map(Transition::commands);
             let commands = Vec::from_iter(commands.map(|command| (command, entry.term)));
             let mut recorded = self.commands.lock();
-            // We keep one more than the audit takes, so that it knows when it has missed some.
+            // We keep one entry more than the audit takes, so that the audit knows when it has left
+            // commands out.
             if !commands.is_empty() && recorded.len() <= MAX_COMMANDS {
                 recorded.insert(index, commands);
             }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// The [`Cluster`] of each replica in a [`ReplicaCluster`](super::ReplicaCluster). You only meet it in
 /// the type of a `Replica`.
 pub struct Link<T, D> {
-    /// This does everything but carry the messages.
+    /// The endpoint does everything but carry the messages.
     endpoint: Endpoint,
     network: ChannelNetwork,
     inboxes: Inboxes<T, D>,
@@ -20,7 +20,7 @@ pub struct Link<T, D> {
     delayed: BTreeMap<ReplicaID, Option<Message<T, D>>>,
 }
 
-/// Those of the running replicas.
+/// The inboxes of the running replicas.
 pub(super) type Inboxes<T, D> = Arc<Mutex<BTreeMap<ReplicaID, Inbox<T, D>>>>;
 
 pub(super) struct Inbox<T, D> {

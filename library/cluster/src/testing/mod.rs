@@ -7,9 +7,10 @@
 //! This module needs the feature `testing`, which `little_raft_testkit` switches on for you.
 
 // This file has the typed API. `harness` runs the replicas, and `audit` looks for mistakes in the
-// user's store. `replicas` and `link` are for the two traits, and use none of that.
+// user's store. `replicas` and `link` are for the two traits, and use neither `harness` nor
+// `audit`.
 
-// Not part of the public API. `little_raft_methods` feeds it with generated commands.
+// Not part of the public API. `little_raft_methods` feeds the audit with generated commands.
 #[doc(hidden)]
 pub mod audit;
 mod files;
@@ -58,15 +59,15 @@ use std::thread;
 /// * a restore that leaves old data, or whose data is gone when the store is opened again;
 /// * data or an outcome that depends on the batches, or a failed batch that leaves changes behind;
 /// * a position in a snapshot or a digest, or a digest that differs from the scan;
-/// * with [`on_disk`](Self::on_disk), data and a position that a kill can part.
+/// * with [`on_disk`](Self::on_disk), data and a position that no longer match after a kill.
 ///
 /// The audit can only find what your commands reach, so let them add, change and remove things. It
 /// compares the stored data, your view and the outcomes. For outcomes that lack `PartialEq` or
 /// `Debug`, or may differ, there is [`comparing_outcomes_by`](Self::comparing_outcomes_by).
 ///
 /// The audit takes the first 1,024 commands of a `State`, and the first 128 of a `Store`. If the
-/// snapshots add up to 4 MiB, it stops earlier, but not before 64. The audit reports whatever it
-/// leaves out on the standard error stream.
+/// snapshots add up to 4 MiB, it stops earlier, but not before 64 commands. The audit reports
+/// whatever it leaves out on the standard error stream.
 ///
 /// # Panics
 ///
@@ -78,7 +79,7 @@ use std::thread;
 pub struct TestCluster<S: Store> {
     /// Ordered by ID. A map would be much more code to compile for each store.
     running: Vec<Handle<S>>,
-    /// This comes last, so that the stores are closed before their directories are removed.
+    /// The harness comes last, so that the stores are closed before their directories are removed.
     harness: Harness,
 }
 
@@ -123,7 +124,7 @@ impl<S: Store<Outcome: PartialEq + Debug>> TestCluster<S> {
     /// and checks that the copy has the data of its position. That tests kills, and **not power
     /// cuts:** the audit cannot see a missing fsync. Nor does it get between two writes that both
     /// follow [`Batch::for_each`](crate::Batch::for_each). No file may be longer than 256 MiB for
-    /// this.
+    /// this check.
     pub fn on_disk(
         voters: usize, open: impl Fn(&Path) -> StoreResult<S> + Send + Sync + 'static,
     ) -> Self {

@@ -7,7 +7,8 @@ use little_raft::{Hint, ReplicaID};
 use little_raft_system::Limit;
 
 /// A replica that has this many unread bytes is stuck or far too slow, so we drop further packets,
-/// which Raft allows. It is twice what a sender queues, so that a burst from the leader fits.
+/// which Raft allows. The limit is twice what a sender queues, so that a burst from the leader
+/// fits.
 const MAX_UNREAD_BYTES: Limit = Limit::new("unread bytes", 16 << 20, 1024);
 
 /// Packets and peer events are always taken together. Otherwise a `Down` event could overtake the
@@ -36,7 +37,8 @@ pub(crate) struct PeerEvent {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerEventKind {
     Down,
-    /// It only counts for a group with rare heartbeats. Any other goes by its own timeouts.
+    /// The peer has fallen silent. This event only counts for a group with rare heartbeats. Any
+    /// other group goes by its own timeouts.
     Silent,
     Reconnected,
     Streaming,

@@ -21,7 +21,8 @@ pub(crate) struct Mailbox {
     pub(crate) address: Address,
     pub(crate) logger: Logger,
     pub(crate) meters: Meters,
-    /// The address of each member that the group has had since our start, and whether it still is one.
+    /// The address of each member that the group has had since our start, and whether it is still a
+    /// member.
     members: Mutex<BTreeMap<Address, bool>>,
     inbox: Mutex<Inbox>,
     should_halt: AtomicBool,
@@ -50,7 +51,8 @@ impl Mailbox {
         self.id.load(Ordering::Relaxed)
     }
 
-    /// Gives a replica that returns to its seat its new ID. That ends the current core.
+    /// Sets the new ID of a replica that returns to its seat. Changing the ID ends the current
+    /// core.
     pub(crate) fn set_id(&self, id: ReplicaID) {
         self.id.store(id, Ordering::Relaxed);
     }
@@ -73,7 +75,7 @@ impl Mailbox {
         let _ = self.notify_msg.try_send(());
     }
 
-    /// Until the core runs, this takes its place in waiting for a notification.
+    /// Waits for a notification in place of the core, while the core is not running yet.
     pub(crate) fn wait(&self, deadline: Instant) {
         match simulator() {
             Some(simulator) => {

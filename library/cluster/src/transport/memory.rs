@@ -102,7 +102,7 @@ impl ChannelNetwork {
     }
 
     /// Returns what the network would deliver now, for a message that is not sent as bytes. `delayed`
-    /// belongs to that link.
+    /// holds the message that the link from `from` to `to` is holding back.
     #[cfg(feature = "testing")]
     pub(crate) fn pass<M: Clone>(
         &self, (from, to): (ReplicaID, ReplicaID), message: M, delayed: &mut Option<M>,
@@ -152,7 +152,8 @@ fn mistreat<M: Clone>(message: M, delayed: &mut Option<M>) -> Vec<M> {
 
 impl Attachment for ChannelAttachment {
     fn send(&self, to: &Address, mut packet: Packet) -> Result<(), Dropped> {
-        // Like any other address at which nobody listens, this swallows the packet.
+        // Like any other address at which nobody listens, an address that is not an ID drops the
+        // packet silently.
         let Some(to) = to.as_id() else { return Ok(()) };
         let mut bytes = Vec::new();
         if let Err(error) = packet.read_piece(usize::MAX, &mut bytes) {

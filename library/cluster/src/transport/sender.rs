@@ -35,7 +35,7 @@ pub(crate) struct PacketSender {
     attachment: Box<dyn Attachment>,
     /// The peer events that we took from the inbox along with the packets.
     events: Vec<PeerEvent>,
-    /// For each peer for which we have dropped entries, the last one of them.
+    /// For each peer for which we have dropped entries, the last entry that we dropped.
     missed: BTreeMap<ReplicaID, LogId>,
 }
 
@@ -70,7 +70,7 @@ impl PacketSender {
     /// Sends one of the core's messages, in several packets if it has many entries.
     ///
     /// A follower that is far behind may be due hundreds of megabytes, and no heartbeat leaves while
-    /// we encode those. So we stop after a queue's worth, as if the queue had dropped the rest.
+    /// we encode them. So we stop after a queue's worth, as if the queue had dropped the rest.
     pub(crate) fn send_message<T, D>(
         &mut self, address: &Address, mut message: Message<T, D>,
         size_of: impl Fn(&Entry<T>) -> usize,
@@ -93,13 +93,14 @@ impl PacketSender {
         }
     }
 
-    /// Once a peer has missed some entries, it has to reject all that follow. They would only fill
-    /// its queue, and keep out the ones that it needs. So we send it heartbeats instead, until the
-    /// core has seen a rejection and gone back to earlier entries.
+    /// Once a peer has missed some entries, it has to reject all later entries. Those would only
+    /// fill its queue, and keep out the entries that it needs. So we send the peer heartbeats
+    /// instead, until the core has seen a rejection and gone back to earlier entries.
     ///
-    /// The core cannot do this itself, because only we know that a packet was dropped. It is safe,
-    /// because an `Append` without its entries is the heartbeat that the core could have sent in
-    /// its place. If we dropped the whole message, the peer would have nothing to reject.
+    /// The core cannot do this itself, because only we know that a packet was dropped. Leaving out
+    /// the entries is safe, because an `Append` without its entries is the heartbeat that the core
+    /// could have sent in its place. If we dropped the whole message, the peer would have nothing
+    /// to reject.
     fn leave_out_entries_after_gap<T, D>(&mut self, message: &mut Message<T, D>) {
         let last = last_entry_in(message);
         let Body::Append { prev, entries, .. } = &mut message.body else { return };

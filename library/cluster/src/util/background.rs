@@ -38,14 +38,15 @@ impl Background {
         Background { name, queue: Arc::default() }
     }
 
-    /// `job` must not panic. If the process cannot have another thread, the job runs on this one.
+    /// `job` must not panic. If the process cannot have another thread, the job runs on the calling
+    /// thread.
     pub(crate) fn run(&mut self, job: impl FnOnce() + Send + 'static) {
         let mut jobs = self.queue.jobs.lock();
         jobs.waiting.push_back(Box::new(job));
         self.on_added(jobs);
     }
 
-    /// Like [`run`](Self::run), but `job` goes before those that are waiting.
+    /// Like [`run`](Self::run), but `job` goes before the jobs that are waiting.
     pub(crate) fn run_first(&mut self, job: impl FnOnce() + Send + 'static) {
         let mut jobs = self.queue.jobs.lock();
         jobs.waiting.push_front(Box::new(job));

@@ -1,9 +1,10 @@
 //! The threads that copy a replica's state, and then write or hash the copy.
 //!
 //! Allocators keep memory by thread. If each copy were made on a new thread, it would often get new
-//! memory too, while that of the previous copy still belongs to the process. With glibc, we have seen
-//! 653 MB resident for a heap that never had more than 226. So once a state is large, one thread stays,
-//! and gets every job that finds it idle. Any other job gets a new thread, so none ever waits.
+//! memory too, while the memory of the previous copy still belongs to the process. With glibc, we
+//! have seen 653 MB resident for a heap that never had more than 226. So once a state is large, one
+//! thread stays, and gets every job that finds it idle. Any other job gets a new thread, so no job
+//! ever waits.
 
 use super::stack::STACK_BYTES;
 use little_raft_system::sync::{Condvar, Latch, Mutex};
@@ -14,8 +15,8 @@ use std::mem::replace;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
-/// A state that is encoded in fewer bytes is not worth a thread for good, because a host may have
-/// hundreds of those.
+/// A state that is encoded in fewer bytes is not worth a lasting thread, because a host may have
+/// hundreds of small states.
 const LARGE_STATE_BYTES: Limit = Limit::new("bytes of a large state", 2 << 20, 256);
 
 /// Does the work, and returns what to do once its thread is free for the next job.
@@ -24,7 +25,7 @@ type Job = Box<dyn FnOnce() -> Box<dyn FnOnce()> + Send>;
 /// What a job has panicked with.
 pub(crate) type Panic = Box<dyn Any + Send>;
 
-/// Dropping this lets the lasting thread end once it is idle.
+/// Dropping `Copiers` lets the lasting thread end once it is idle.
 #[derive(Default)]
 pub(crate) struct Copiers {
     inner: Arc<Inner>,
@@ -58,7 +59,7 @@ impl Copiers {
     /// Runs `work` on another thread, and passes its result or its panic to `finish`.
     ///
     /// # Errors
-    /// If that needs a new thread, and the process cannot have one.
+    /// If the job needs a new thread, and the process cannot start one.
     pub(crate) fn run<R: 'static>(
         &self, work: impl FnOnce() -> R + Send + 'static,
         finish: impl FnOnce(Result<R, Panic>) + Send + 'static,

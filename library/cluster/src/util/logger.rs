@@ -26,7 +26,7 @@ pub(crate) struct Logger {
 
 struct Problem {
     since: Instant,
-    /// When we take it to be over.
+    /// When we consider the problem to be over.
     until: Instant,
     is_logged: bool,
 }

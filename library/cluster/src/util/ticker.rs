@@ -1,8 +1,9 @@
 //! The one thread per process that keeps time for all replicas.
 //!
 //! A replica's own thread can get stuck on its disk or in the user's code. Its calls must still
-//! time out, and a future has no thread that could notice that, so this thread does it. It must
-//! never block, so it leaves logging to a second thread: a replica may be stuck in the logger.
+//! time out, and a future has no thread that could notice a timeout, so the ticker times the calls
+//! out. The ticker must never block, so it leaves logging to a second thread: a replica may be
+//! stuck in the logger.
 
 use crossbeam_channel::Sender;
 use little_raft_system as system;
@@ -18,7 +19,7 @@ pub(crate) const TICK: Duration = Duration::from_millis(25);
 
 /// A replica, as the ticker sees it. Only `warn_stuck` may block.
 pub(crate) trait Timed: Send + Sync {
-    /// Returns how soon it needs the next one.
+    /// Returns how soon the replica needs its next tick.
     fn tick(&self, now: Instant) -> Duration;
 
     fn is_stuck(&self, now: Instant) -> bool;

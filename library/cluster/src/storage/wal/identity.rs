@@ -43,8 +43,8 @@ pub(crate) fn create_empty(dir: &Path, identity_file: &str) -> io::Result<Lock> 
 
 /// Fails if a replica has ever used this directory, or if it contains unrelated files.
 fn check_unused(dir: &Path, identity_file: &str) -> io::Result<()> {
-    // An interrupted `create` leaves the first two, a new file system has the third, and the fourth
-    // belongs to an operator's tools.
+    // An interrupted `create` leaves `lock` and the `.new` file, a new file system has
+    // `lost+found`, and `admin` belongs to an operator's tools.
     let harmless = ["lock", &format!("{identity_file}.new"), "lost+found", "admin"];
     for name in list_dir(dir)? {
         let path = dir.join(&name);
@@ -66,7 +66,7 @@ fn check_unused(dir: &Path, identity_file: &str) -> io::Result<()> {
 ///
 /// Besides `open`, everything that creates or deletes files calls this first. Somebody may have
 /// moved the directory of a running replica away and put another one in its place, and we would
-/// otherwise write our snapshots into that one and delete its own.
+/// otherwise write our snapshots into the other directory and delete the snapshots that it has.
 pub(crate) fn check_owner(dir: &Path, identity: Identity) -> io::Result<()> {
     let owner = read_identity(dir)?;
     if owner == identity {

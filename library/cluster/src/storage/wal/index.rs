@@ -7,7 +7,7 @@ use std::ops::Range;
 /// Small records share an [`Extent`] up to this size, which keeps the index at 2 % of the log.
 const EXTENT_BYTES: u64 = 4 << 10;
 
-/// Its extents are in order, have no gaps between them, and end with the log.
+/// The extents are in order, have no gaps between them, and end with the log.
 #[derive(Debug, Default)]
 pub(super) struct EntryIndex {
     extents: VecDeque<Extent>,
@@ -24,7 +24,7 @@ pub(super) struct EntryIndex {
 /// Consecutive records of one segment.
 #[derive(Clone, Debug)]
 pub(super) struct Extent {
-    /// Those of their entries that no later record has replaced. There is at least one.
+    /// The records' entries that no later record has replaced. The range is never empty.
     pub(super) entries: Range<Index>,
     pub(super) place: Place,
     before: Sizes,
@@ -46,18 +46,20 @@ struct Sizes {
 
 /// Which compacted entries a log keeps. By default, none.
 ///
-/// The log applies this at each compaction, so it must not depend on how far the log was compacted
-/// when it was made. A member that is in no danger now may need the very next entries to go.
+/// The log applies the same `Retention` at each compaction, so its values must not depend on how
+/// far the log was compacted when they were chosen. A member that needs no compacted entries now
+/// may need the very next entries that get compacted.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Retention {
     pub(crate) for_all: Keep,
-    /// We keep more for the members that are up, because they are about to fetch it.
+    /// We keep more entries for the members that are up, because those members are about to fetch
+    /// them.
     pub(crate) for_reachable: Keep,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Keep {
-    /// Each of these members has the log up to here.
+    /// Each member that we keep entries for has the log up to this index.
     pub(crate) after: Index,
     pub(crate) max_bytes: u64,
 }

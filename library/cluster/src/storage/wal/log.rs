@@ -31,14 +31,15 @@ const SEGMENT_SIZE: u64 = 64 << 20;
 /// A new segment's file begins with this fraction of its full size, and then keeps doubling, because
 /// an fsync that extends a file is slow. The value is arbitrary, and keeps an idle log small.
 const FIRST_FRACTION: u64 = 64;
-/// It grows by at most this much at a time, so that no single fsync takes long.
+/// A segment's file grows by at most this much at a time, so that no single fsync takes long.
 const MAX_GROWTH: u64 = 1 << 20;
-/// A segment ends with a whole record. If that has made it this much too long, we don't reuse it.
+/// A segment ends with a whole record. If that record has made the file too long by more than this
+/// many bytes, we don't reuse the file.
 const SPARE_EXCESS: u64 = 2 << 20;
 
 /// The log behind [`DiskStorage`](crate::storage::DiskStorage), and behind each group of a host. It
 /// writes `T` and `D` in postcard, which knows fields only by their position and has no limit on
-/// nesting. So they must be flat types whose layout never changes.
+/// nesting. So `T` and `D` must be flat types whose layout never changes.
 #[derive(Debug)]
 pub struct Wal<T, D = Vec<u8>> {
     dir: PathBuf,
@@ -93,7 +94,8 @@ impl<T, D> Write<T, D> {
     }
 }
 
-/// While we read the records, their entries accumulate, and all else comes from the latest.
+/// While we read the records, their entries accumulate, and everything else comes from the latest
+/// record.
 struct Replay<T, D> {
     latest: Option<Payload<T, D>>,
     entries: BTreeMap<Index, Entry<T>>,
@@ -128,7 +130,7 @@ impl<T, D> Wal<T, D> {
     }
 
     /// Fails if the directory has been moved, deleted or mounted over. If only its identity is
-    /// missing, we put that back.
+    /// missing, we write the identity again.
     pub(crate) fn check_dir(&self) -> io::Result<()> {
         if let Some(lock) = &self.lock {
             lock.check_not_replaced(&self.dir)?;
@@ -144,14 +146,14 @@ impl<T, D> Wal<T, D> {
         segment.length.saturating_sub(self.segment_size.saturating_add(SPARE_EXCESS))
     }
 
-    /// The largest such excess among the segments that only another compaction would free. That
-    /// includes the one with the entry at `base`, which we keep for other members.
+    /// The largest `excess_of` among the segments that only another compaction would free. That
+    /// includes the segment with the entry at `base`, which we keep for other members.
     pub(crate) fn segment_excess(&self) -> u64 {
         let needed = self.segments.iter().filter(|segment| segment.max_index >= self.base);
         needed.map(|segment| self.excess_of(segment)).max().unwrap_or(0)
     }
 
-    /// Whether a start would miss one.
+    /// Whether a segment that the next start needs has been deleted, replaced or shortened.
     pub(crate) fn has_lost_a_segment(&self) -> io::Result<bool> {
         for segment in self.segments.range(self.compacted_segments()..) {
             if segment.is_lost()? {
@@ -180,7 +182,7 @@ impl<T, D> Wal<T, D> {
         io::Error::new(ErrorKind::NotFound, message)
     }
 
-    /// From now on, keeps these compacted entries, and frees the others.
+    /// From now on, keeps the compacted entries that `retention` asks for, and frees the others.
     pub(crate) fn retain(&mut self, retention: Retention) {
         self.retention = retention;
         self.free_segments();
@@ -239,14 +241,14 @@ impl<T, D> Wal<T, D> {
         self.delete_old_snapshots()
     }
 
-    /// How many segments at the front a start can do without. That never includes the one with the
-    /// latest record, because it holds the term and the vote.
+    /// How many segments at the front a start can do without. They never include the segment with
+    /// the latest record, because that record holds the term and the vote.
     fn compacted_segments(&self) -> usize {
         let pairs = self.segments.iter().zip(self.segments.iter().skip(1));
         pairs.take_while(|(segment, next)| segment.max_index <= self.base && next.end > 0).count()
     }
 
-    /// How many of those we need not keep for other members either.
+    /// How many of the `compacted_segments` we need not keep for other members either.
     fn unused_segments(&self) -> usize {
         let is_kept =
             |it: &Segment| self.retention.has_room() && self.index.needs_segment(it.first_record);
@@ -301,8 +303,8 @@ impl<T, D> Wal<T, D> {
         self.dir.join(format!("{number:012}.snapshot"))
     }
 
-    /// Writes the snapshot that goes with the next record. It only takes effect once that record is
-    /// complete, which is what makes the update atomic.
+    /// Writes the snapshot that goes with the next record. The snapshot only takes effect once that
+    /// record is complete, which is what makes the update atomic.
     fn write_snapshot(&mut self, content: Blocks) -> io::Result<()> {
         let path = self.snapshot_path(self.next_record);
         let write = || {
@@ -372,7 +374,8 @@ impl Wal<Bytes, Bytes> {
     ) -> io::Result<()> {
         let mut content = None;
         if let Some(Snapshot { last_included_index, last_included_term, mut data }) = snapshot {
-            // `data` is the last field, and postcard writes bytes as their number and then themselves.
+            // `data` is the last field, and postcard writes a byte string as its length followed by
+            // its bytes.
             let head = Snapshot { last_included_index, last_included_term, data: data.remaining() };
             data.push_front(encode_sized(&head)?);
             content = Some(data);
@@ -384,7 +387,7 @@ impl Wal<Bytes, Bytes> {
 }
 
 impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D> {
-    /// The first of the three steps of `persist`. Until the last, you may read and free old
+    /// The first of the three steps of `persist`. Until `end_write`, you may read and free old
     /// entries, but not write.
     pub(crate) fn begin_write(&mut self, mut update: LogUpdate<T, D>) -> io::Result<Write<T, D>> {
         let snapshot = update.snapshot.take().as_ref().map(encode_sized).transpose()?;
@@ -455,7 +458,7 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         Ok(())
     }
 
-    /// Writes the whole log into a new segment, because one of the others is lost.
+    /// Writes the whole log into a new segment, because an existing segment is lost.
     pub(crate) fn rewrite(&mut self, log: LogUpdate<T, D>) -> io::Result<()> {
         self.check_dir()?;
         let old = take(&mut self.segments);
@@ -538,8 +541,8 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         Wal::new(dir.to_path_buf(), identity, lock).read_all(Access::Read)
     }
 
-    /// Reads the segments after the last one that is damaged or missing. If they have all entries,
-    /// we had no need for the others.
+    /// Reads the segments after the last one that is damaged or missing. If those segments have all
+    /// entries, the earlier segments were not needed.
     fn read_all(&mut self, access: Access) -> io::Result<Option<LogUpdate<T, D>>> {
         let mut replay = self.begin_replay();
         let mut damage = None;
@@ -594,8 +597,9 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
 
     fn finish_replay(&mut self, replay: Replay<T, D>) -> io::Result<Option<LogUpdate<T, D>>> {
         let Replay { latest, entries, last } = replay;
-        // A snapshot is written just before its record, so a crash can leave it one record ahead of
-        // the log. If it is further ahead, the records in between are lost.
+        // A snapshot is written just before its record, so a crash can leave the snapshot one
+        // record ahead of the log. If the snapshot is further ahead, the records in between are
+        // lost.
         let snapshot = numbered_files(&self.dir, "snapshot")?.pop();
         if self.segments.is_empty() || snapshot.is_some_and(|number| number > self.next_record) {
             let dir = self.dir.display();

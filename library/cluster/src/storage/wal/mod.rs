@@ -34,9 +34,10 @@ use segment::Segment;
 use std::io;
 use std::path::Path;
 
-/// Creates a log in a directory that has other files of the caller's, but none of a log.
+/// Creates a log in a directory that may hold other files of the caller's, but has no log files.
 pub(crate) fn create_beside(dir: &Path, identity: Identity) -> io::Result<()> {
-    // A directory has a segment from the very start, so one without any has lost its log.
+    // A directory has a segment from the very start, so a directory without segments has lost its
+    // log.
     let first = Segment::path(dir, 1);
     let file = little_raft_system::files().open(&first, Access::WriteOrCreate);
     file.and_then(|file| file.sync_all()).map_err(|error| explain(error, "create", &first))?;

@@ -67,7 +67,7 @@ pub(crate) struct Record {
 pub(crate) enum BadSector {
     /// The sector at this offset is corrupt, or has another owner.
     CorruptAt(usize),
-    /// It is intact, but has this format version.
+    /// The sector is intact, but has this format version.
     OtherVersion(u8),
 }
 

@@ -1,4 +1,5 @@
-//! A segment is one file of the log. It holds consecutive records, and is named after the first.
+//! A segment is one file of the log. It holds consecutive records, and is named after its first
+//! record.
 
 use super::record::write_record;
 use super::record::{Record, RecordOwner, SECTOR, latest_record, read_record, record_length};
@@ -12,9 +13,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// An fsync is slower when the file's length has changed, so we fill a file with zeros ahead of the
-/// records. We write them in pieces of this size rather than all at once. Linux keeps the data from
-/// one write together in one block of its page cache, and every later fsync has to scan that whole
-/// block.
+/// records. We write the zeros in pieces of this size rather than all at once. Linux keeps the data
+/// from one write together in one block of its page cache, and every later fsync has to scan that
+/// whole block.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 #[derive(Debug)]
@@ -22,12 +23,12 @@ pub(crate) struct Segment {
     pub(crate) path: PathBuf,
     /// Only the newest segment is open.
     file: Option<File>,
-    /// Identifies that file, whatever becomes of its name.
+    /// Identifies the segment's file, whatever becomes of its name.
     id: u128,
     /// The number of the segment's first record.
     pub(crate) first_record: u64,
-    /// The highest log index that any of its records reaches. Once the log is compacted up to
-    /// there, the segment is no longer needed.
+    /// The highest log index that any of the segment's records reaches. Once the log is compacted
+    /// up to that index, the segment is no longer needed.
     pub(crate) max_index: Index,
     /// The offset of the last record.
     last_record_at: u64,
@@ -126,10 +127,10 @@ impl Segment {
         }
         // Record `number` is missing or incomplete, and the rest of the file tells us why. We only
         // start a record once the previous one is durable. So if any sector belongs to a later
-        // record, this one was complete once, and has been damaged since. If we only find parts of
-        // this record, or the file ends within a sector, a crash interrupted the write. Otherwise
-        // the segment simply ends here, followed by zeros or by older records if the file was
-        // reused.
+        // record, record `number` was complete once, and has been damaged since. If we only find
+        // parts of this record, or the file ends within a sector, a crash interrupted the write.
+        // Otherwise the segment simply ends here, followed by zeros or by older records if the file
+        // was reused.
         let latest = latest_record(&bytes, end, owner);
         if latest > number {
             return Err(corrupt(&self.path, end));
@@ -162,8 +163,8 @@ impl Segment {
     }
 }
 
-/// A record on its way to the disk, and the zeros that follow it. It has the segment's file
-/// meanwhile.
+/// A record on its way to the disk, and the zeros that follow it. The `Append` holds the segment's
+/// file until `end_append`.
 pub(crate) struct Append {
     file: File,
     offset: u64,

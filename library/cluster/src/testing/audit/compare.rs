@@ -10,7 +10,8 @@ use crate::protocol::snapshot::SnapshotData;
 use little_raft_codec::Outline;
 use std::cell::Cell;
 
-/// A `HashSet` of two elements keeps its order this many times in a row once in a billion.
+/// How often we reload a state to see whether its order changes. The chance that a `HashSet` of two
+/// elements keeps its order every time is one in a billion.
 const RELOADS: usize = 30;
 
 /// How the test looks at a store.

@@ -1,9 +1,9 @@
 //! Checks that a store which keeps its position comes back with exactly the data of that position.
 //!
 //! Any store can be closed and opened again, but closing lets it tidy up. So if we know its
-//! directory, we also "kill" it: we copy its files while it is open, and open the copy. That has
-//! all that the store has handed to the operating system, so we cannot notice a missing fsync. Nor
-//! can we get between two writes that both come after `Batch::for_each`.
+//! directory, we also "kill" it: we copy its files while it is open, and open the copy. The copy
+//! has everything that the store has handed to the operating system, so we cannot notice a missing
+//! fsync. Nor can we get between two writes that both come after `Batch::for_each`.
 //!
 //! The live store gets the same batches, and tells us what to expect. We never look at the victim
 //! itself, because a snapshot might make it flush.
@@ -77,7 +77,7 @@ impl Audit<'_> {
             victim.sync()?;
             self.live.apply(command)?;
 
-            // Otherwise, the next pass would blame its failed batch for what this one has lost.
+            // Otherwise, the next pass would blame its failed batch for what this pass has lost.
             let allowed = [(victim.position, self.comparer.expected(&mut self.live)?)];
             victim = self.stores.reopen(victim)?;
             self.expect_one_of(&allowed, &mut victim, Mistake::NotDurable)?;

@@ -11,13 +11,14 @@ pub(super) type Checked<T = ()> = Result<T, AuditFailure>;
 pub struct AuditFailure {
     pub mistake: Mistake,
     pub evidence: Evidence,
-    /// The number of the generated command at which it showed, unless that was before the first.
+    /// The number of the generated command at which the mistake showed, or `None` if it showed
+    /// before the first command.
     pub command: Option<usize>,
 }
 
 #[derive(Debug)]
 pub enum Evidence {
-    /// A command has returned something else than in the store that we go by.
+    /// A command has returned a different outcome than it did in the reference store.
     Outcomes {
         found: String,
         expected: String,

@@ -3,10 +3,10 @@
 //!
 //! The commands are either those that a `TestCluster` has recorded, or those that the `check` of
 //! `little_raft_methods` has generated. We apply them to three stores of our own, and compare the
-//! outcomes and the data. Two only ever apply commands. The third is loaded from a snapshot before
-//! each one. Then we vary the batches, `views` keeps several views open, and at last `crashes`
-//! interrupts a store. Nothing here involves Raft, and each check relies on the earlier ones, so a
-//! difference has few possible causes, and we can name them.
+//! outcomes and the data. Two of the stores only ever apply commands. The third is loaded from a
+//! snapshot before each command. Then we vary the batches, `views` keeps several views open, and at
+//! last `crashes` interrupts a store. Nothing here involves Raft, and each check relies on the
+//! earlier ones, so a difference has few possible causes, and we can name them.
 //!
 //! How much we do depends on the number of commands and the size of the snapshots, and never on
 //! the clock, so a test has the same result on every machine.
@@ -47,16 +47,16 @@ use views::Frozen;
 /// the types that `docs/testing.md` lists.
 pub(super) const MAX_COMMANDS: usize = 1024;
 const HISTORIES: usize = 8;
-/// A `Store` gets fewer, because each command may cost it a dozen fsyncs.
+/// A `Store` gets fewer commands and histories, because each command may cost it a dozen fsyncs.
 const MAX_COMMANDS_OF_STORE: usize = 128;
 const HISTORIES_OF_STORE: usize = 2;
 const HISTORY_LENGTH: usize = 32;
-/// A large state gets fewer too. We stop once its snapshots add up to this.
+/// A large state gets fewer commands too. We stop once its snapshots add up to this many bytes.
 const MAX_BYTES: u64 = 4 << 20;
-/// But it gets one history, and this many of the test's commands, which is more than people write
-/// by hand.
+/// Even a large state gets one history, and this many of the test's commands, which is more than
+/// people write by hand.
 const MIN_COMMANDS: usize = 64;
-/// The size of a random batch. In a larger one, later commands would often hide a wrong result.
+/// The size of a random batch. In a larger batch, later commands would often hide a wrong result.
 const BATCH_LENGTH: usize = 8;
 
 struct Audit<'a> {
@@ -122,7 +122,7 @@ fn check_recorded(audit: &mut Audit<'_>, all: &[Recorded]) -> Checked {
 /// What to do with generated commands.
 #[derive(Clone, Copy, Debug)]
 pub enum Scope {
-    /// Compare the copies, and load one from a snapshot, after every this many commands.
+    /// Compare the copies, and load one copy from a snapshot, after every `period` commands.
     Snapshots { period: usize },
     /// Overlap views, and kill the store. This is slow.
     Disk,
@@ -217,8 +217,8 @@ impl<'a> Audit<'a> {
         Ok(())
     }
 
-    /// All three stores have to be as `before` says. Afterwards, they are as the result says.
-    /// `known` has the outcomes of an earlier run, if there was one.
+    /// Applies `batch` to all three stores, which have to match `before`. Afterwards, they match
+    /// the returned `Expected`. `known` has the outcomes of an earlier run, if there was one.
     fn check_step(
         &mut self, before: &Expected, batch: &[Recorded], known: &[Box<dyn View>],
     ) -> Checked<Expected> {
@@ -229,7 +229,7 @@ impl<'a> Audit<'a> {
         let outcomes_of_loaded = comparer.view_outcomes(loaded.apply(batch)?);
         let viewed = frozen.read(live)?;
         let after = comparer.expected(live)?;
-        // A mistake in `restore` would make this fail too, so we report it last.
+        // A mistake in `restore` would make this comparison fail too, so we report its result last.
         let after_loading = compare_outcomes(&outcomes, &outcomes_of_loaded, Mistake::Incomplete)
             .and_then(|()| comparer.expect(&after, loaded, Mistake::Incomplete));
 
@@ -248,7 +248,7 @@ impl<'a> Audit<'a> {
     /// The twin gets several commands at once, and the live store gets them one by one.
     fn check_batches(&mut self, commands: &[Recorded]) -> Checked {
         let mut batches = vec![commands.to_vec()];
-        // Even if no two commands of the test touch the same row, a repeated one does.
+        // Even if no two commands of the test touch the same row, a repeated command does.
         batches.extend(commands.iter().map(|command| vec![command.clone(); 2]));
         batches.extend(self.draw(commands).chunks(BATCH_LENGTH).map(Vec::from));
 
@@ -273,7 +273,7 @@ fn admit(gap: &str) {
     let _ = writeln!(io::stderr(), "the audit of {} {gap}", test.name().unwrap_or("a test"));
 }
 
-/// A long test may reach states that the audit does not, so we also write the last one of each
+/// A long test may reach states that the audit does not, so we also write the final state of each
 /// replica. Only a `State` can be checked that way.
 pub(super) fn check_final_state(store: &dyn DynStore) -> StoreResult<()> {
     if store.is_value() {

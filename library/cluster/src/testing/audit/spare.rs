@@ -70,14 +70,15 @@ impl Spares<'_> {
 
 pub(super) struct Spare {
     pub(super) store: Box<dyn DynStore>,
-    /// That of its latest batch.
+    /// The position of the store's latest batch.
     pub(super) position: Position,
     pub(super) dir: Option<TempDir>,
     needs_thread: bool,
 }
 
 impl Spare {
-    /// Leaves the test's thread if necessary, which may belong to a runtime that forbids `block_on`.
+    /// Runs `call` on another thread if necessary, because the test's thread may belong to a
+    /// runtime that forbids `block_on`.
     pub(super) fn call<R: Send>(
         &mut self, call: impl FnOnce(&mut dyn DynStore) -> StoreResult<R> + Send,
     ) -> Checked<R> {
@@ -112,7 +113,7 @@ impl Spare {
         Ok(outcomes)
     }
 
-    /// As in a replica, this comes with an empty batch whose position the store may have already.
+    /// As in a replica, a sync comes with an empty batch whose position the store may have already.
     pub(super) fn sync(&mut self) -> Checked {
         let position = self.position;
         self.call(|store| Ok(store.sync_at(position)?))

@@ -17,7 +17,8 @@ use std::{slice, thread};
 
 /// It takes this many commands for a view to outlive an older one.
 const MIN_STEPS: usize = 4;
-/// A restore may wait until all views have ended. We end ours after this long, and say so.
+/// A restore may wait until all views have ended. We end our views after this long, and report that
+/// we did.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A snapshot and a scan that have been taken, but not read yet.
@@ -26,7 +27,7 @@ pub(super) struct Frozen {
     scan: Option<Scan>,
 }
 
-/// What they have seen.
+/// What the snapshot and the scan of a `Frozen` have seen.
 pub(super) struct Viewed {
     saved: SnapshotData,
     hash: Option<u64>,
@@ -48,7 +49,8 @@ impl Frozen {
 }
 
 impl Audit<'_> {
-    /// The mistakes are those of the snapshot and of the scan.
+    /// Reports `of_snapshot` if the snapshot differs from `expected`, and `of_scan` if the scan
+    /// does.
     pub(super) fn check_viewed(
         &mut self, viewed: &Viewed, expected: &Expected, [of_snapshot, of_scan]: [Mistake; 2],
     ) -> Checked {
@@ -68,7 +70,7 @@ impl Audit<'_> {
         let commands = commands.iter().cycle().take(commands.len().max(MIN_STEPS));
 
         // Each view ends after the next one has been taken. We look at the twin instead of the live
-        // store, because that takes views too.
+        // store, because looking at a store takes views too.
         let mut older = None;
         self.start_over()?;
         for command in commands.clone().map(slice::from_ref) {

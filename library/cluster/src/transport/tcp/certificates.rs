@@ -24,9 +24,10 @@ const NAME: &str = "little-raft-node";
 /// How we tell the certificate of a replica from the others that the CA has signed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Rule {
-    /// It is valid for [`NAME`].
+    /// The certificate is valid for [`NAME`].
     Name,
-    /// It is valid for the host that we have dialed, and the program's function accepts it.
+    /// The certificate is valid for the host that we have dialed, and the program's function
+    /// accepts it.
     Host(fn(&[u8]) -> bool),
 }
 
@@ -148,8 +149,8 @@ fn check_name(chain: &[CertificateDer<'_>]) -> io::Result<()> {
     Err(invalid(format!("the certificate is not valid for the DNS name {NAME}")))
 }
 
-/// `None` if we cannot parse the certificate. We only need the dates for a warning, so that is no
-/// reason to refuse what rustls accepts.
+/// `None` if we cannot parse the certificate. We only need the dates for a warning, so a parse
+/// error is no reason to refuse a certificate that rustls accepts.
 fn lifetime_of(certificate: &CertificateDer<'_>) -> Option<Range<SystemTime>> {
     let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
     let validity = certificate.tbs_certificate().validity();

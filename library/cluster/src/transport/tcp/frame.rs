@@ -5,7 +5,7 @@
 //! ```
 //!
 //! TCP's own checksum is weak, and proxies and NATs recompute it. The length is there twice so that
-//! we notice a corrupt one at once, rather than wait for bytes that never come.
+//! we notice a corrupt length at once, rather than wait for bytes that never come.
 
 use crate::api::address::Address;
 use crate::protocol::meta::GroupID;
@@ -37,7 +37,7 @@ pub(super) enum Frame<'a> {
     Hello(Hello),
     /// The only frame from the other side, if it accepts the connection.
     Welcome { version: u8, process: ProcessID },
-    /// The only frame from the other side, if it does not.
+    /// The only frame from the other side, if it refuses the connection.
     Refusal { reason: &'a str },
     /// A part of a packet. Groups take turns, so a long packet only holds up its own group.
     Piece(Piece<'a>),

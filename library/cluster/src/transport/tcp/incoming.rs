@@ -176,7 +176,7 @@ fn serve(
 /// Waits until the sender of `hello` is the process that answers at the address that it claims.
 ///
 /// Somebody may start a copy of a whole machine in another network, from which it can still reach
-/// us. It has the original's name and replica IDs, and this is all that gives it away.
+/// us. The copy has the original's name and replica IDs, and only dialing back gives it away.
 fn dial_back(
     peers: &Arc<Peers>, hello: &Hello, link: &Arc<Link>, is_in_handshake: &AtomicBool,
 ) -> io::Result<()> {
@@ -367,8 +367,9 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Tells the replicas on both sides why their heartbeats are held up. The sender learns it over
-    /// the connection that carries our responses. If it cannot hear those, it gets no hint either.
+    /// Tells the replicas on both sides why their heartbeats are held up. The sender gets its hint
+    /// over the connection that carries our responses. So if our responses don't reach the sender,
+    /// neither does the hint.
     fn report_streaming(&self, group: &Group) {
         group.mailbox.tell(&self.from, PeerEventKind::Streaming);
         self.link.update(|state| state.streaming.insert(group.name.clone()));

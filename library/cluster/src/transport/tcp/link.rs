@@ -2,10 +2,11 @@
 //! writes to that peer.
 //!
 //! Replicas add packets, and the thread that reads from the peer adds what it has seen. Each group
-//! has a queue of its own, so a busy one cannot crowd out the others.
+//! has a queue of its own, so a busy group cannot crowd out the others.
 //!
-//! Waking the dialer costs about as much as a write. So while it sleeps, a replica writes a small
-//! packet by itself, without blocking, and only leaves the dialer what the socket has not taken.
+//! Waking the dialer costs about as much as a write. So while the dialer sleeps, a replica writes a
+//! small packet by itself, without blocking, and only leaves the dialer what the socket has not
+//! taken.
 
 use super::frame::{ConnectionID, Frame, Piece, ProcessID};
 use crate::protocol::packet::Packet;
@@ -27,7 +28,8 @@ const PACKET_OVERHEAD: usize = 64;
 pub(super) const PIECE_BYTES: Limit = Limit::new("bytes in a piece", 16_000, 64);
 /// We collect frames until we have this many bytes, and write them with one system call.
 pub(super) const WRITE_BYTES: Limit = Limit::new("bytes in a write", 64 << 10, 256);
-/// A faulty peer can name any number of groups. It will ask again about those that we skip.
+/// A faulty peer can name any number of groups. We report at most this many as absent at a time,
+/// and the peer will ask again about the groups that we skip.
 const MAX_ABSENT_GROUPS: Limit = Limit::new("groups reported as absent", 1024, 1);
 
 /// A group that is running in this process.
@@ -58,7 +60,8 @@ pub(super) struct LinkState {
     process: Option<ProcessID>,
     /// The connection from the peer on which something has arrived since our last report.
     pub(super) heard_by_us: Option<ConnectionID>,
-    /// The connection to the peer that it has reported as heard since the dialer last looked.
+    /// Our connection to the peer, if the peer has reported it as heard since the dialer last
+    /// looked.
     pub(super) heard_by_peer: Option<ConnectionID>,
     /// A connection from the peer has begun or ended. The peer has probably just started or
     /// stopped, so the dialer should connect right away, or check that it is still connected.
@@ -66,7 +69,7 @@ pub(super) struct LinkState {
     pub(super) has_dialer: bool,
     /// The link is no longer needed, so its dialer should end.
     pub(super) is_closed: bool,
-    /// The dialer's socket, while that has nothing to write.
+    /// The dialer's socket, while the dialer has nothing to write.
     pub(super) idle_socket: Option<Arc<dyn Stream>>,
     is_replica_writing: bool,
     /// What the socket has not taken from a replica. It must be the next thing that is written.
@@ -166,7 +169,7 @@ impl Link {
         self.answered.notify_all();
     }
 
-    /// Waits until this process is the one that answers our dialer. Returns false at the deadline.
+    /// Waits until `process` is the process that answers our dialer. Returns false at the deadline.
     pub(super) fn wait_for_answer(&self, process: ProcessID, deadline: Instant) -> bool {
         let mut state = self.state.lock();
         let is_other = |state: &LinkState| state.process != Some(process);
@@ -193,8 +196,8 @@ impl LinkState {
         true
     }
 
-    /// Moves the next packet of each group into `sending`, unless that group already has one there.
-    /// A heartbeat must not overtake the entries before it, or the peer would reject it.
+    /// Moves the next packet of each group into `sending`, unless that group already has a packet
+    /// there. A heartbeat must not overtake the entries before it, or the peer would reject it.
     pub(super) fn start_packets(&mut self, sending: &mut BTreeMap<Arc<str>, Sending>) {
         for (name, queue) in &mut self.queues {
             if !sending.contains_key(name)

@@ -12,9 +12,9 @@
 //!     replicas ◄── incoming ◄═══════════════ outgoing ◄── link ◄── replicas
 //! ```
 //!
-//! An open socket proves nothing, because a firewall or a broken path can swallow all that we
-//! write. So each side reports twice a second whether it has received anything, and a connection
-//! that the reports stop confirming is replaced.
+//! An open socket proves nothing, because a firewall or a broken path can silently drop everything
+//! that we write. So each side reports twice a second whether it has received anything, and a
+//! connection that the reports stop confirming is replaced.
 //!
 //! This file has the [`Multiplexer`], which ties these parts together:
 //!
@@ -61,7 +61,7 @@ use transport::Transport;
 /// How long we wait for our own name. A pod only gets its name after its start, and resolvers
 /// remember a miss for up to a few minutes.
 const NAME_TIMEOUT: Duration = Duration::from_secs(300);
-/// How often we look it up meanwhile. The value is arbitrary.
+/// How often we look up our own name while we wait for it. The value is arbitrary.
 const NAME_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A process's port and connections, which all of its groups share. The port is closed once all
@@ -94,7 +94,7 @@ struct TcpAttachment {
 }
 
 impl Multiplexer {
-    /// Starts listening. `address` is the one by which the peers know us.
+    /// Starts listening. The peers know us by `address`.
     pub(crate) fn open(
         cluster: &str, mut address: Address, transport: Transport,
     ) -> io::Result<Multiplexer> {
@@ -119,7 +119,8 @@ impl Multiplexer {
         &self.sockets.peers.own
     }
 
-    /// From now on, tells all groups when a peer falls silent, and makes sure that we don't seem to.
+    /// From now on, tells all groups when a peer falls silent, and sends reports often enough that
+    /// we don't seem silent to our peers.
     pub(crate) fn watch_peers(&self) {
         self.sockets.peers.has_rare_heartbeats.store(true, Ordering::Relaxed);
     }
@@ -176,7 +177,7 @@ fn listen(transport: &Transport, own: &Address) -> io::Result<Option<Box<dyn str
 }
 
 /// Whether we may be unable to listen because a name is unknown, or still leads to our predecessor.
-/// A failed lookup has no error kind of its own, so we can only rule the others out.
+/// A failed lookup has no error kind of its own, so we can only rule out the other causes.
 fn is_up_to_dns(address: &str, error: &io::Error) -> bool {
     use ErrorKind::{AddrInUse, InvalidInput, PermissionDenied};
     let is_name = address.parse::<SocketAddr>().is_err();

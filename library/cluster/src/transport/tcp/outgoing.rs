@@ -24,8 +24,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// Shorter than an election timeout, so that a peer that comes back hears its leader in time.
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// How long we wait for our connection to close, once the peer's has. A process that ends closes
-/// both at nearly the same time.
+/// How long we wait for our connection to close, once the peer's connection has closed. A process
+/// that ends closes both at nearly the same time.
 const CLOSE_DELAY: Duration = Duration::from_millis(10);
 
 /// Makes sure that a thread is serving this link. If none can be started, the next packet for that
@@ -152,7 +152,8 @@ impl Dialer {
             piece: Vec::new(),
             report_at: now,
             // The peer's first report comes on its own connection, which may take as long to dial. If
-            // each of us were connected for less than half of the time, we might never both be.
+            // each side were connected for less than half of the time, the two connections might
+            // never be up together.
             confirm_by: now + TIMEOUT + 2 * dial_time,
         };
         if let Err(error) = writer.run(socket, &mut wire)
@@ -284,7 +285,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// A turn is counted in bytes. If it were counted in packets, a group with many small ones
+    /// A turn is counted in bytes. If it were counted in packets, a group with many small packets
     /// would starve beside groups that are sending snapshots.
     fn take_turn(&mut self, mut sending: Sending) -> io::Result<Option<Sending>> {
         let mut room = PIECE_BYTES.get();
@@ -313,8 +314,8 @@ impl Writer<'_> {
     }
 }
 
-/// Whether the peer has closed our connection. It sends nothing on it after the handshake, so any
-/// sign of activity means that.
+/// Whether the peer has closed our connection. The peer sends nothing on this connection after the
+/// handshake, so any sign of activity means that the connection is closed.
 fn has_closed(socket: &dyn Stream) -> io::Result<bool> {
     socket.set_timeouts(CLOSE_DELAY, TIMEOUT)?;
     let is_quiet = |error: io::Error| {

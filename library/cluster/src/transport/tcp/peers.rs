@@ -35,7 +35,8 @@ pub(super) struct Peers {
     pub(super) transport: Transport,
     pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
     pub(super) logger: Logger,
-    /// Whether any of our groups has had those. We then report more often, and watch our peers.
+    /// Whether any of our groups has had rare heartbeats. We then report more often, and watch our
+    /// peers.
     pub(super) has_rare_heartbeats: AtomicBool,
     table: Mutex<Table>,
 }

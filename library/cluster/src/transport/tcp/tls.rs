@@ -1,9 +1,9 @@
 //! Mutual TLS: connections are encrypted, and both sides present a certificate.
 //!
-//! An open connection outlives its certificates. If we read them only once, all would look well
-//! until some replica restarts months later, and finds that nobody can reach it. So a thread
-//! watches the files. They may be on a mount that hangs, which is why no connection ever touches
-//! them.
+//! An open connection outlives its certificates. If we read the certificate files only once, all
+//! would look well until some replica restarts months later, and finds that nobody can reach it. So
+//! a thread watches the files. The files may be on a mount that hangs, which is why no connection
+//! ever touches them.
 
 use super::certificates::{Content, Credentials, Paths, Rule, explain};
 use super::frame::invalid;
@@ -142,11 +142,11 @@ fn explain_handshake(error: io::Error) -> io::Error {
 struct Reloader {
     paths: Paths,
     rule: Rule,
-    /// What the current credentials were made from. We compare that rather than the files' times,
-    /// which many tools preserve or set to a constant.
+    /// What the current credentials were made from. We compare the content rather than the files'
+    /// times, which many tools preserve or set to a constant.
     content: Content,
     logger: Logger,
-    /// What our last warning said, so that there is one each day.
+    /// The number of days in our last warning, so that we warn once a day.
     days_left: Option<u64>,
 }
 

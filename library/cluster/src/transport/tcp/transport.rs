@@ -12,8 +12,8 @@ use std::time::Duration;
 /// We give up on a connection that delivers nothing for this long. It is ten times the interval
 /// between reports, and enough for TCP to resend a lost segment several times.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
-/// Enough for TCP to send its first segment twice. It waits ever longer after that, so we would be
-/// slow to notice that a partition has healed.
+/// Enough for TCP to send its first segment twice. TCP waits ever longer between further attempts,
+/// so with a longer timeout we would be slow to notice that a partition has healed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What we read frames from and write them to: a stream, or TLS on top of one.
@@ -167,7 +167,8 @@ impl Transport {
 
 fn configure(socket: &dyn Stream) -> io::Result<()> {
     // On a slow link, the kernel would otherwise take megabytes from one group, and the other
-    // groups' heartbeats would have to wait behind them. This is a few of our writes.
+    // groups' heartbeats would have to wait behind them. The limit is the size of a few of our
+    // writes.
     socket.keep_latency_low(128 << 10)?;
     socket.set_timeouts(TIMEOUT, TIMEOUT)
 }
