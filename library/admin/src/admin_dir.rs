@@ -45,7 +45,8 @@ impl AdminDir {
         Ok(AdminDir { file: File::open(&path)?, path })
     }
 
-    /// The path of a socket can only have about 100 bytes. Linux lets us get around that.
+    /// The path of a socket can only have about 100 bytes. Linux lets us get around that limit
+    /// through `/proc/self/fd`.
     pub(crate) fn socket(&self) -> PathBuf {
         let short = PathBuf::from(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
         if short.is_dir() { short.join("socket") } else { self.path.join("socket") }
@@ -107,17 +108,17 @@ impl AdminDir {
         UnixStream::connect(self.socket()).is_ok()
     }
 
-    /// Makes the names in the directory durable, along with its own.
+    /// Makes the directory's entries durable, along with its own entry in its parent.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()?;
         File::open(self.path.join(".."))?.sync_all()
     }
 }
 
-/// Whether the host has data of this group, even if that is damaged.
+/// Whether the host has data of this group, even if the data is damaged.
 ///
 /// # Errors
-/// If this cannot be the name of a group.
+/// If `group` is not a valid name for a group.
 pub(crate) fn has_data(host_dir: &Path, group: &str) -> io::Result<bool> {
     match little_raft_cluster::backup::has_data(host_dir, group) {
         Err(error) if error.kind() != ErrorKind::InvalidInput => Ok(true),

@@ -21,7 +21,7 @@ impl Report {
     }
 }
 
-/// A progress bar on stderr. It is hidden unless that is a terminal, and cleared when it is
+/// A progress bar on stderr. The bar is hidden unless stderr is a terminal, and cleared when it is
 /// dropped.
 pub(crate) struct Bar {
     pub(crate) inner: ProgressBar,
@@ -35,7 +35,7 @@ impl Bar {
         bar
     }
 
-    /// Shows a message and, if there are any, how many of how many bytes are done.
+    /// Shows a message. If `bytes` is set, also shows the bytes done and, if known, the total.
     pub(crate) fn show(&self, message: String, bytes: Option<(u64, Option<u64>)>) {
         let template = match bytes {
             None => "{spinner} {msg} ({elapsed})",

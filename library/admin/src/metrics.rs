@@ -20,11 +20,12 @@ const PHASES: [Phase; 8] = [
     Phase::Stopped,
 ];
 
-/// 0 would be a lie. No comparison in an alert is true for this.
+/// The value of a gauge that we don't know. 0 would be misleading, whereas NaN triggers no
+/// threshold in an alert.
 const UNKNOWN: f64 = f64::NAN;
 
-/// Returns the [metrics](crate#metrics) of these replicas in Prometheus' text format. `healths` is by
-/// the name of the group. This is for a program that has no [`Admin`](crate::Admin), because it
+/// Returns the [metrics](crate#metrics) of these replicas in Prometheus' text format. `healths` is
+/// keyed by group name. This is for a program that has no [`Admin`](crate::Admin), because it
 /// brings its own commands.
 pub fn metrics_of(healths: &BTreeMap<String, Health>) -> String {
     let families = RefCell::default();
@@ -48,7 +49,7 @@ fn help_for(name: &str) -> &'static str {
     help.map_or("A gauge that the program has added to its health", str::trim)
 }
 
-/// Whether Prometheus accepts this name. One that it does not accept would cost us the whole scrape.
+/// Whether Prometheus accepts this name. An invalid name would cost us the whole scrape.
 fn is_valid(name: &str) -> bool {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_:".contains(letter);
     name.starts_with(|first: char| !first.is_ascii_digit()) && name.chars().all(is_allowed)
@@ -126,7 +127,7 @@ impl Series<'_> {
         self.set("little_raft_can_spare_a_voter", f64::from(health.can_spare_a_voter));
         self.set("little_raft_warnings", health.warnings.len() as f64);
 
-        // These are only 0 while the replica knows nothing.
+        // The following numbers are only 0 while the replica knows nothing.
         let known = |number: usize| (number > 0).then_some(number as f64);
         let voters = || health.members.iter().filter(|member| member.is_voter);
         self.set("little_raft_term", known(health.term));

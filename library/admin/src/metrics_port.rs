@@ -8,7 +8,8 @@ use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// Beyond this many connections we close the oldest, so that silent ones cannot keep a scrape out.
+/// Beyond this many connections we close the oldest, so that idle connections cannot keep a scrape
+/// out.
 const MAX_CONNECTIONS: usize = 16;
 /// We close a connection that is idle for this long. It is Prometheus' default timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,7 +62,7 @@ impl Drop for MetricsPort {
 }
 
 fn accept(listener: &TcpListener, render: &Render, is_closing: &AtomicBool) {
-    // Oldest first. Each is open for as long as its thread runs.
+    // Oldest first. Each connection is open for as long as its thread runs.
     let mut connections: Vec<(Weak<TcpStream>, JoinHandle<()>)> = Vec::new();
     while !is_closing.load(SeqCst) {
         let started = listener.accept().and_then(|(stream, _)| {

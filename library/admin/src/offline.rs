@@ -23,7 +23,7 @@ pub(crate) fn restore<S: Store>(
 ) -> StoreResult<Report> {
     check_restorable(dir, group).map_err(|reason| format!("{} {reason}", dir.display()))?;
     let bar = Bar::new("opening the backup".into());
-    // It may be a pipe, so we only read it once.
+    // The backup may be a pipe, so we only read it once.
     let original: Box<dyn Read> = if is_dash(backup) {
         Box::new(io::stdin())
     } else {
@@ -55,8 +55,8 @@ pub(crate) fn restore<S: Store>(
 }
 
 fn check_restorable(dir: &Path, group: &str) -> StoreResult<()> {
-    // A running program has already looked for a backup, and may bootstrap the group without ours
-    // at any moment.
+    // A running program has already looked for a backup, and may bootstrap the group without our
+    // backup at any moment.
     if AdminDir::open(dir).is_ok_and(|admin_dir| admin_dir.has_listener()) {
         return Err("is in use: stop its program first".into());
     }
@@ -78,7 +78,7 @@ pub(crate) fn recover<S: Store>(
     dirs: &[PathBuf], group: Option<&str>, backup: &Path, recovery: Recovery,
     open: impl FnMut(&Path) -> StoreResult<S>,
 ) -> StoreResult<Report> {
-    // Somebody may have left the file out, and we would take a directory for it.
+    // If the operator has left out the backup's path, we would mistake the first directory for it.
     if backup.is_dir() {
         return Err(format!("{} is a directory: name the backup first", backup.display()).into());
     }

@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `bootstrap` waits for a program that is still starting its groups. It is arbitrary.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// `add-voter` stops watching if it sees no promotion for this long, and `check` if a member does not
-/// serve. It is enough for an election.
+/// `add-voter` stops watching if it sees no promotion for this long, and `check` if a member does
+/// not serve. This is long enough for an election.
 const MAX_ABSENCE: Duration = Duration::from_secs(10);
 /// `add-voter` also stops if the learner is unreachable, or makes no progress, for this long. Both are normal for
 /// a while: a large `State` is silent while it loads, and an export may write nothing at first.
@@ -114,8 +114,8 @@ impl Client<'_> {
         }
     }
 
-    /// Leaves out the groups that are not running, unless none is. Otherwise one that a release has
-    /// retired would make every host unready.
+    /// Leaves out the groups that are not running, unless none is. Otherwise a group that a release
+    /// has retired would make every host unready.
     fn running_healths(&self) -> StoreResult<Healths> {
         let mut healths = self.healths()?;
         if healths.values().any(|health| health.reason != NOT_RUNNING) {
@@ -165,8 +165,8 @@ impl Client<'_> {
         }
     }
 
-    /// A health report says nothing about a disk that has hung while it was idle. It may also be from
-    /// before a member's restart, which the report after a probe cannot.
+    /// A health report says nothing about a disk that has hung while it was idle. A report may also
+    /// predate a member's restart, unless we fetch it after a probe.
     fn pass_probes(&self, healths: &Healths) -> bool {
         let pass = |group: &String| {
             let request = AdminRequest::Act { group: group.clone(), action: Action::Probe };
@@ -185,7 +185,8 @@ impl Client<'_> {
         Ok(Report::done(format!("{address} {outcome}")))
     }
 
-    /// Asks all groups before it watches any, so that they all finish if we are interrupted then.
+    /// Sends the request to all groups before watching any, so that all promotions finish even if
+    /// we are interrupted while watching.
     pub(crate) fn add_voter(&self, address: &str) -> StoreResult<Report> {
         let action = Action::AddVoter(address.into());
         let mut unfinished = Vec::new();
@@ -239,7 +240,8 @@ impl Client<'_> {
         }
     }
 
-    /// Without `--group`, this is for the groups that need an operator, or else for the only one.
+    /// Without `--group`, this acts on the groups that need an operator or, if only one group is
+    /// running, on that group.
     pub(crate) fn replace_data(&self) -> StoreResult<Report> {
         let mut healths = self.running_healths()?;
         if healths.len() > 1 {
@@ -286,7 +288,7 @@ impl Client<'_> {
                 active_at = Instant::now();
             }
             let fail = |text| Err(format!("{text}\n{}", describe_health(group, &health)).into());
-            // The reason names the index at which it has diverged.
+            // The reason names the index at which the replica diverged.
             let differs_again = match health.phase {
                 Phase::Diverged => {
                     *divergence.get_or_insert(health.reason.clone()) != health.reason
@@ -337,7 +339,7 @@ impl Client<'_> {
     }
 
     /// Waits until the members that are serving have been compared after this index, however long
-    /// their scans take. One that is busy skips a round, and then asks for another.
+    /// their scans take. A member that is busy skips a round, and then asks for another.
     fn compare(&self, group: &str, index: Index) -> StoreResult<Health> {
         let _bar = Bar::new(format!("{group}: comparing"));
         let mut ask_at = Instant::now();
@@ -522,7 +524,8 @@ fn ready(healths: &Healths) -> Report {
     Report { text: text.into(), json: json!(healths), is_success: true }
 }
 
-/// While a member is being replaced, it is the learner that runs at its address.
+/// Finds the member at `address`. While a member is being replaced, two members have that address,
+/// and we return the learner, which is the one that runs there.
 fn member_at<'a>(health: &'a Health, address: Option<&str>) -> Option<&'a MemberHealth> {
     let is_there =
         |it: &&MemberHealth| address.is_some_and(|text| it.address.eq_ignore_ascii_case(text));

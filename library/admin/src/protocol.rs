@@ -1,6 +1,7 @@
-//! A connection carries one request and one response, each as a line of JSON. Only a backup
-//! has more. The program answers with `Ready`, and the client passes it an open file. Once the program
-//! has written that, and the client has put the backup in its place, the client sends a `Done`.
+//! A connection carries one request and one response, each as a line of JSON. Only a backup has
+//! more. The program answers with `Ready`, and the client passes it an open file. Once the program
+//! has written the backup to that file, and the client has put the backup in its place, the client
+//! sends a `Done`.
 
 use little_raft_cluster::health::Health;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
@@ -21,7 +22,7 @@ const MAX_LINE_BYTES: u64 = 64 << 20;
 pub(crate) const NOT_RUNNING: &str =
     "the program is still starting this replica, or has dropped it";
 
-/// By the name of the group.
+/// The health of each replica, keyed by group name.
 pub(crate) type Healths = BTreeMap<String, Health>;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,7 +76,8 @@ pub(crate) fn receive<V: DeserializeOwned>(from: &mut impl BufRead) -> io::Resul
     Ok(serde_json::from_str(&line)?)
 }
 
-/// Passes an open file to the other process. That only works along with a byte.
+/// Passes an open file to the other process. A descriptor can only be sent along with data, so we
+/// send one byte.
 pub(crate) fn send_file(stream: &UnixStream, file: &File) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -95,7 +97,7 @@ pub(crate) fn receive_file(stream: &UnixStream) -> io::Result<File> {
     });
     let text = "the program has not got the backup's file, and may have too many files open";
     let file = file.ok_or_else(|| io::Error::other(text))?;
-    // The program's child processes should not inherit it.
+    // The program's child processes should not inherit the file.
     rustix::io::fcntl_setfd(&file, rustix::io::FdFlags::CLOEXEC)?;
     Ok(file.into())
 }

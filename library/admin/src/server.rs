@@ -122,7 +122,7 @@ impl Admin {
     }
 
     /// From now on, SIGTERM and Ctrl-C [stop](Handle::stop) all replicas cleanly, so that they save
-    /// their states. Without that, the next build applies their latest commands again.
+    /// their states. Without a clean stop, the next build applies their latest commands again.
     ///
     /// If `main` does not return within a second after that, we end the process. The exit code is then
     /// 1 if a replica has failed or could not save its state in time, and otherwise 0.
@@ -247,7 +247,7 @@ fn listen(host: &Host) -> io::Result<(AdminDir, UnixListener)> {
     if admin_dir.has_listener() {
         return Err(ErrorKind::AddrInUse.into());
     }
-    // The host has locked its directory, so this is left over from an earlier run.
+    // The host has locked its directory, so any socket here is left over from an earlier run.
     let _ = fs::remove_file(admin_dir.socket());
     admin_dir.clear_scratch();
     let listener = UnixListener::bind(admin_dir.socket())?;
@@ -384,7 +384,8 @@ impl Server {
     }
 
     fn check_bootstrap(&self, group: &str, backup: Option<&Path>) -> StoreResult<()> {
-        // The replica itself refuses these two cases, and has the better explanation.
+        // The replica itself refuses to bootstrap in these two cases, and has the better
+        // explanation.
         if has_data(&self.dir, group)? || lock(&self.restoring).contains(group) {
             return Ok(());
         }
@@ -397,7 +398,8 @@ impl Server {
 
     /// Finds out which groups have a directory, and forgets those that have been erased.
     fn look_at_disk(&self) {
-        // A group that is started after this has its directory, even if our list lacks it.
+        // Copy `groups` before listing the directories. Otherwise, a group that started in between
+        // would be missing from the list, and would look erased.
         let groups = lock(&self.groups).clone();
         let Ok(names) = list_groups(&self.dir) else { return };
         for (name, replica) in groups.iter().filter(|(name, _)| !names.contains(name)) {
@@ -464,7 +466,7 @@ impl Server {
         }
     }
 
-    /// Fails if this group has no data, while a backup of another one is waiting.
+    /// Fails if this group has no data, while a backup of another group is waiting.
     fn check_not_forgotten(&self, group: &str) -> io::Result<()> {
         self.finish_restores();
         let Some(other) = self.admin_dir.groups_with_backups()?.pop() else { return Ok(()) };

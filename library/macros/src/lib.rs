@@ -147,7 +147,7 @@ fn wrap_in_transactions(block: &mut ItemImpl, timers: &[Timer]) -> Result<()> {
 #[derive(Debug)]
 struct Timer {
     method: Ident,
-    /// The method that says when it is due.
+    /// The method that says when the timer is due.
     due_time: Ident,
     is_retired: bool,
 }
@@ -223,7 +223,7 @@ impl Argument<'_> {
         ["&[u8]", "Vec<u8>"].contains(&text.as_str())
     }
 
-    /// The type in which we store it.
+    /// The type in which we store the argument.
     fn stored_type(&self) -> Tokens {
         match self.referent() {
             _ if self.is_bytes() => quote!(::little_raft_methods::macros::ByteBuf),

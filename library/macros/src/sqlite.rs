@@ -35,8 +35,8 @@ pub(crate) fn migrate() -> Expr {
 /// Wraps the body of a method in a transaction if it is a write, and in a read guard otherwise.
 pub(crate) fn wrap(method: &ImplItemFn, changes_state: bool) -> Block {
     let body = &method.block;
-    // Reuse the method's own `self` token. If `macro_rules!` wrote the method, ours would not
-    // resolve.
+    // Reuse the method's own `self` token. If `macro_rules!` wrote the method, a `self` token of
+    // ours would not resolve.
     let receiver = method.sig.receiver().map(|receiver| receiver.self_token);
     if !changes_state {
         let statements = &body.stmts;

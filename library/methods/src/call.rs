@@ -22,7 +22,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-/// A linearizable read accepts a time that is this old, so reads cause at most ten writes a second.
+/// A linearizable read accepts a cluster time that lags by up to this much, so reads cause at most
+/// ten writes a second.
 const MAX_TIME_LAG_MICROS: u64 = 100_000;
 /// A blocking query may be waiting for a time, so it runs this often even if nothing changes.
 const RERUN_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,11 +65,12 @@ pub(crate) struct Query<S, R> {
 /// What a query comes from, which decides when it may run.
 #[derive(Clone, Copy)]
 pub(crate) enum Source {
-    /// It runs once it is enabled.
+    /// The query runs once this method is enabled.
     Method(&'static str),
-    /// It runs once any program is enabled.
+    /// The query runs once any program is enabled.
     Closure,
-    /// An operator also needs to see the data that a first migration has failed on.
+    /// The query may always run, because an operator needs to see the data even after the first
+    /// migration has failed.
     Console,
 }
 
@@ -80,7 +82,7 @@ type Submit<S> = fn(&Handle<ServiceStore<S>>, Command) -> Pending<Outcome>;
 /// The outcome of one run of a query.
 enum Run<R> {
     Over(Result<R, CallError>),
-    /// It is a blocking query, and waits for something.
+    /// The query is a blocking query whose condition is not met yet.
     Pending,
     StateIsNew,
     TimeIsOld,
@@ -116,8 +118,9 @@ impl<R> fmt::Debug for Call<R> {
 }
 
 impl<S: Service> Node<S> {
-    /// Submits a command at once, and again for as long as it comes too early. Each attempt but the
-    /// last has been applied without any effect, so the command still takes effect at most once.
+    /// Submits a command at once, and resubmits it for as long as it comes too early to run. Each
+    /// attempt but the last has been applied without any effect, so the command still takes effect
+    /// at most once.
     pub(crate) fn write<F: Fn() -> Command + Send + 'static>(
         self: &Arc<Self>, submit: Submit<S>, command: F,
     ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
@@ -130,7 +133,7 @@ impl<S: Service> Node<S> {
             loop {
                 match outcome {
                     Outcome::TooEarly => {}
-                    // The stamp before it has made some keys expire.
+                    // The stamp in front of our command made some keys expire, which made room.
                     Outcome::NoRoomForKey if node.shared.summary.lock().keys.has_room() => {}
                     outcome => return Ok(outcome),
                 }
@@ -142,8 +145,8 @@ impl<S: Service> Node<S> {
         }
     }
 
-    /// Like [`write`](Self::write), as the last step of an operator's call, which has used some of its
-    /// time.
+    /// Like [`write`](Self::write), as the last step of an operator's call. The timeout counts from
+    /// `began`, because the earlier steps have used up part of it.
     pub(crate) async fn write_in_time(
         self: &Arc<Self>, began: Instant, command: impl Fn() -> Command + Send + 'static,
     ) -> Result<Outcome, CallError> {
@@ -296,7 +299,7 @@ impl<S: Service> Node<S> {
         let (has_view, view_taken) = oneshot::async_channel();
         let handle = self.handle.clone();
         let query = query.clone();
-        // Once we drop this, nobody waits for the result any more.
+        // Once we drop `interest`, nobody waits for the result any more.
         let interest = Arc::new(());
         let watched = Arc::downgrade(&interest);
         let on_view = move || {
@@ -368,7 +371,7 @@ impl<R> Run<R> {
     }
 }
 
-/// One of the places for a view, which is free again once this is dropped.
+/// One of the limited slots for views. Dropping this value frees the slot.
 struct ViewSlot {
     shared: Arc<Shared>,
 }

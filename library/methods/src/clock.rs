@@ -1,18 +1,19 @@
 //! The cluster time, which `now()` returns, and by which timers fire and idempotency keys expire.
 //!
-//! A method must see the same time on every node, so the leader stamps each log entry with one. Its
-//! own wall clock won't do for that. The time must never go back, so one leader whose clock is a
-//! year ahead would leave its mark for good. We follow three rules:
+//! A method must see the same time on every node, so the leader stamps each log entry with a time.
+//! The leader's own wall clock won't do for that. The time must never go back, so one leader whose
+//! clock is a year ahead would leave its mark for good. We follow three rules:
 //!
 //! 1. **A quorum decides.** Each node publishes its wall clock in its note, and we take the latest
 //!    time that a quorum of the voters has reached. Without a quorum of notes, the time is unknown,
 //!    and calls wait.
-//! 2. **It never goes back,** because the state keeps the greatest of all stamps.
-//! 3. **It does not stand still** if the clocks are set back, since that would stop every timer.
-//!    Instead it keeps its *lead* over the clocks, and runs 1 % slower until they have caught up.
+//! 2. **The time never goes back,** because the state keeps the greatest of all stamps.
+//! 3. **The time does not stand still** if the clocks are set back, since that would stop every
+//!    timer. Instead it keeps its *lead* over the clocks, and runs 1 % slower until they have
+//!    caught up.
 //!
-//! That takes 100 minutes for a lead of one minute. For a larger one, the operator can break rule 2
-//! on purpose, which begins a new *era*.
+//! Catching up takes 100 minutes for a lead of one minute. For a larger lead, the operator can
+//! break rule 2 on purpose, which begins a new *era*.
 //!
 //! All times here are in microseconds since 1970.
 
@@ -21,7 +22,8 @@ use std::time::{Duration, Instant};
 
 /// Notes are a little out of date, so a difference of up to this much means nothing.
 pub(crate) const TOLERANCE: u64 = 1_000_000;
-/// We go by a reading for this long. A process that was paused has no idea what the time is.
+/// We trust a reading of the clocks for this long. A process that was paused has no idea what the
+/// time is.
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// The lead shrinks by this fraction of the time that passes.
 const SLEW_FRACTION: u64 = 100;
@@ -48,7 +50,8 @@ impl Reading {
 }
 
 impl Clock {
-    /// Call this several times a second, with the time of a quorum and that of our state.
+    /// Call this several times a second, with the time that a quorum's clocks have reached, and the
+    /// time and era of our state.
     pub(crate) fn observe(&mut self, quorum: u64, state: Stamp, now: Instant) {
         if let Some(latest) = self.latest {
             let passed = latest.age(now);

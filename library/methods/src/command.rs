@@ -11,10 +11,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug)]
 pub struct Command(Bytes);
 
-/// A later release may only add variants, at the end. An earlier one becomes outdated at those.
+/// A later release may only add variants, at the end. An earlier release becomes outdated when it
+/// meets such a variant.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Action<'a> {
-    /// The leader puts this in front of each entry. It is `None` if that does not know the time.
+    /// The leader puts a stamp in front of each entry. The stamp is `None` if the leader does not
+    /// know the time.
     Stamp(Option<Stamp>),
     Call {
         method: &'a str,
@@ -24,9 +26,10 @@ pub(crate) enum Action<'a> {
     },
     /// Only serves to get a stamp into the log.
     Tick,
-    /// Sets the cluster time back, unless that has happened since its author looked.
+    /// Sets the cluster time back, unless another reset has been applied since this command was
+    /// created.
     ResetTime(Stamp),
-    /// A step of an upgrade. `after` is the header's number of steps that its author has seen.
+    /// A step of an upgrade. `after` is the value of `Header::steps` that the proposer saw.
     Upgrade { after: u64, step: Step },
     /// An operator's statement, for the state's console.
     Statement(&'a str),
@@ -36,11 +39,11 @@ pub(crate) enum Action<'a> {
 pub(crate) struct Stamp {
     /// In microseconds since 1970.
     pub(crate) time: u64,
-    /// As in the header. A stamp from before a reset must not bring the old time back.
+    /// See `Header::era`. A stamp from before a reset must not bring the old time back.
     pub(crate) era: u64,
 }
 
-/// `upgrade.rs` explains these.
+/// `upgrade.rs` explains these steps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Step {
     Prepare {

@@ -23,7 +23,7 @@ pub struct Console<S> {
 pub struct Table {
     /// The names of the columns.
     pub columns: Vec<String>,
-    /// Each has a value for each column.
+    /// Each row has a value for each column.
     pub rows: Vec<Vec<Value>>,
     /// How many rows the statement inserted, updated or deleted.
     pub changed: u64,

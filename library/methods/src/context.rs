@@ -51,7 +51,7 @@ pub(crate) fn describe_panic(panic: &(dyn Any + Send)) -> String {
 }
 
 impl Context {
-    /// Runs code of the user's. The inner error is its panic.
+    /// Runs the user's code in this context. If the code panics, the inner `Result` has the panic.
     pub(crate) fn run<R>(
         self, method: impl FnOnce() -> R,
     ) -> Result<thread::Result<R>, MachineFailure> {
@@ -144,8 +144,8 @@ pub fn at_version<R>(version: u32, run: impl FnOnce() -> R) -> R {
     with(&VERSION, version, run)
 }
 
-/// While a node is migrating, the version at which it will stop. That is the same on every node,
-/// and no method ever sees the versions on the way there.
+/// While a node is migrating, the version at which it will stop. The target is the same on every
+/// node, and no method ever sees the intermediate versions.
 pub fn migration_target() -> Option<u32> {
     MIGRATION_TARGET.get()
 }

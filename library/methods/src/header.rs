@@ -12,14 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 use std::sync::Arc;
 
-/// It is cheap to clone. All times are in microseconds since 1970.
+/// A header is cheap to clone. All times are in microseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
     /// The cluster time.
     pub(crate) time: u64,
-    /// How often an operator has set that time back.
+    /// How often an operator has set the cluster time back.
     pub(crate) era: u64,
-    /// By how much in all.
+    /// The total amount by which operators have set the cluster time back.
     pub(crate) set_back_by: u64,
     /// The term of the latest stamp, unless its leader did not know the time.
     pub(crate) stamped_in: Option<Term>,
@@ -32,17 +32,18 @@ pub(crate) struct Header {
     pub(crate) timer_failures: Arc<BTreeMap<String, TimerFailure>>,
     /// The cluster version, which says what the data means.
     pub(crate) version: u32,
-    /// That of the [`Program`] that was last enabled, even if that was before a restore.
+    /// The checksum of the [`Program`] that was last enabled, even if it was enabled before a
+    /// restore.
     pub(crate) checksum: Option<u32>,
     /// The program that all members last had in common. In a new or restored group it is `None`,
-    /// and nobody may see the data, because that may still need a migration.
+    /// and nobody may see the data, because the data may still need a migration.
     pub(crate) enabled: Option<Arc<Program>>,
-    /// How many steps of an upgrade have been applied. Each step names the number that its author
-    /// has seen, so one that comes late or twice does nothing.
+    /// How many steps of an upgrade have been applied. Each step carries the count that its
+    /// proposer saw, so a step that arrives late or twice does nothing.
     pub(crate) steps: u64,
     /// While this is set, the state is *frozen*: no calls or timers run.
     pub(crate) trial: Option<Trial>,
-    /// Why the latest migration has failed. There is no other until an operator asks for it.
+    /// Why the latest migration failed. We don't try again until an operator asks us to.
     pub(crate) migration_error: Option<String>,
 }
 
@@ -50,7 +51,7 @@ pub(crate) struct Header {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Program {
     pub(crate) version: u32,
-    /// It covers all migrations up to `version`, if they are data.
+    /// A checksum of all migrations up to `version`, if the migrations are data, such as SQL.
     pub(crate) checksum: Option<u32>,
     pub(crate) commands: BTreeSet<String>,
     pub(crate) queries: BTreeSet<String>,
@@ -60,7 +61,7 @@ pub(crate) struct Program {
 /// A migration that is waiting for the result of its trial.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trial {
-    /// The incarnation of the service store that runs it.
+    /// The incarnation of the service store that runs the trial.
     pub(crate) runner: u64,
     /// What the migration sees, both in the trial and in the real run.
     pub(crate) time: u64,
@@ -93,8 +94,9 @@ impl Header {
         }
     }
 
-    /// The header of a group that is bootstrapped from a backup with this one. Its nodes may run
-    /// another release, so its first leader decides again which methods can be called.
+    /// Given the header in a backup, returns the header for a group that is bootstrapped from that
+    /// backup. The new group's nodes may run another release, so its first leader decides again
+    /// which methods can be called.
     pub(crate) fn restored(&self, checksum_of_backup: u32) -> Header {
         Header {
             time: self.time,
@@ -105,15 +107,15 @@ impl Header {
         }
     }
 
-    /// What nodes compare beside the user's data. The rest only depends on the log.
+    /// What nodes compare beside the user's data. The rest of the header only depends on the log.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = FnvHasher::default();
         hasher.write(&encode(&(self.version, self.checksum_of_backup)));
         hasher.finish()
     }
 
-    /// The time by which idempotency keys expire. A reset does not set it back, so they keep their
-    /// remaining lifetime.
+    /// The time by which idempotency keys expire. A reset does not set it back, so the keys keep
+    /// their remaining lifetime.
     pub(crate) fn monotonic_time(&self) -> u64 {
         self.time.saturating_add(self.set_back_by)
     }
@@ -132,15 +134,16 @@ impl Header {
         if self.trial.is_some() { None } else { self.enabled.as_deref() }
     }
 
-    /// Fails if `S` does not know the data's version, or has another idea of it.
+    /// Fails if `S` does not know the data's version, or has different migrations up to that
+    /// version.
     pub(crate) fn check_usable<S: Service>(&self) -> StoreResult<()> {
         check_version::<S>(self.version, self.checksum)
     }
 }
 
 impl Program {
-    /// Fails if this program has a timer that `S` lacks. Timers are not in the log, so `S` would skip
-    /// that one without noticing.
+    /// Fails if this program has a timer that `S` lacks. Timers are not in the log, so `S` would
+    /// skip the timer without noticing.
     pub(crate) fn check_timers<S: Service>(&self) -> StoreResult<()> {
         let Some(timer) = self.timers.iter().find(|it| !S::TIMERS.contains(&it.as_str())) else {
             return Ok(());
@@ -183,7 +186,7 @@ pub(crate) fn check_version<S: Service>(version: u32, checksum: Option<u32>) -> 
 
 /// Encodes a type of our own.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    // Measuring it first is cheaper than letting the buffer grow.
+    // Measuring the value first is cheaper than letting the buffer grow.
     let size = postcard::serialize_with_flavor(value, Size::default());
     let encoded = size.and_then(|size| postcard::to_io(value, Vec::with_capacity(size)));
     encoded.expect("our types only use what postcard supports")

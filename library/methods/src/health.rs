@@ -54,12 +54,12 @@ fn time_since(time: u64, shared: &Shared, header: &Header) -> Duration {
 
 /// For how long writes have been waiting for a migration, which includes its trial.
 pub(crate) fn migration_age(shared: &Shared, header: &Header) -> Option<Duration> {
-    // If one batch has both steps, we have not seen the header with the trial.
+    // If `Prepare` and `Enable` are in the same batch, we have not seen the header with the trial.
     let own_run = shared.migrating_since.lock().map(|since| system::now() - since);
     header.trial.as_ref().map(|trial| time_since(trial.time, shared, header)).max(own_run)
 }
 
-/// The text is an error unless this release is enabled.
+/// Describes the cluster version. The description is an `Err` unless this release is enabled.
 pub(crate) fn describe_version(shared: &Shared, program: &Program) -> Result<String, String> {
     let header = shared.header();
     let text = format!("the cluster version is {}", header.version);
@@ -75,7 +75,8 @@ pub(crate) fn describe_version(shared: &Shared, program: &Program) -> Result<Str
     }
 }
 
-/// To the library, a store that migrates is stuck, and one that turns every call away is serving.
+/// Corrects the phases that the library reports. To the library, a migrating store looks stuck, and
+/// a store that rejects every call seems to be serving.
 fn correct_phases(health: &mut Health, shared: &Shared, program: &Program, reason: &str) {
     let header = shared.header();
     let is_migrating = migration_age(shared, &header).is_some();

@@ -5,7 +5,7 @@
 //! the replicated state remembers what the first call with that key returned until the key expires.
 //!
 //! Keys live in memory, up to a limit. But if the state has a [`KeyTable`], each checkpoint moves
-//! them there. All times here are the header's monotonic ones.
+//! the keys into that table. All times here come from `Header::monotonic_time`.
 
 use crate::header::encode;
 use crate::state::KeyTable;
@@ -20,7 +20,7 @@ const OVERHEAD: usize = 300;
 /// have expired, and the writes must not wait for them all.
 const EXTRA_DELETIONS: u64 = 2000;
 /// In a large table, each random key costs a page of its own, and all calls wait for that write.
-/// This keeps it to about 16 MB.
+/// Limiting the number of waiting keys keeps the write to about 16 MB.
 const MAX_WAITING: usize = 4000;
 
 /// A key as it travels with its call.
@@ -31,7 +31,7 @@ pub(crate) struct Key<'a> {
     pub(crate) lifetime: u64,
     /// A digest of the call's method and arguments.
     pub(crate) arguments: u64,
-    /// Set if the caller's node has no room for new keys. The nodes cannot each decide that when
+    /// Set if the caller's node has no room for new keys. The nodes cannot each check for room when
     /// they apply the call, because two releases may store the same result in different sizes.
     pub(crate) must_be_known: bool,
 }
@@ -43,9 +43,9 @@ pub(crate) struct Keys {
     first_calls: BTreeMap<Bytes, FirstCall>,
     /// The names, ordered by when they expire.
     expiries: BTreeSet<(u64, Bytes)>,
-    /// A rough estimate of the memory that all of this takes.
+    /// A rough estimate of the memory that the keys and their results take.
     bytes: usize,
-    /// How many more are in the state's table, if it has one.
+    /// How many more keys are in the state's table, if it has one.
     in_table: Option<u64>,
 }
 
@@ -61,13 +61,13 @@ pub(crate) struct FirstCall {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Ending {
     Returned(Bytes),
-    /// The text says why its result could not be encoded.
+    /// The string says why the call's result could not be encoded.
     Unreadable(String),
     Panicked,
 }
 
-/// A key belongs to the group. If each method had its own, a retry would run a second time after an
-/// upgrade that has renamed the method.
+/// A key belongs to the group. If each method had its own keys, a retry would run a second time
+/// after an upgrade that has renamed the method.
 fn name(key: &Key<'_>) -> Bytes {
     Bytes::copy_from_slice(key.text.as_bytes())
 }
@@ -157,7 +157,7 @@ pub(crate) struct KeyUsage {
     pub(crate) count: u64,
     /// A rough estimate of the memory that the keys and their results take.
     pub(crate) bytes: usize,
-    /// `None` if they are in a table, so that only the disk limits them.
+    /// `None` if the keys are in a table, so that only the disk limits them.
     pub(crate) max_bytes: Option<usize>,
 }
 

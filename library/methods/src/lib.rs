@@ -18,7 +18,7 @@
 // 4. `service_store` is the `Store`. `state_dir` has its files, and `shared` its status, which
 //    `health` explains to an operator.
 // 5. `maintenance` is the thread that publishes notes, and submits what the cluster does by itself.
-// 6. `replicated` starts all that, and `call` carries out the user's calls.
+// 6. `replicated` starts the replica and that thread, and `call` carries out the user's calls.
 // 7. `offline`, `cli` and `check` are tools.
 
 // For the code that `#[replicated]` generates in our own tests.

@@ -24,11 +24,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
-/// A timer fires up to this much late, and a call notices this late that its time is up.
+/// A timer fires up to this much late, and a call may take this much longer to notice its timeout.
 pub(crate) const TICK: Duration = Duration::from_millis(50);
-/// A clock that is set shows within this time.
+/// How often we publish our note, and so how soon the others see a change of our clock.
 const NOTE_INTERVAL: Duration = Duration::from_millis(250);
-/// A member whose latest note is older than this counts as down. A busy one must not.
+/// A member whose latest note is older than this counts as down. The limit is generous, so that a
+/// member that is merely busy does not.
 const MAX_NOTE_AGE: Duration = Duration::from_secs(5);
 /// A lead of this much takes more than an hour and a half to go away by itself.
 const LARGE_LEAD: Duration = Duration::from_secs(60);
@@ -46,8 +47,8 @@ struct Note {
     engine: Option<String>,
     /// A hash of the name of each method that writes, or `None` if they would not fit into a note.
     commands: Option<Vec<u32>>,
-    /// Whether the node serves, or did so until a recent election. Only the node itself knows that while
-    /// there is no leader, and a rollback restarts every leader.
+    /// Whether the node serves, or did so until a recent election. While there is no leader, only
+    /// the node itself knows whether it serves, and a rollback restarts every leader.
     is_serving: bool,
 }
 
@@ -76,19 +77,19 @@ pub(crate) struct Maintenance<S: Service> {
     published_at: Option<Instant>,
     /// When this node last served, for as long as it still counts as serving.
     served_at: Option<Instant>,
-    /// When we first knew of each member. It cannot have sent us a note much earlier.
+    /// When we first learned of each member. A member cannot have sent us a note much earlier.
     known_since: BTreeMap<ReplicaID, Instant>,
     tick: Option<Pending<Outcome>>,
     step: Option<Pending<Outcome>>,
     snapshot: Option<SnapshotRequest>,
-    /// The summary's number of `enables` that our latest snapshot covers.
+    /// The value of `Summary::enables` that our latest snapshot covers.
     saved_enables: u64,
 }
 
 struct SnapshotRequest {
     enables: u64,
     made_at: Instant,
-    /// `None` once it has ended.
+    /// `None` once the snapshot has finished or failed.
     pending: Option<Pending<()>>,
 }
 
@@ -291,7 +292,8 @@ impl<S: Service> Maintenance<S> {
         }
     }
 
-    /// We log each new text, so these must not have figures that keep changing.
+    /// We log each warning whose text is new, so warnings must not contain numbers that keep
+    /// changing.
     fn warnings(
         &self, header: &Header, notes: &BTreeMap<ReplicaID, Note>, quorum: Option<u64>,
     ) -> Vec<String> {
@@ -340,7 +342,8 @@ impl<S: Service> Maintenance<S> {
     }
 }
 
-/// We don't need the outcome. If the action is still due after it, we submit it again.
+/// We don't need the outcome. If the action is still due once the previous submission has finished,
+/// we submit it again.
 fn submit_unless_pending<S: Service>(
     handle: &Handle<ServiceStore<S>>, latest: &mut Option<Pending<Outcome>>, action: &Action<'_>,
 ) {

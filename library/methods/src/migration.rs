@@ -26,8 +26,8 @@ pub(crate) struct MigrationFailure {
     pub(crate) of_machine: Option<io::ErrorKind>,
 }
 
-/// Like [`migrate`], but also says whether the machine has failed. A migration tells us that with an
-/// `io::Error`, or with [`or_stop`](crate::OrStop::or_stop).
+/// Like [`migrate`], but also says whether the machine has failed. A migration reports such a
+/// failure with an `io::Error`, or with [`or_stop`](crate::OrStop::or_stop).
 pub(crate) fn migrate_and_blame<S: Service>(
     state: &mut S, versions: RangeInclusive<u32>,
 ) -> Result<(), MigrationFailure> {

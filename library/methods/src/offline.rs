@@ -58,8 +58,8 @@ pub(crate) fn try_migration_in<S: Service>(
 /// a SQLite database.
 pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> StoreResult<()> {
     let file = absolute(file)?;
-    // If an earlier database of this name has left its journal behind, SQLite would apply that to
-    // the new one.
+    // If an earlier database of this name has left its journal behind, SQLite would apply that
+    // journal to the new database.
     for suffix in ["", "-wal", "-journal"] {
         let mut path = file.clone();
         path.as_mut_os_string().push(suffix);
@@ -102,7 +102,7 @@ pub(crate) fn scratch_beside(file: &Path) -> StoreResult<TempDir> {
     Ok(TempDir::new_in(dir).map_err(|error| format!("cannot write beside {file:?}: {error}"))?)
 }
 
-/// The library only opens a backup for a store, so this poses as one.
+/// The library can only read a backup into a `Store`, so this type poses as a `Store`.
 struct Unpacker {
     file: PathBuf,
     unpack: fn(&mut dyn Read, &Path) -> StoreResult<()>,

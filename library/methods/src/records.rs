@@ -20,7 +20,8 @@ const KEY: u8 = b'k';
 const POSITION: u8 = b'p';
 
 /// The header's record begins with this line, which gives the format version of all the records.
-/// Its key sorts first, so we check the version before we try to decode any of the others.
+/// That record's key sorts first, so we check the version before we try to decode any of the
+/// others.
 const FORMAT: &[u8] = b"little_raft_methods 1\n";
 
 /// All that we add to the user's state.

@@ -1,4 +1,4 @@
-//! What a program holds of its node.
+//! `Replicated`, the handle through which a program uses its node.
 
 use crate::call::{Call, Consistency, Node, Query, Source};
 use crate::clock::TOLERANCE;
@@ -56,7 +56,7 @@ impl<S: Service> Replicated<S> {
     /// # Errors
     /// As for [`Host::start`] and [`ServiceStore::open`].
     pub fn start(host: &Host, group: &str, config: Config) -> io::Result<Replicated<S>> {
-        // This refuses a malformed name before we make a path of it.
+        // `has_data` refuses a malformed group name before we make a path of it.
         has_data(host.dir(), group)?;
         let store = ServiceStore::open(state_dir(host.dir(), group))?;
         Replicated::start_with(config, store, |config, store| host.start(group, config, store))
@@ -216,7 +216,7 @@ impl<S: Service> Replicated<S> {
         let node = self.node().clone();
         Call::new(async move {
             let began = system::now();
-            // This has the leader's time, and shows whether the clocks are known.
+            // The tick brings our state up to the leader's time, and fails if that time is unknown.
             node.tick(began).await?;
             let to = node.shared.clock.lock().without_lead(system::now()).ok_or(Error::Timeout)?;
             if node.shared.header().time.saturating_sub(to.time) > TOLERANCE {
@@ -285,7 +285,7 @@ pub struct Caller<S: Service> {
     consistency: Consistency,
 }
 
-// The generated client documents these.
+// The generated client documents these methods.
 #[allow(missing_docs)]
 impl<S: Service> Caller<S> {
     pub fn with_key(&self, key: &str, lifetime: Duration) -> Caller<S> {

@@ -50,7 +50,7 @@ pub trait Service: Sized + Send + 'static {
     #[doc(hidden)]
     const MIGRATE: Option<Migrate<Self>> = None;
 
-    /// As for a `State`.
+    /// See `State::UNCHECKED_FIELDS`.
     #[doc(hidden)]
     const UNCHECKED_FIELDS: &'static [&'static str] = &[];
 

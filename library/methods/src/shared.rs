@@ -15,31 +15,32 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 pub(crate) struct Shared {
-    /// It is random, and tells this machine from all others, including those before a restart.
+    /// A random ID that distinguishes this service store from all others, including this node's own
+    /// before a restart.
     pub(crate) incarnation: u64,
     pub(crate) summary: Mutex<Summary>,
-    /// The result of our latest trial, with the header's number of steps during it.
+    /// The result of our latest trial, with the value of `Header::steps` during that trial.
     pub(crate) trial_result: Mutex<Option<(u64, MigrationResult)>>,
     /// Set while this node runs a migration, on trial or for real.
     pub(crate) migrating_since: Mutex<Option<Instant>>,
     /// How many queries wait for the state to change, and how many for a view.
     pub(crate) blocked_queries: Count,
     pub(crate) queued_queries: Count,
-    /// What the maintenance thread has found wrong at its latest look.
+    /// What the maintenance thread has found wrong in its latest check.
     pub(crate) warnings: Mutex<Vec<String>>,
     /// The methods that we must not call, each with the address of a voter that lacks it.
     pub(crate) lacking: Mutex<BTreeMap<String, String>>,
     pub(crate) clock: Mutex<Clock>,
     pub(crate) views: Mutex<Views>,
-    /// Why the state must no longer be used. A read can find that out too, but only the maintenance
-    /// thread can stop the replica for it.
+    /// Why the state must no longer be used. A read can discover such a failure too, but has to
+    /// leave it to the maintenance thread to stop the replica.
     pub(crate) failure: OnceLock<String>,
     /// Why the replica has stopped, once it has.
     pub(crate) stop: OnceLock<Error>,
-    /// Lets the maintenance thread notice that before its next tick.
+    /// Wakes the maintenance thread, so that it notices a stop before its next tick.
     pub(crate) stopping: Condvar,
-    /// It fires after each log entry, and at each tick of the maintenance thread. The latter lets a
-    /// call notice that its time is up, without an async runtime.
+    /// Fires after each log entry, and at each tick of the maintenance thread. The ticks let a call
+    /// notice that its time is up, without an async runtime.
     pub(crate) changed: Event,
 }
 
@@ -50,20 +51,20 @@ pub(crate) struct Summary {
     /// When the store needs another entry, usually for a timer, in microseconds since 1970.
     pub(crate) next_tick: Option<u64>,
     pub(crate) keys: KeyUsage,
-    /// It grows whenever the user's state may have changed.
+    /// A counter that grows whenever the user's state may have changed.
     pub(crate) changes: u64,
     /// How many programs this store has enabled since it was opened, which includes a replay.
     pub(crate) enables: u64,
 }
 
-/// Counts the calls that are in some state, even if they are dropped there.
+/// Counts the calls that are in some state. The count stays correct if a call is dropped.
 #[derive(Default)]
 pub(crate) struct Count {
     token: Arc<()>,
 }
 
 impl Count {
-    /// Counts one more for as long as the result lives.
+    /// Increments the count until the returned guard is dropped.
     pub(crate) fn enter(&self) -> Arc<()> {
         self.token.clone()
     }
@@ -99,7 +100,7 @@ impl Shared {
         self.summary.lock().header.clone()
     }
 
-    /// The result of our trial, if that is the one in `header`.
+    /// The result of the trial that `header` names, if this node has run that trial.
     pub(crate) fn trial_result_for(&self, header: &Header) -> Option<MigrationResult> {
         let (steps, trial_result) = self.trial_result.lock().clone()?;
         (steps == header.steps).then_some(trial_result)
@@ -109,7 +110,8 @@ impl Shared {
         self.changed.notify(usize::MAX);
     }
 
-    /// Resolves with the first `Some` that `look` returns. It runs again whenever `changed` fires.
+    /// Resolves with the first `Some` that `look` returns. `look` runs again whenever `changed`
+    /// fires.
     pub(crate) async fn wait_for<R>(&self, look: impl Fn() -> Option<R>) -> Result<R, Error> {
         loop {
             let changed = self.changed.listen();

@@ -136,7 +136,7 @@ pub enum Shrinking {
 /// Where a [`Durable`] state keeps idempotency keys that need not fit into memory.
 ///
 /// The node changes the table right before a checkpoint, which must make those changes durable
-/// along with the rest. Unlike the records, the table has to be in the state's snapshots. It
+/// along with the rest. Unlike the records, the table has to be in the state's snapshots. The table
 /// differs a little between nodes, so the [`digest`](Durable::digest) leaves it out. Any error
 /// stops this node.
 #[allow(clippy::missing_errors_doc)]
@@ -156,8 +156,8 @@ pub trait KeyTable {
 
 const NO_PLAIN_FILES: &str = "the state of this program has no file format other than its backups";
 
-/// What we need from either kind of state. See [`Durable`] for most of these. A state in memory has
-/// no directory.
+/// What we need from either kind of state. See [`Durable`] for most of these methods. A state in
+/// memory has no directory.
 #[diagnostic::on_unimplemented(
     message = "`{S}` cannot be stored",
     note = "derive `Clone`, `Default`, `Serialize` and `Deserialize`, or keep the data in SQLite, with \
@@ -206,7 +206,7 @@ pub trait Kind<S> {
     /// What `check` compares.
     fn digest_for_tests(state: &S) -> Option<u64>;
 
-    /// What nodes compare. It covers the digest of the header too.
+    /// The scan that nodes compare with each other. It includes `header`, the header's digest.
     fn scan(state: &S, header: u64) -> StoreResult<Scan>;
 
     fn key_table(_state: &S) -> Option<&dyn KeyTable> {

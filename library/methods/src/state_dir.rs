@@ -1,8 +1,8 @@
 //! The directory of a durable state.
 //!
 //! Restoring a snapshot must replace all data, and a crash must not leave half of it. So each
-//! restore fills a new *generation*, which is a directory with the next number. A marker beside it
-//! says that it is not complete yet:
+//! restore fills a new *generation*, which is a directory with the next number. A marker file
+//! beside the directory says that the generation is not complete yet:
 //!
 //! ```text
 //! 1/   2/   2.incomplete
@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf, absolute};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// A state may have temporary directories beside its own, if their names begin like this. The next
-/// start deletes those that a crash has left.
+/// A state may have temporary directories beside its own, if their names begin with this prefix.
+/// The next start deletes those that a crash has left.
 pub const SCRATCH_PREFIX: &str = "scratch-";
 const MARKER: &str = "incomplete";
 /// A replica that was just stopped may need a moment to let go of its state.
@@ -34,7 +34,7 @@ pub(crate) struct StateDir {
 }
 
 impl StateDir {
-    /// Opens a state of either kind. One in memory is always new, and gets no directory.
+    /// Opens a state of either kind. A state in memory is always new, and gets no directory.
     pub(crate) fn open_state<S: Service>(path: &Path) -> StoreResult<(Option<StateDir>, S)> {
         if !S::Kind::IS_DURABLE {
             return Ok((None, S::Kind::open(path)?));
@@ -43,7 +43,8 @@ impl StateDir {
         Ok((Some(state_dir), state))
     }
 
-    /// Replaces a state with that of a snapshot. A durable one gets a checkpoint with these records.
+    /// Replaces `state` with the state in a snapshot. A durable state also gets a checkpoint with
+    /// `records`.
     pub(crate) fn load_state<S: Service>(
         state_dir: Option<&mut StateDir>, state: &mut S, from: &mut dyn Read,
         records: impl FnOnce() -> Records,
@@ -131,7 +132,7 @@ impl StateDir {
 }
 
 fn lock(dir: &Path) -> io::Result<File> {
-    // As for the directory of a host.
+    // We lock this directory in the same way as a host's directory.
     let file = if cfg!(unix) { File::open(dir)? } else { File::create(dir.join("lock"))? };
     let began = Instant::now();
     loop {

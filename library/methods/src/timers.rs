@@ -6,8 +6,9 @@
 //! entry when the next timer is due.
 //!
 //! A timer that fails usually stays due. If we called it again at once, it would keep the others
-//! from their turn, and the leader would append entries without end. So it backs off. That decides
-//! when it fires next, which makes it a part of the replicated [`Header`].
+//! from their turn, and the leader would append entries without end. So a failing timer backs off.
+//! The backoff decides when the timer fires next, so it has to be part of the replicated
+//! [`Header`].
 
 use crate::context::{describe_panic, failed_in, microseconds, now};
 use crate::header::{Header, TimerFailure};
@@ -22,10 +23,10 @@ use std::time::SystemTime;
 /// timer that stays due would hang every node.
 const MAX_CALLS: usize = 100;
 /// A timer waits for as long as it has been failing, but within these bounds, in microseconds. The
-/// upper one is how long an operator has to wait after a repair.
+/// upper bound is how long an operator has to wait after a repair.
 const MIN_BACKOFF: u64 = 1_000_000;
 const MAX_BACKOFF: u64 = 10_000_000;
-/// A timer that stays due at one time without an error only backs off after this long. That is
+/// A timer that stays due at one time without an error only backs off after this long. A minute is
 /// enough for a few hundred thousand calls, in case that many things are due in the same second.
 const MAX_STANDSTILL: u64 = 60_000_000;
 /// An error may quote any amount of data, and we write it at every checkpoint.
@@ -78,22 +79,22 @@ pub(crate) struct Timers<'a, S> {
     calls: BTreeMap<&'static str, Calls>,
 }
 
-/// The calls of one timer at that point.
+/// The calls of one timer at one point of the log.
 struct Calls {
     count: usize,
-    /// When the first and the latest of them were due.
+    /// When the first and the latest calls were due.
     first_due: u64,
     latest_due: u64,
-    /// That of the latest one.
+    /// The error of the latest call, if it failed.
     error: Option<String>,
 }
 
 /// What a timer needs. The times are in microseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Next {
-    /// It has been due since then.
+    /// The timer has been due since this time.
     Fire(u64),
-    /// It needs another entry then.
+    /// The timer needs another log entry at this time.
     Wait(u64),
 }
 
@@ -102,7 +103,7 @@ impl<'a, S: Service> Timers<'a, S> {
         Timers { state, header, calls: BTreeMap::new() }
     }
 
-    /// Fires those that are due, the earliest first, and returns when the next one is.
+    /// Fires the timers that are due, the earliest first, and returns when the next timer is due.
     pub(crate) fn fire_due(&mut self) -> StoreResult<Option<u64>> {
         loop {
             match self.earliest()? {
@@ -113,7 +114,7 @@ impl<'a, S: Service> Timers<'a, S> {
         }
     }
 
-    /// When the next one is due. This fires none, but may record a failure in the header.
+    /// When the next timer is due. This fires no timers, but may record a failure in the header.
     pub(crate) fn next_time(&mut self) -> StoreResult<Option<u64>> {
         Ok(self.earliest()?.map(|(Next::Fire(time) | Next::Wait(time), _)| time))
     }
@@ -162,7 +163,8 @@ impl<'a, S: Service> Timers<'a, S> {
             Some(error) if due <= calls.latest_due => self.back_off(timer, &error),
             _ if calls.count < MAX_CALLS => Next::Fire(due),
             _ => {
-                // It may be working off a backlog, but we can only see that if its time advances.
+                // The timer may be working off a backlog, but we can only tell if its due time
+                // advances.
                 if due > calls.first_due {
                     Arc::make_mut(&mut self.header.timer_failures).remove(timer);
                 }
@@ -183,7 +185,7 @@ impl<'a, S: Service> Timers<'a, S> {
         Ok(())
     }
 
-    /// Runs code of the user's. A panic happens on all nodes alike, so it counts as its error.
+    /// Runs the user's code. A panic happens on all nodes alike, so it counts as the timer's error.
     fn run<R>(
         &mut self, timer: &str, code: impl FnOnce(&mut S) -> Result<R, String>,
     ) -> StoreResult<Result<R, String>> {

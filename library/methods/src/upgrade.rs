@@ -4,9 +4,9 @@
 //! log. That raises the cluster version, allows its new methods and timers, and ends the timers that
 //! it has retired.
 //!
-//! If that needs a migration, we cannot simply log `Enable`. The migration may not fit the data,
-//! and then no release could get past that entry: the new one fails at it, and the old one lacks
-//! the version. So one node, the *runner*, tries it first:
+//! If the new program needs a migration, we cannot simply log `Enable`. The migration may not fit
+//! the data, and then no release could get past that entry: the new release fails at it, and the
+//! old release lacks the version. So one node, the *runner*, tries the migration first:
 //!
 //! ```text
 //!                                        ┌─► Enable: every node migrates
@@ -19,9 +19,10 @@
 //! code on other nodes, so the old release can replay a failed attempt. The price is that writes
 //! wait for the migration twice.
 //!
-//! The runner is the leader that has proposed `Prepare`. It can submit its result through any
-//! later leader, so a long trial survives elections. But if the runner is gone, the trial may be
-//! what killed it, and repeating it would kill one node after another. So that counts as a failure.
+//! The runner is the leader that has proposed `Prepare`. It can submit its result through any later
+//! leader, so a long trial survives elections. But if the runner is gone, the trial may be what
+//! killed it, and repeating it would kill one node after another. So losing the runner counts as a
+//! failed migration.
 
 use crate::command::Step;
 use crate::header::{Header, Program};
@@ -34,7 +35,7 @@ pub(crate) struct Situation<'a> {
     pub(crate) has_migration: bool,
     pub(crate) incarnation: u64,
     pub(crate) is_leader: bool,
-    /// The outcome of our own trial, if it is the one in `header` and has finished.
+    /// The outcome of the trial that `header` names, if this node has run that trial to its end.
     pub(crate) trial_result: Option<MigrationResult>,
     /// All members, including us.
     pub(crate) members: Vec<Member>,
@@ -46,7 +47,7 @@ pub(crate) enum Member {
         incarnation: u64,
         has_our_program: bool,
     },
-    /// We have no note of it, but have only just begun to listen.
+    /// We have no note from this member, but have only just begun to listen.
     Awaited,
     Silent,
 }

@@ -16,7 +16,7 @@ pub(crate) const MAX_AGE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct Views {
     count: usize,
-    /// Since when there has always been some view.
+    /// Since when at least one view has been open without a break.
     busy_since: Option<Instant>,
 }
 

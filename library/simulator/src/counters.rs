@@ -41,7 +41,7 @@ counters! {
     misdelivered
     /// Hints that a replica has crashed.
     crash_hints
-    /// Hints that were drawn at random.
+    /// Hints that were generated at random.
     wrong_hints
     /// Requests for pre-votes by a replica that suspects that its leader is down.
     suspicions

@@ -1,7 +1,7 @@
 //! The parameters of a run: the cluster, its clients and its faults.
 //!
-//! Each seed draws its own parameters, so that a run sees a few kinds of faults often rather than
-//! every kind rarely (swarm testing).
+//! Each seed generates its own parameters, so that a run sees a few kinds of faults often rather
+//! than every kind rarely (swarm testing).
 
 use crate::Random;
 use rand::RngExt;
@@ -161,7 +161,7 @@ impl Faults {
         }
     }
 
-    /// Draws the faults of a run.
+    /// Generates random faults for a run.
     pub fn draw(random: &mut Random) -> Faults {
         let voters = [1, 2, 3, 3, 3, 3, 4, 5, 5, 7][random.random_range(0..10)];
         let mut faults = Faults::none(voters);
@@ -191,7 +191,8 @@ impl Faults {
         self.state_on_disk = random.random_ratio(1, 3);
         self.initial_state = random.random_ratio(1, 4);
         if random.random_ratio(1, 3) {
-            // With the shortest of these, one lost heartbeat can start an election.
+            // With the shortest of these election timeouts, one lost heartbeat can start an
+            // election.
             let heartbeat = random.random_range(20..150);
             let least = random.random_range(heartbeat * 2..heartbeat * 5);
             let greatest = random.random_range(least * 3 / 2..least * 3);
@@ -260,7 +261,7 @@ fn per_million(random: &mut Random, most: PerMillion) -> PerMillion {
     if random.random() { random.random_range(0..most) } else { 0 }
 }
 
-/// With the given probability, draws a mean interval from a range of milliseconds.
+/// With the given probability, picks a mean interval from a range of milliseconds.
 fn interval(
     random: &mut Random, numerator: u32, denominator: u32, range: Range<u64>,
 ) -> Option<Duration> {

@@ -18,11 +18,11 @@ pub(crate) struct Hosted<S: Subject> {
     pub(crate) host: Arc<Mutex<HostOf<S>>>,
     /// The proposals that the replica has taken, but has not reported on yet.
     pub(crate) taken: VecDeque<S::Transition>,
-    /// The proposals that it has reported as queued.
+    /// The proposals that the replica has reported as queued.
     pub(crate) queued: Vec<S::Transition>,
     pub(crate) requests: VecDeque<Request>,
     pub(crate) reads: VecDeque<OpenRead<S>>,
-    /// The leader that it has reported.
+    /// The leader that the replica has reported.
     pub(crate) leader: Option<ReplicaID>,
     pub(crate) iteration: Iteration<S>,
 }
@@ -40,12 +40,12 @@ pub(crate) struct Iteration<S: Subject> {
     pub(crate) calls: VecDeque<CallOf<S>>,
     /// When the replica wants to run the next iteration, on its own clock.
     pub(crate) next_at: Duration,
-    /// Whether it began with entries to apply, and has not applied anything yet.
+    /// Whether the iteration began with entries to apply, and has not applied anything yet.
     pub(crate) owes_progress: bool,
     pub(crate) is_slice_over: bool,
     pub(crate) has_asked_for_snapshot: bool,
     pub(crate) has_reported_status: bool,
-    /// The end of the background snapshot that it was given, or 0.
+    /// The end of the background snapshot that the replica was given in this iteration, or 0.
     pub(crate) finished_snapshot: Index,
 }
 
@@ -64,7 +64,8 @@ impl<S: Subject> Iteration<S> {
 }
 
 impl<S: Subject> Hosted<S> {
-    /// The protocol's state. During a replay, it is already that of the end of the iteration.
+    /// The protocol's state. During a replay, this is already the state at the end of the
+    /// iteration.
     pub(crate) fn raft(&self) -> &Raft<S::Transition, Lazy<S::Data>> {
         &self.replica.raft
     }

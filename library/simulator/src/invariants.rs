@@ -108,8 +108,8 @@ struct Replica {
     observed: Observed,
     /// The last index that its state machine contains.
     applied: Index,
-    /// When it last handed out requests for votes: whether it was a pre-candidate (`true`), a
-    /// candidate (`false`), or had given up already.
+    /// The replica's role when it last sent vote requests: `Some(true)` for a pre-candidate,
+    /// `Some(false)` for a candidate, and `None` if it had already given up.
     pre_vote: Option<bool>,
     has_lost_data: bool,
 }
@@ -404,7 +404,7 @@ impl Invariants {
 /// Commits.
 impl Invariants {
     /// Checks a leader's new commit index. The leader may have changed its configuration since
-    /// then, so a quorum of the one before counts too.
+    /// then, so a quorum of the `earlier` configuration counts too.
     fn check_commit_rule<T: Clone, D>(
         &self, raft: &Raft<T, D>, earlier: &Membership,
     ) -> Result<(), Violation> {
@@ -524,8 +524,8 @@ impl Invariants {
     }
 
     /// Checks that the committed entries are durable on a quorum. The outgoing voters of a joint
-    /// configuration need them only up to that configuration: the next one does without these
-    /// voters, and a leader uses it before it is committed.
+    /// configuration only need the entries up to the joint configuration itself, because the next
+    /// configuration drops those voters, and a leader uses a configuration before it is committed.
     fn check_durability(&self) -> Result<(), Violation> {
         let Committed { id, membership, configured_by, .. } = self.last_committed();
         if self.is_tampered || *id == self.base {
@@ -820,8 +820,8 @@ impl Invariants {
         violation(NO_STALE_READS, detail)
     }
 
-    /// A client proposes a transition that differs from all others. Only these have their outcomes
-    /// checked.
+    /// A client proposes a transition that differs from all others. Only such transitions have
+    /// their outcomes checked.
     pub fn proposes(&mut self, transition: &impl Hash) {
         self.outcomes.entry(digest_of(transition)).or_insert(Outcome::Pending);
     }

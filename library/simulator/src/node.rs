@@ -58,7 +58,7 @@ pub(crate) struct Running<S: Subject> {
     /// How many transitions of the next entry have been applied.
     pub(crate) applied_in_entry: usize,
     pub(crate) applied_since_snapshot: usize,
-    /// Where the latest snapshot ends that the replica has taken or restored, or 0.
+    /// The last index of the latest snapshot that the replica has taken or restored, or 0.
     pub(crate) snapshot_index: Index,
     /// A background snapshot, and when it completes.
     pub(crate) unfinished_snapshot: Option<(Time, Snapshot<S::Data>)>,

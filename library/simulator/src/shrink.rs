@@ -3,7 +3,7 @@
 use crate::{Faults, Simulation, Subject, Violation};
 use std::time::Duration;
 
-/// Each makes the faults simpler in one way.
+/// Each function makes the faults simpler in one way.
 const SIMPLIFICATIONS: &[fn(&mut Faults)] = &[
     |faults| faults.duration /= 2,
     |faults| faults.duration -= faults.duration / 8,
@@ -62,7 +62,8 @@ impl Failure {
 }
 
 /// Searches for the simplest faults, and a seed, that violate the same invariant. A simplification
-/// is kept if one of `seeds` seeds still breaks it. Returns `None` if the run does not fail.
+/// is kept if one of `seeds` seeds still violates that invariant. Returns `None` if the run does
+/// not fail.
 pub fn shrink<S: Subject>(
     subject: impl Fn() -> S, faults: Faults, seed: u64, seeds: u64,
 ) -> Option<(Faults, u64, Violation)> {

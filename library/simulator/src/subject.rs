@@ -8,11 +8,11 @@ use std::time::Duration;
 /// How a proposal ended at the replica where it was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalOutcome {
-    /// It has just been applied there.
+    /// The proposal has just been applied at that replica.
     Applied,
-    /// It was not applied anywhere, and never will be.
+    /// The proposal was not applied anywhere, and never will be.
     Refused,
-    /// This replica cannot know whether it was applied, or has crashed.
+    /// This replica cannot know whether the proposal was applied, or has crashed.
     Unknown,
 }
 
@@ -37,8 +37,9 @@ pub trait Subject {
     /// The state machine of a replica that starts. It is empty, unless it keeps its state on disk.
     fn machine(&mut self, id: ReplicaID) -> Self::Machine;
 
-    /// The storage of a replica that starts, for the first time or after a crash. The previous one
-    /// has been dropped. What was persisted there must be in this one.
+    /// The storage of a replica that starts, for the first time or after a crash. The replica's
+    /// previous storage has been dropped, and the new storage must hold whatever was persisted
+    /// there.
     fn storage(&mut self, id: ReplicaID) -> Self::Storage;
 
     /// The first transition of each leader.
@@ -47,7 +48,8 @@ pub trait Subject {
     /// A transition to propose. It must differ from all others, and `number` is unique.
     fn transition(&mut self, number: u64, random: &mut Random) -> Self::Transition;
 
-    /// A digest of a state. Replicas that have applied the same transitions must have the same one.
+    /// A digest of a state. Replicas that have applied the same transitions must have the same
+    /// digest.
     fn digest(&self, machine: &Self::Machine) -> u64;
 
     /// A transition was proposed.

@@ -1,8 +1,9 @@
 //! Checks a schema that a migration or somebody else has written, before methods get to use it.
 //!
-//! SQLite stores a default, a trigger or a view without compiling it. A mistake in one only shows
-//! at the first write, when the migration has long succeeded, and it takes another release to
-//! repair it. So we compile every kind of statement for every table, under the rules for methods.
+//! SQLite stores a default, a trigger or a view without compiling it. A mistake in such a
+//! definition only shows at the first write, when the migration has long succeeded, and it takes
+//! another release to repair it. So we compile every kind of statement for every table, under the
+//! rules for methods.
 
 use crate::lexer::{self, Group, Kind};
 use crate::rules::{Author, Permission, TIME_ZONE, judge_function};
@@ -10,11 +11,12 @@ use crate::sandbox::Sandbox;
 use crate::schema::{self, Object};
 use little_raft_methods::StoreResult;
 
-/// Makes the connection ready for a new schema, and fails if that could make the nodes differ.
+/// Makes the connection ready for a new schema, and fails if the schema could make the nodes
+/// differ.
 pub(crate) fn accept_schema(sandbox: &Sandbox) -> StoreResult<()> {
     let connection = &sandbox.connection;
-    // With these samples, the planner evaluates `date('now')` while it compiles a statement, so
-    // the plan would depend on how long the statement has been in a node's cache.
+    // With the samples in `sqlite_stat4`, the planner evaluates `date('now')` while it compiles a
+    // statement, so the plan would depend on how long the statement has been in a node's cache.
     if connection.table_exists(None, "sqlite_stat4")? {
         connection.execute("DELETE FROM sqlite_stat4", [])?;
     }
@@ -32,7 +34,7 @@ pub(crate) fn accept_schema(sandbox: &Sandbox) -> StoreResult<()> {
 }
 
 /// If `is_final`, fails unless methods can use the schema. Otherwise another migration follows
-/// before the next call, and may repair it, as happens in the history of many an application.
+/// before the next call, and may repair the schema, which is common in an application's history.
 pub(crate) fn certify(sandbox: &Sandbox, is_final: bool) -> StoreResult<()> {
     if is_final {
         check_usable(sandbox)?;
@@ -40,7 +42,7 @@ pub(crate) fn certify(sandbox: &Sandbox, is_final: bool) -> StoreResult<()> {
     Ok(sandbox.execute_own("UPDATE little_raft_state SET is_certified = ?", [is_final])?)
 }
 
-/// Fails if the program that wrote the schema could use it, but this one cannot.
+/// Fails if the program that wrote the schema could use it, but the running program cannot.
 pub(crate) fn check_still_usable(sandbox: &Sandbox) -> StoreResult<()> {
     let query = "SELECT 1 FROM little_raft_state WHERE is_certified";
     if sandbox.connection.prepare(query)?.exists([])?
@@ -67,7 +69,8 @@ fn check_usable(sandbox: &Sandbox) -> StoreResult<()> {
             })?;
         }
     }
-    // An extension may only look for its data when a query runs. sqlite-vec loses it in a rename.
+    // An extension may only look for its data when a query runs. sqlite-vec loses its data when its
+    // table is renamed.
     for (name, module) in schema::virtual_tables(&sandbox.connection)? {
         if schema::is_of_extension(&module) {
             let mut scan =
@@ -111,7 +114,8 @@ fn compile(sandbox: &Sandbox, verb: &str, table: &str) -> StoreResult<()> {
     Ok(compiled.map_err(|error| sandbox.explain(&error))?)
 }
 
-/// Finds what compiling does not. `kind` is that of the object which has the call.
+/// Finds the problems with a function call that compiling does not reveal. `kind` is the kind of
+/// schema object that contains the call, such as `table` or `index`.
 fn check_call(call: &Group, kind: &str) -> Result<(), &'static str> {
     // The authorizer only sees a `CHECK` when it is created, which may have been in another
     // program.

@@ -1,4 +1,4 @@
-//! Runs an operator's statement in the same way as one of a method.
+//! Runs an operator's statement in the same way as a method's statement.
 
 use crate::database::Database;
 use crate::error::{Error, ErrorKind, Result};
@@ -7,8 +7,9 @@ use little_raft_methods::console::{Table, Value};
 use rusqlite::types::ValueRef;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The node holds a whole result in memory, so a careless `SELECT *` must not be able to end it.
-/// The limit also undoes a write, which is why it has to be the same on all nodes.
+/// The node holds a whole result in memory, so a careless `SELECT *` must not be able to crash the
+/// node. Exceeding the limit also undoes a write, which is why the limit has to be the same on all
+/// nodes.
 const MAX_RESULT_BYTES: usize = 8 << 20;
 /// About what a value takes beside its text.
 const VALUE_BYTES: usize = 32;

@@ -44,7 +44,8 @@ pub struct Database {
     pub(crate) place: Place,
     pub(crate) program: Program,
     pub(crate) rust_steps: RustSteps,
-    /// How many random numbers all successful calls have drawn. It is a part of the state.
+    /// How many random numbers all successful calls have generated. This count is part of the
+    /// state.
     pub(crate) draws: u64,
     /// All that has changed the transaction since the last checkpoint.
     pub(crate) steps: RefCell<Vec<Step>>,
@@ -72,7 +73,7 @@ pub(crate) struct Program {
 pub(crate) enum Place {
     /// The node's database, in this directory.
     Directory(PathBuf),
-    /// A read-only snapshot of it.
+    /// A read-only snapshot of the node's database.
     View,
     /// A database for a test.
     Memory,
@@ -192,7 +193,7 @@ impl Database {
             return result.map_err(|error| self.sort(error));
         }
         // `DiskFull` may only be a limit of a full-text index. The call fails on every node anyway,
-        // so we need not find out.
+        // so we need not find out whether the disk is really full.
         if let Err(error) = result
             && is_of_machine(&error)
             && error.sqlite_error_code() != Some(ErrorCode::DiskFull)
@@ -254,7 +255,8 @@ impl Database {
         is_at_limit.then(|| Error::new(ErrorKind::TooBig, message))
     }
 
-    /// Returns an error of the data, and stops the node at an error of the machine.
+    /// Converts and returns an error that the data caused, but stops the node if the machine caused
+    /// the error.
     fn sort(&self, error: rusqlite::Error) -> Error {
         let code = error.sqlite_error_code();
         if code == Some(ErrorCode::OperationInterrupted) {
@@ -289,7 +291,7 @@ impl Database {
     }
 }
 
-/// Fails the call if the user's code panics while it converts the rows of a write. Those are
+/// Fails the call if the user's code panics while it converts the rows of a write. The rows are
 /// written already, but are not in the redo log, so the call must not go on even if it catches the
 /// panic.
 struct FailOnPanic<'a> {
@@ -378,7 +380,7 @@ impl Database {
         let keeps_changes = is_success && self.fatal_error.get_mut().is_none();
         self.take_step(Step::End { keeps_changes });
         let fatal_error = self.fatal_error.get_mut().clone();
-        // The steps of an inner call stay even if it failed, because the outer one can see their
+        // The steps of an inner call stay even if it failed, because the outer call can see their
         // effect on `changes()`.
         if self.depth == 0 {
             match is_success && fatal_error.is_none() {
@@ -425,8 +427,8 @@ impl Database {
         Inputs { time: time.as_micros() as u64, draws: self.draws }
     }
 
-    /// Brings back the calls since the last checkpoint, if SQLite has rolled them back. Everything
-    /// that uses the connection between two calls begins with this.
+    /// Brings back the calls since the last checkpoint, if SQLite has rolled them back. Any code
+    /// that uses the connection between two calls runs this function first.
     pub(crate) fn restore_transaction(&self) -> StoreResult<()> {
         debug_assert_eq!(self.depth, 0);
         if self.sandbox.connection.is_autocommit() && !matches!(self.place, Place::View) {
@@ -441,7 +443,8 @@ impl Database {
             return;
         }
         let Err(error) = step.run(&self.sandbox) else { return self.steps.get_mut().push(step) };
-        // A full-text index writes its changes only now, so even this can fail because of the data.
+        // A full-text index writes its changes only now, so even a savepoint can fail because of
+        // the data.
         let of_data = match error.downcast_ref::<rusqlite::Error>() {
             Some(error) if !is_of_machine(error) => Some(Error::of_data(error)),
             Some(error) => self.limit_error(error, || step.run(&self.sandbox)),

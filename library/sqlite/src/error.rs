@@ -54,8 +54,8 @@ impl Error {
 
     pub(crate) fn of_data(error: &rusqlite::Error) -> Error {
         let mut message = error.to_string();
-        // FTS5 ends this message with the number of a cursor. Reads use up those numbers too, so it
-        // differs between nodes.
+        // FTS5 ends this message with the number of a cursor. Reads use up those numbers too, so
+        // the message differs between nodes.
         if message.starts_with("no such cursor") {
             message = "a function such as bm25() needs a row that a full-text search found".into();
         }
@@ -139,8 +139,8 @@ pub(crate) fn is_of_machine(error: &rusqlite::Error) -> bool {
         _ => return false,
     };
     match failure.code {
-        // Plain SQL can cause both of these on a sound disk: for example by telling a full-text
-        // index to delete a row that it does not have.
+        // Plain SQL can cause `CORRUPT_VTAB` and `CORRUPT_SEQUENCE` on a sound disk: for example by
+        // telling a full-text index to delete a row that it does not have.
         ErrorCode::DatabaseCorrupt => !matches!(
             extended_code(failure),
             ffi::SQLITE_CORRUPT_VTAB | ffi::SQLITE_CORRUPT_SEQUENCE

@@ -21,13 +21,13 @@ pub(crate) const MAX_LENGTH: i32 = 1_000_000_000;
 pub(crate) struct Inputs {
     /// The cluster time, in microseconds since 1970.
     pub(crate) time: u64,
-    /// How many random numbers the database has drawn in its life.
+    /// How many random numbers the database has generated in its lifetime.
     pub(crate) draws: u64,
 }
 
 impl Inputs {
     /// The next number of a SplitMix64 generator that is seeded with the time. Nodes with different
-    /// releases must draw the same numbers, which the generators of `rand` do not promise.
+    /// releases must generate the same numbers, which the generators of `rand` do not promise.
     fn draw(&mut self) -> u64 {
         const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
         self.draws = self.draws.wrapping_add(1);
@@ -71,7 +71,7 @@ impl Functions {
 
 fn random_blob(inputs: &mut Inputs, length: f64) -> rusqlite::Result<Vec<u8>> {
     if length > f64::from(MAX_LENGTH) {
-        // With a message, the statement would fail with `SQLITE_ERROR` instead of this code.
+        // With a message, the statement would fail with `SQLITE_ERROR` instead of `SQLITE_TOOBIG`.
         return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_TOOBIG), None));
     }
     let mut blob = vec![0; length.max(1.0) as usize];
@@ -81,7 +81,8 @@ fn random_blob(inputs: &mut Inputs, length: f64) -> rusqlite::Result<Vec<u8>> {
     Ok(blob)
 }
 
-/// These follow <https://sqlite.org/lang_mathfunc.html>. SQLite turns a NaN into `NULL`.
+/// Adds the math functions, which follow <https://sqlite.org/lang_mathfunc.html>. SQLite turns a
+/// NaN into `NULL`.
 fn install_math(connection: &Connection) -> rusqlite::Result<()> {
     let add_rounding = |name: &str, round: fn(f64) -> f64| {
         connection.create_scalar_function(name, 1, PURE, move |context| match number(context, 0) {
@@ -104,7 +105,8 @@ fn install_math(connection: &Connection) -> rusqlite::Result<()> {
     add("pi", 0, |_| Some(PI))
 }
 
-/// An argument that is a number or the text of one. Anything else gives `NULL`.
+/// Reads an argument that is a number, or a string that contains a number. Anything else gives
+/// `NULL`.
 fn number(context: &Context<'_>, position: usize) -> Value {
     match context.get_raw(position) {
         ValueRef::Integer(integer) => Value::Integer(integer),

@@ -1,4 +1,4 @@
-//! The table of idempotency keys. A snapshot is a copy of the pages, so it has them too.
+//! The table of idempotency keys. A snapshot is a copy of the pages, so it has the keys too.
 //!
 //! These writes are not in the redo log. They need not be, because a commit follows at once.
 

@@ -80,7 +80,8 @@ pub(crate) fn starts_with(tokens: &[Token], keywords: &[&str]) -> bool {
         && tokens.iter().zip(keywords).all(|(token, word)| token.is(word))
 }
 
-/// Whether a semicolon after these tokens ends the statement. Those inside a trigger do not.
+/// Whether a semicolon after these tokens ends the statement. A semicolon inside a trigger does
+/// not.
 pub(crate) fn is_complete(tokens: &[Token]) -> bool {
     let is_trigger = starts_with(tokens, &["create", "trigger"])
         || starts_with(tokens, &["create", "temp", "trigger"])
@@ -97,7 +98,7 @@ pub(crate) struct Group {
     pub(crate) range: Range<usize>,
     /// The names of the groups around this one.
     pub(crate) inside: Vec<String>,
-    /// The parts between the commas. A group within one appears as its opening parenthesis.
+    /// The parts between the commas. A nested group appears as its opening parenthesis.
     pub(crate) arguments: Vec<Vec<Token>>,
 }
 
@@ -131,7 +132,7 @@ pub(crate) fn groups(sql: &str) -> Vec<Group> {
     closed
 }
 
-/// A name as SQL.
+/// Quotes a name for use in SQL.
 pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }

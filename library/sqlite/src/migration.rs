@@ -1,9 +1,9 @@
 //! Runs a migration, one statement at a time.
 //!
 //! Migration tools write for a connection of their own: they begin and commit transactions, and
-//! switch foreign keys off and on. Ours is in the middle of a transaction that must not end, and
-//! must be as it was afterwards. So we carry out such statements ourselves, in the way that their
-//! author meant them, and hand only the others to SQLite.
+//! switch foreign keys off and on. Our connection is in the middle of a transaction that must not
+//! end, and its settings must be unchanged afterwards. So we carry out such statements ourselves,
+//! in the way that their author meant them, and hand only the others to SQLite.
 
 use crate::acceptance;
 use crate::digest;
@@ -45,7 +45,8 @@ const TUNING_PRAGMAS: [&str; 13] = [
     "wal_checkpoint",
 ];
 
-/// How the comments begin with which goose, sql-migrate and dbmate mark the two halves of a file.
+/// The prefixes of the comments that mark a file's up and down halves in goose, sql-migrate and
+/// dbmate.
 const SECTION_MARKS: [&str; 3] = ["+goose ", "+migrate ", "migrate:"];
 
 const CASCADES: &str = "In a migration, ON DELETE and ON UPDATE only cascade after PRAGMA foreign_keys = ON, \
@@ -70,7 +71,7 @@ pub struct Migration<'a> {
     has_begun: bool,
     /// Whether a statement cascades if the migration has not said.
     cascades_by_default: bool,
-    /// Whether that default has applied to a statement that could cascade.
+    /// Whether `cascades_by_default` has applied to a statement that could cascade.
     has_used_default: bool,
     failure: Option<Error>,
 }
@@ -120,7 +121,7 @@ fn run_once(
     for source in &sources {
         migration.run_source(source).map_err(|error| format!("{}: {error}", source.place(sql)))?;
     }
-    // A tool's connection takes these with it when it closes.
+    // Drop the temporary objects, which would vanish when a migration tool closed its connection.
     while let Some(object) = schema::first_temporary_object(&sandbox.connection)? {
         migration.execute(&format!("DROP {object}"), [])?;
     }
@@ -206,8 +207,8 @@ impl Migration<'_> {
     /// Returns whether this is a pragma that we carry out ourselves.
     fn run_pragma(&mut self, name: &str, value: Option<&str>) -> StoreResult<bool> {
         match (name, value) {
-            // SQLite ignores this inside a transaction, so the author may never have seen it
-            // cascade.
+            // SQLite ignores this pragma inside a transaction, so the author may never have seen
+            // the migration cascade.
             ("foreign_keys", Some(value)) if self.has_begun && boolean(value)? => {
                 self.foreign_keys = self.foreign_keys.filter(|is_on| *is_on);
             }
@@ -242,7 +243,7 @@ impl Migration<'_> {
     ) -> Result<R> {
         let sandbox = self.sandbox;
         let explain = |error| match error {
-            // This would repeat the whole statement, which may be pages long.
+            // The message of this error would repeat the whole statement, which may be pages long.
             rusqlite::Error::SqlInputError { error, msg, .. } => {
                 sandbox.explain(&rusqlite::Error::SqliteFailure(error, Some(msg)))
             }
@@ -252,7 +253,7 @@ impl Migration<'_> {
         let verb = tokens.first().map_or("", |token| &token.text);
         // The usual way to change a table is to copy it and drop the original. With foreign keys
         // on, the drop would cascade, and silently delete the rows that refer to the table. Some
-        // tools switch them on too early, so they are always off while the schema changes.
+        // tools switch foreign keys on too early, so they are always off while the schema changes.
         let changes_rows = matches!(verb, "insert" | "replace" | "update" | "delete" | "with");
         if changes_rows && self.foreign_keys.is_none() && !self.has_used_default {
             self.has_used_default = sandbox.could_cascade(sql).map_err(explain)?;
@@ -300,7 +301,7 @@ fn compile_added_expressions(
 /// Puts the settings back, even if a step panics.
 impl Drop for Migration<'_> {
     fn drop(&mut self) {
-        // These only fail for a setting that SQLite does not know.
+        // These calls only fail for a setting that SQLite does not know.
         let _ = self.sandbox.enforce_foreign_keys(true);
         let _ = self.sandbox.allow_quoted_strings(false);
         let _ = self
@@ -321,7 +322,7 @@ fn boolean(value: &str) -> StoreResult<bool> {
 /// The text of one statement, without its semicolon.
 struct Source<'a> {
     sql: &'a str,
-    /// There is at least one.
+    /// There is at least one token.
     tokens: Vec<Token>,
 }
 

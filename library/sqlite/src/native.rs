@@ -30,7 +30,7 @@ thread_local! {
     static LOGGED_FAILURE: Cell<Option<rusqlite::Error>> = const { Cell::new(None) };
 }
 
-/// Sets the time that SQL sees on this thread, and returns the previous one. While there is one,
+/// Sets the time that SQL sees on this thread, and returns the previous time. While a time is set,
 /// `'localtime'` and `'utc'` fail.
 pub(crate) fn replace_clock(time: Option<u64>) -> Option<u64> {
     CLOCK.replace(time)
@@ -62,7 +62,8 @@ pub(crate) fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection
     Ok(connection)
 }
 
-/// If this fails, there is no such VFS, and `open` says so.
+/// Registers our VFS and our replacement for `localtime`. If this fails, `open` reports that there
+/// is no such VFS.
 fn install() {
     type LocalTime = unsafe extern "C" fn(*const c_void, *mut c_void) -> c_int;
     /// The mode of `SQLITE_TESTCTRL_LOCALTIME_FAULT` in which SQLite calls a replacement.
@@ -88,7 +89,7 @@ fn install() {
 }
 
 unsafe extern "C" fn current_time(_vfs: *mut ffi::sqlite3_vfs, time: *mut i64) -> c_int {
-    // A read only gets a recent time if we tell the node that it has asked for one.
+    // A read only gets a recent time if we tell the node that the read has asked for the time.
     little_raft_methods::now();
     let millis = CLOCK.get().unwrap_or_default() / 1000;
     // SAFETY: SQLite passes a valid pointer.
@@ -96,8 +97,8 @@ unsafe extern "C" fn current_time(_vfs: *mut ffi::sqlite3_vfs, time: *mut i64) -
     ffi::SQLITE_OK
 }
 
-/// Stands in for the C library's `localtime`, and returns 0 on success. SQLite has only one of
-/// these for the whole process, so the application's other databases must get the real thing.
+/// Stands in for the C library's `localtime`, and returns 0 on success. SQLite has only one such
+/// hook for the whole process, so the application's other databases must get the real thing.
 unsafe extern "C" fn local_time(time: *const c_void, fields: *mut c_void) -> c_int {
     if CLOCK.get().is_some() {
         HAS_REFUSED_TIME_ZONE.set(true);
@@ -170,8 +171,8 @@ impl NativeExtension {
     /// feature `sqlite-vec`.
     #[cfg(feature = "sqlite-vec")]
     pub fn sqlite_vec() -> NativeExtension {
-        // SAFETY: That crate compiles it with `SQLITE_CORE`, but declares it without its
-        // parameters.
+        // SAFETY: The `sqlite_vec` crate compiles the entry point with `SQLITE_CORE`, but declares
+        // it without its parameters.
         unsafe {
             NativeExtension::new(std::mem::transmute::<unsafe extern "C" fn(), RawAutoExtension>(
                 sqlite_vec::sqlite3_vec_init,
@@ -192,8 +193,8 @@ impl NativeExtension {
         static LISTEN: Once = Once::new();
         LISTEN.call_once(listen_to_error_log);
         let mut message = null_mut();
-        // SAFETY: Whoever called `new` vouches for the function. It leaves `message` null, or
-        // points it to a string from SQLite's allocator, which is ours to free.
+        // SAFETY: Whoever called `new` vouches for the function. The function leaves `message`
+        // null, or points it to a string from SQLite's allocator, which is ours to free.
         unsafe {
             let code = (self.entry_point)(connection.handle(), &mut message, null());
             let text = (!message.is_null())

@@ -2,13 +2,13 @@
 //!
 //! All calls between two checkpoints share one transaction, in which each has a savepoint. But some
 //! errors make SQLite roll back the *whole* transaction: a value that is too big, a table that has
-//! run out of keys, or a constraint with `ON CONFLICT ROLLBACK`. That takes with it calls whose
-//! clients already have their answers, and on each node different ones, because nodes make their
-//! checkpoints at different times. No list of such errors stays complete from one version of
-//! SQLite to the next, so we do not try to prevent them. We look whether the transaction is still
-//! there, and if it is not, we run its steps again.
+//! run out of keys, or a constraint with `ON CONFLICT ROLLBACK`. Such a rollback undoes calls whose
+//! clients already have their answers. It also undoes different calls on each node, because nodes
+//! make their checkpoints at different times. No list of such errors stays complete from one
+//! version of SQLite to the next, so we do not try to prevent them. We check whether the
+//! transaction is still there, and if it is not, we run its steps again.
 //!
-//! That repeats at most the work since the last checkpoint, which is about a second's.
+//! A replay repeats at most the work since the last checkpoint, which is about a second's worth.
 
 use crate::acceptance;
 use crate::error::is_of_machine;
@@ -31,7 +31,7 @@ pub(crate) enum Step {
     Begin,
     /// The innermost call ends.
     End { keeps_changes: bool },
-    /// A statement of a call. One that failed counts too, because `OR FAIL` keeps earlier rows.
+    /// A statement of a call. A failed statement counts too, because `OR FAIL` keeps earlier rows.
     Write { write: Written, has_failed: bool },
     Migrate {
         version: u32,
@@ -143,12 +143,13 @@ pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
 /// This ends the transaction.
 ///
 /// SQLite has the same code and the same message for a table that has run out of `AUTOINCREMENT`
-/// keys, and for a full-text index with too many segments. Those happen on every node, so they must
-/// not stop them. To tell them from a full disk, we repeat everything with settings under which
-/// SQLite does not write to any file before a commit.
+/// keys, and for a full-text index with too many segments. Both errors happen on every node, so
+/// they must not stop the nodes. To tell these errors from a full disk, we repeat everything with
+/// settings under which SQLite does not write to any file before a commit.
 ///
-/// That keeps all changes in memory. If they need more than [`MAX_REPEAT_BYTES`], we blame the disk.
-/// A node that stops by mistake loses nothing, whereas one that goes on by mistake would diverge.
+/// These settings keep all changes in memory. If they need more than [`MAX_REPEAT_BYTES`], we blame
+/// the disk. A node that stops by mistake loses nothing, whereas one that goes on by mistake would
+/// diverge.
 pub(crate) fn is_disk_full(
     sandbox: &Sandbox, steps: &[Step], write: impl FnOnce() -> StoreResult<()>,
 ) -> StoreResult<bool> {

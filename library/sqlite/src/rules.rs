@@ -44,8 +44,8 @@ pub(crate) enum Author {
     Method,
     /// A method of the user's that only this node runs, because it is a read.
     Query,
-    /// A method whose statement we run again. That may happen at the start of a read, and must not
-    /// be interrupted like the read itself.
+    /// A method whose statement we run again. The replay may happen at the start of a read, and
+    /// must not be interrupted like the read itself.
     Replay,
     /// A migration, which may also change the schema.
     Migration,
@@ -82,7 +82,7 @@ pub(crate) fn judge(author: Author, context: &AuthContext<'_>) -> Permission {
             Permission::Refuse("ATTACH is not allowed, because only one database is replicated")
         }
         AuthAction::Pragma { .. } => Permission::Refuse(TEMPORARY),
-        // After a migration, we drop any that are left.
+        // After a migration, we drop any temporary objects that are left.
         _ if is_temporary && author != Author::Migration => Permission::Refuse(TEMPORARY),
         _ if author != Author::Migration => Permission::Refuse(
             "a method cannot change the schema, or run ANALYZE or REINDEX: add a migration",
@@ -100,7 +100,8 @@ pub(crate) fn judge_function(author: Author, name: &str) -> Permission {
         "total_changes" => Permission::Refuse(
             "total_changes() is not allowed, because it counts from the start of each node. Use changes()",
         ),
-        // These return an address in memory, a random marker, and the name of the compiler.
+        // These functions return an address in memory, a random marker, and the name of the
+        // compiler.
         "fts3_tokenizer" | "fts5_locale" | "sqlite_compileoption_get" => Permission::Refuse(
             "this function is not allowed, because its result differs between nodes",
         ),
@@ -132,7 +133,8 @@ fn judge_pragma(author: Author, name: &str, has_value: bool) -> Permission {
         _ if INSPECTING_PRAGMAS.contains(&name) => Permission::Allow,
         "page_size" if !has_value => Permission::Allow,
         "application_id" | "user_version" if !has_value || is_migration => Permission::Allow,
-        // FTS5 asks this to learn whether another connection has written, which never happens.
+        // FTS5 uses this pragma to learn whether another connection has written, which never
+        // happens.
         "data_version" => Permission::Ignore,
         _ => Permission::Refuse(
             "this PRAGMA is not allowed, because it depends on one node's connection or file, or \

@@ -38,7 +38,7 @@ struct Hooks {
     compiled_writes: u64,
     /// The tables in which full-text indexes keep their settings.
     settings_tables: BTreeSet<String>,
-    /// Whether one of those may have been written since the schema was loaded.
+    /// Whether one of the `settings_tables` may have been written since the schema was loaded.
     has_changed_settings: bool,
     /// How long the present call has run.
     ticks: u32,
@@ -48,20 +48,22 @@ struct Hooks {
 
 #[derive(Debug)]
 pub(crate) struct Sandbox {
-    /// Statements on it are our own, and may do anything, except during [`Sandbox::run_as`].
+    /// Statements on this connection are our own, and may do anything, except during
+    /// [`Sandbox::run_as`].
     pub(crate) connection: Connection,
     hooks: Arc<Mutex<Hooks>>,
     functions: Functions,
     /// Whether the schema has a virtual table of an extension.
     has_extension_tables: Cell<bool>,
-    /// Most schemas have neither of these, which saves each call two statements.
+    /// Most schemas have neither virtual tables nor deferred foreign keys, which saves each call
+    /// two statements.
     pub(crate) has_virtual_tables: Cell<bool>,
     pub(crate) may_have_deferred_keys: Cell<bool>,
     /// Set if the latest error that we have explained came from a full or failing disk.
     pub(crate) disk_failure: Cell<Option<std::io::ErrorKind>>,
     /// The database file, if there is one, so that we can fsync it. Closing it would release
-    /// SQLite's POSIX locks too. So all our connections share it, and it must come after
-    /// `connection`.
+    /// SQLite's POSIX locks too. So all our connections share one `File`, and this field must come
+    /// after `connection`.
     pub(crate) file: Option<Arc<File>>,
 }
 
@@ -161,7 +163,8 @@ impl Sandbox {
         let previous = replace(&mut lock(&self.hooks).author, author);
         let clock = native::replace_clock(Some(self.inputs().time));
         let _restore = Restore { hooks: &self.hooks, author: previous, clock };
-        // A row may be read with further statements, whose findings add to those of the first.
+        // The user's code may run further statements while it reads a row. Only the outermost
+        // statement resets what the hooks have found, so the nested statements add to it.
         if previous == Author::Library {
             self.take_refusal();
             lock(&self.hooks).has_written_greatest_rowid = false;
@@ -174,7 +177,7 @@ impl Sandbox {
         lock(&self.hooks).refusal.take().or(of_function)
     }
 
-    /// Converts an error of the data. If we caused it, this says why.
+    /// Converts an error that the data caused. If we refused the statement, the result says why.
     pub(crate) fn explain(&self, error: &rusqlite::Error) -> Error {
         self.disk_failure.set(crate::error::disk_failure(error));
         self.take_refusal().map_or_else(|| Error::of_data(error), Error::refused)
@@ -189,8 +192,8 @@ impl Sandbox {
         Ok(())
     }
 
-    /// Whether foreign keys would add a cascade to this statement of a migration. This leaves them
-    /// on.
+    /// Whether foreign keys would add a cascade to this statement of a migration. This function
+    /// leaves foreign keys on.
     pub(crate) fn could_cascade(&self, sql: &str) -> rusqlite::Result<bool> {
         let count_writes = |has_keys| -> rusqlite::Result<u64> {
             self.enforce_foreign_keys(has_keys)?;
@@ -207,7 +210,7 @@ impl Sandbox {
 
     /// `last_insert_rowid()` and `changes()` belong to the connection, so they would be 0 on a node
     /// that has just restarted, and something else on the others. SQLite has no call that resets
-    /// the latter, so we run a statement that leaves it at 0.
+    /// `changes()`, so we run a statement that leaves it at 0.
     pub(crate) fn reset_counters(&self) -> rusqlite::Result<()> {
         native::reset_last_insert_rowid(&self.connection);
         if self.connection.changes() != 0 {
@@ -242,7 +245,7 @@ impl Sandbox {
     }
 
     /// Makes this connection forget all that it knows about the schema and the statistics, so that
-    /// it plans its statements exactly like that of a node which has just restarted.
+    /// it plans its statements exactly like the connection of a node that has just restarted.
     pub(crate) fn reload_schema(&self) -> rusqlite::Result<()> {
         // If SQLite cannot read the statistics, it silently plans without them. So we first read
         // them into its cache ourselves, which does report errors. `table_exists` would trust the
@@ -286,7 +289,8 @@ impl Sandbox {
         &self, author: Author, sql: &str,
     ) -> rusqlite::Result<CachedStatement<'_>> {
         // The authorizer is not asked about a cached statement, so a method must never get one of
-        // ours. Without the mark, it is the same statement under another key.
+        // our statements from the cache. Stripping `OWN_MARK` leaves the same statement under
+        // another cache key.
         let mut sql = sql.trim_start();
         while let Some(rest) = sql.strip_prefix(OWN_MARK) {
             sql = rest.trim_start();
@@ -336,9 +340,9 @@ impl Hooks {
 /// The pragma that tells SQLite where to put large sorts, and the pages that a large call may have
 /// to restore.
 ///
-/// That is a temporary file, unless there is no directory for one, as in a container whose root is
-/// read-only. SQLite would notice that only at the first call that changes more than 64 KB, and
-/// every node would stop there.
+/// They go into a temporary file, unless there is no directory for one, as in a container whose
+/// root is read-only. SQLite would notice the missing directory only at the first call that changes
+/// more than 64 KB, and every node would stop there.
 pub(crate) fn temp_store() -> &'static str {
     static PRAGMA: OnceLock<&str> = OnceLock::new();
     PRAGMA.get_or_init(|| {

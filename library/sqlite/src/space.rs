@@ -63,10 +63,10 @@ pub fn shrink(database: &mut Database) -> StoreResult<()> {
     debug_assert!(database.steps.get_mut().is_empty());
     let sandbox = &database.sandbox;
     redo::end_transaction(&sandbox.connection)?;
-    // Another program may be reading the file, which has the same effect as a view.
+    // Another program may be reading the file, which holds up the backfill just as a view would.
     if wal::backfill(sandbox)? {
         free_pages(sandbox)?;
-        // This is what cuts the file short.
+        // This second backfill is what truncates the database file.
         if wal::backfill(sandbox)? {
             wal::truncate(&sandbox.connection)?;
         }
@@ -92,9 +92,9 @@ pub fn unsaved_bytes(database: &Database) -> u64 {
     rows.saturating_mul(BYTES_PER_ROW)
 }
 
-/// A snapshot has a copy of all pages and, at the same time, a compacted copy of that. It also begins
-/// with a checkpoint, which writes the new pages to SQLite's log and then to the file, and the changed
-/// pages that are still in the cache to the log.
+/// A snapshot has a copy of all pages and, at the same time, a compacted version of that copy. It
+/// also begins with a checkpoint, which writes the new pages to SQLite's log and then to the file,
+/// and the changed pages that are still in the cache to the log.
 pub fn snapshot_space(database: &Database) -> Option<u64> {
     let connection = &database.sandbox.connection;
     let Size { total, free } = Size::of(connection).ok()?;

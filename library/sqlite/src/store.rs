@@ -30,15 +30,16 @@ use tempfile::TempDir;
 const FILE: &str = "db.sqlite";
 const LOG_FILE: &str = "db.sqlite-wal";
 const INDEX_FILE: &str = "db.sqlite-shm";
-/// We fsync a copy after this many bytes, so that one large fsync does not hold up those of the log.
+/// We fsync a copy after this many bytes, so that one large fsync does not hold up the log's
+/// fsyncs.
 const STEP_BYTES: i32 = 4 << 20;
 
 /// The oldest SQLite that we test, which is the one in rusqlite 0.42.
 const OLDEST_SQLITE: i32 = 3_054_001;
 
 /// `FULL` makes a commit durable before it returns. A cache of 32 MB holds what a busy second
-/// changes, so that no page is written twice, and a log that a large migration has blown up shrinks
-/// back to twice that. `wal.rs` explains why we turn off the automatic checkpoint. `secure_delete`
+/// changes, so that no page is written twice, and a log that a large migration has inflated shrinks
+/// back to 64 MB. `wal.rs` explains why we turn off the automatic checkpoint. `secure_delete`
 /// overwrites most of what is deleted, where that costs no extra write.
 const SETTINGS: &str = "
     PRAGMA journal_mode = WAL;
@@ -53,8 +54,8 @@ const FORMAT: u32 = 1;
 
 /// `little_raft_scratch` only serves to reset `changes()` before each call.
 ///
-/// The keys must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to compare its
-/// name, so one key with a large result would slow down all others.
+/// `little_raft_keys` must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to
+/// compare its name, so one key with a large result would slow down all others.
 const CREATE_OWN_TABLES: &str = "
     CREATE TABLE little_raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     CREATE TABLE little_raft_keys (
@@ -156,7 +157,8 @@ impl Database {
     /// Turns an empty database into one of version 1.
     fn create(&mut self) -> StoreResult<()> {
         self.sandbox.connection.execute_batch(CREATE_OWN_TABLES)?;
-        // Each node does this by itself, before there is a cluster time, so the clock says 1970.
+        // Each node runs migration 1 by itself, before there is a cluster time, so the clock says
+        // 1970.
         self.run_migration(1, Inputs::default())?;
         if self.draws > 0 {
             return Err(
@@ -168,7 +170,7 @@ impl Database {
         Ok(())
     }
 
-    /// Begins to use a database that this node or another one has written.
+    /// Begins to use a database that this node or another node has written.
     fn resume(&mut self) -> StoreResult<()> {
         self.check_format()?;
         self.check_migrations()?;
@@ -180,8 +182,8 @@ impl Database {
         self.draws = draws;
         acceptance::check_still_usable(&self.sandbox)?;
         if written_by != engine() {
-            // An index on `round(price, 2)` holds what the other version computed. If ours rounds
-            // differently, it misses rows, or reports the file as corrupt.
+            // An index on `round(price, 2)` holds what the other version computed. If our version
+            // rounds differently, it misses rows, or reports the file as corrupt.
             log::info!("rebuilding all indexes, because {written_by} wrote them");
             connection.execute_batch("REINDEX")?;
         }
@@ -201,8 +203,8 @@ impl Database {
         Ok(())
     }
 
-    /// Fails if the program has another text for a migration than the one that ran. The node would
-    /// notice that by the checksums, but cannot show the old text, and a restore forgets them.
+    /// Fails if the text of a migration in the program differs from the text that ran. The node
+    /// would notice the edit from the checksums, but could not show the old text.
     fn check_migrations(&self) -> StoreResult<()> {
         let query = "SELECT sql FROM little_raft_migrations ORDER BY version";
         let mut statement = self.sandbox.connection.prepare(query)?;
@@ -250,7 +252,7 @@ impl Database {
         }
     }
 
-    /// Closes the database, lets `write` create a new file in its place, and opens that.
+    /// Closes the database, lets `write` create a new file in its place, and opens the new file.
     fn replace_file(&mut self, write: impl FnOnce(&Path) -> StoreResult<()>) -> StoreResult<()> {
         let dir = self.dir()?.clone();
         *self = Database::connect(Place::Memory, self.program)?;
@@ -267,7 +269,8 @@ impl Database {
         Ok(())
     }
 
-    /// A second connection that keeps seeing the last checkpoint, whatever this one does next.
+    /// A second connection that keeps seeing the last checkpoint, whatever the main connection does
+    /// next.
     fn snapshot(&self) -> StoreResult<Database> {
         if has_lost_a_file(self) {
             return Err(
@@ -284,8 +287,8 @@ impl Database {
 }
 
 /// SQLite deletes its log when it closes a database, and we put an empty one back. An operator may
-/// copy this directory over an earlier copy. If that one's log survived, SQLite would apply its old
-/// pages to the newer database.
+/// copy this directory over an earlier copy. If the earlier copy's log survived, SQLite would apply
+/// its old pages to the newer database.
 impl Drop for Place {
     fn drop(&mut self) {
         if let Place::Directory(dir) = self {
@@ -394,8 +397,9 @@ pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
     }))
 }
 
-/// Without its files, only our own connection can still read the database. So the writes have to
-/// wait for this copy. It follows a checkpoint, so the open transaction is empty.
+/// Takes a snapshot after a file of the database was deleted. Only our own connection can still
+/// read the data, so writes have to wait while we copy it. This function runs right after a
+/// checkpoint, so the open transaction is empty.
 fn rescue(database: &Database) -> StoreResult<WriteSnapshot> {
     let dir = database.dir()?;
     fs::create_dir_all(dir)?;
@@ -408,15 +412,17 @@ fn rescue(database: &Database) -> StoreResult<WriteSnapshot> {
     Ok(Box::new(move |to| copy.write_compacted(to)))
 }
 
-/// Its files need not be durable, but only an fsync reports pages that the disk has lost. We would
-/// otherwise read back garbage, and the node would give it a valid checksum.
+/// A temporary copy of the database. Its files need not be durable, but only an fsync reports pages
+/// that the disk has lost. We would otherwise read back garbage, and the node would give it a valid
+/// checksum.
 struct TemporaryCopy {
     dir: TempDir,
     extend: Extend,
 }
 
 impl TemporaryCopy {
-    /// The copy goes beside the database's directory, because a restore may delete that meanwhile.
+    /// The copy goes beside the database's directory, because a restore may delete that directory
+    /// meanwhile.
     fn of(database: &Database, beside: &Path) -> StoreResult<TemporaryCopy> {
         let parent = beside.parent().unwrap_or(beside);
         let dir = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(parent)?;
@@ -456,8 +462,8 @@ fn end_step(file: &File, path: &Path) -> io::Result<()> {
     check_room(path)
 }
 
-/// Ends a step whenever the connection has added enough to this file. If that fails, SQLite is
-/// interrupted, and the channel has the reason.
+/// Calls `end_step` whenever the connection has added `STEP_BYTES` to `file`. If `end_step` fails,
+/// SQLite is interrupted, and the channel has the reason.
 fn write_in_steps(
     connection: &mut Connection, file: File, path: PathBuf,
 ) -> rusqlite::Result<Receiver<io::Error>> {
@@ -494,7 +500,8 @@ fn has_lost_a_file(database: &Database) -> bool {
     files(database).iter().any(|file| !file.exists())
 }
 
-/// A snapshot may be much smaller than the database's file, but it begins with a copy of all that.
+/// A snapshot may be much smaller than the database's file, but taking one begins with a copy of
+/// the whole file.
 pub fn size_hint(database: &Database) -> u64 {
     let Ok(dir) = database.dir() else { return 0 };
     dir.join(FILE).metadata().map_or(0, |file| file.len())
@@ -504,11 +511,11 @@ pub fn size_hint(database: &Database) -> u64 {
 /// damage to followers and into backups, until a single call could stop a quorum.
 fn check_structure(connection: &Connection) -> StoreResult<()> {
     /// `integrity_check` also complains about things that plain SQL can cause: values that violate
-    /// a constraint, and full-text indexes that were fed the wrong text. Those are the same on all
-    /// nodes and stop none of them, so they must not prevent a backup.
+    /// a constraint, and full-text indexes that were fed the wrong text. Such problems are the same
+    /// on all nodes and stop no node, so they must not prevent a backup.
     const TOLERATED: [&str; 5] =
         [" value in ", "CHECK constraint", "imprecise floating-point", "fts5: ", "inverted index"];
-    // The check looks each row up in each index. With the default cache of 2 MB instead of these 64,
+    // The check looks each row up in each index. With the default cache of 2 MB instead of 64 MB,
     // most of those lookups would read a page.
     connection.execute_batch("PRAGMA cache_size = -65536")?;
     // By default the check stops after 100 complaints, so tolerated ones could hide real damage.
@@ -534,9 +541,10 @@ pub fn restore(database: &mut Database, from: &mut dyn Read) -> StoreResult<()> 
         return Err("it is not the snapshot of a replicated SQLite database".into());
     }
     database.resume()?;
-    // These came along with the pages, and belong to the node that made the snapshot.
+    // These records came along with the pages, and belong to the node that made the snapshot.
     database.sandbox.connection.execute("DELETE FROM little_raft_records", [])?;
-    // The redo log has none of this, so it must not stay in the open transaction.
+    // Commit now. The changes above are not in the redo log, so they would be lost if SQLite rolled
+    // the open transaction back.
     checkpoint(database, &Records::new())
 }
 
@@ -552,8 +560,8 @@ pub fn migrate(database: &mut Database, version: u32) -> StoreResult<()> {
     database.run_migration(version, database.inputs_now())
 }
 
-/// See `Service::migration_checksums`. Each one covers the earlier migrations too. Even white space
-/// counts, because SQLite keeps the text of the schema, and quotes it in errors.
+/// See `Service::migration_checksums`. Each checksum covers the earlier migrations too. Even white
+/// space counts, because SQLite keeps the text of the schema, and quotes it in errors.
 pub fn checksums(migrations: Migrations) -> Vec<u32> {
     let mut hasher = crc32fast::Hasher::new();
     let mut checksums = Vec::new();
@@ -588,7 +596,7 @@ pub fn view(database: &Database) -> StoreResult<Database> {
 /// A hash of all that methods can see.
 ///
 /// SQLite's log grows while this runs on a view. But a node only has one such view at a time, and
-/// takes it after a checkpoint, so the log gets the chance to start over between any two.
+/// takes it after a checkpoint, so the log gets the chance to start over between any two digests.
 pub fn digest(database: &Database, is_cancelled: &dyn Fn() -> bool) -> StoreResult<u64> {
     database.restore_transaction()?;
     Ok(digest::of(&database.sandbox.connection, is_cancelled)? ^ database.draws)
@@ -614,7 +622,7 @@ pub fn engine() -> &'static str {
 pub fn unpack(snapshot: &mut dyn Read, file: &Path) -> StoreResult<()> {
     write_durably(file, snapshot)?;
     let connection = native::open(file, OpenFlags::default())?;
-    // In WAL mode, even a reader would have to create files beside it.
+    // In WAL mode, even a reader would have to create files beside the database.
     connection.execute_batch("PRAGMA journal_mode = DELETE; PRAGMA secure_delete = ON")?;
     // Nobody is going to shrink this file in steps.
     connection.execute_batch("PRAGMA auto_vacuum = FULL")?;
@@ -663,15 +671,16 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
 /// Copies a database from elsewhere, without what was deleted from it, into a file that shrinks.
 /// Unlike a plain `VACUUM`, this keeps the rowids.
 fn copy_compacted(source: &Sandbox, path: &Path) -> StoreResult<()> {
-    // If the source does not shrink at all, this only affects the copy. Otherwise it would be a
-    // write.
+    // If the source has no `auto_vacuum`, enabling it only affects the copy. Otherwise, changing
+    // the mode would write to the source.
     if pragma(&source.connection, "auto_vacuum")? == 0 {
         space::enable_shrinking(&source.connection)?;
     }
     vacuum::vacuum_into(source, path)
 }
 
-/// Holds a database from elsewhere to the rules that our own have followed from the start.
+/// Holds a database from elsewhere to the rules that our own databases have followed from the
+/// start.
 fn check_foreign_file(sandbox: &Sandbox) -> StoreResult<()> {
     let connection = &sandbox.connection;
     // Damage in the file would be copied to all nodes, and stop them all at the same call.

@@ -87,8 +87,9 @@ pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
     Ok(())
 }
 
-/// Returns whether the database has all pages now, which a reader of older ones can prevent. No
-/// transaction may be open.
+/// Runs a backfill (SQLite's checkpoint), which copies pages from the log into the database file.
+/// Returns whether all pages were copied: a reader that still needs older pages can prevent that.
+/// No transaction may be open.
 pub(crate) fn backfill(sandbox: &Sandbox) -> StoreResult<bool> {
     let Some(file) = &sandbox.file else { return Ok(true) };
     let connection = &sandbox.connection;
@@ -105,7 +106,7 @@ pub(crate) fn backfill(sandbox: &Sandbox) -> StoreResult<bool> {
 }
 
 /// Empties the log's file after a complete backfill, unless another program is reading. A large
-/// deletion blows the log up, and SQLite would keep 64 MiB of that.
+/// deletion inflates the log, and SQLite would only shrink it to 64 MiB.
 pub(crate) fn truncate(connection: &Connection) -> rusqlite::Result<()> {
     let patience: u64 = connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
     connection.busy_timeout(Duration::ZERO)?;

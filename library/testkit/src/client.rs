@@ -15,7 +15,8 @@ use std::time::{Duration, SystemTime};
 
 /// How long a request to the world outside takes at most, each way.
 const USUAL_DELAY: Duration = Duration::from_millis(20);
-/// During the faults, this share of them takes up to this long, which outlasts a short lease.
+/// During the faults, this share of the requests takes up to `LONG_DELAY`, which outlasts a short
+/// lease.
 const SHARE_OF_LONG_DELAYS: f64 = 0.05;
 const LONG_DELAY: Duration = Duration::from_secs(3);
 

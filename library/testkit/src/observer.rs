@@ -23,7 +23,8 @@ use std::rc::Rc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-/// We compare the states at every this many entries. At each, it would take most of a run's time.
+/// We compare the states once per this many entries. Comparing at every entry would take most of a
+/// run's time.
 const COMPARISON_PERIOD: Index = 16;
 
 pub(crate) struct Checks;
@@ -38,7 +39,8 @@ struct Seen {
     applied: Index,
     /// The first state that we have seen at each index.
     states: BTreeMap<Index, Rc<State>>,
-    /// Likewise, by release, index and number within the entry.
+    /// The first outcome that we have seen for each command, by release, index and number within
+    /// the entry.
     outcomes: BTreeMap<(ReleaseID, Index, usize), String>,
     /// At the end of a run, we compare all entries after this one.
     compares_after: Option<Index>,
@@ -210,7 +212,7 @@ fn compare(index: Index, digest: StateDigest, outline: Option<Outline>) {
     violate(REPLICAS_AGREE, message);
 }
 
-/// A new release may reword an error, so we only compare outcomes within one.
+/// A new release may reword an error, so we only compare outcomes within one release.
 fn compare_outcome(index: Index, number: usize, command: &[u8], outcome: &dyn Any) {
     let command = Bytes::copy_from_slice(command);
     let Some(name) = story::name_of(&command) else { return };

@@ -19,7 +19,7 @@ const RECOVERS: &str = "the group recovers";
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Draws the settings of all replicas.
+/// Generates the settings of all replicas.
 pub(crate) fn draw_config() -> Config {
     let mut config = Config::new((1..=plan().last_voter()).map(name_of));
     config.call_timeout = Duration::from_secs(one_of([1, 1, 2]));
@@ -69,7 +69,8 @@ fn start_group(config: &Config) {
     all_machines().skip(plan().last_voter()).for_each(add);
 }
 
-/// Repeats an attempt until it succeeds. It only has to once the faults have ended.
+/// Repeats an attempt until it succeeds. The attempt is only required to succeed once the faults
+/// have ended.
 fn insist(invariant: &'static str, machine: MachineID, attempt: impl Fn() -> Result<(), String>) {
     let calm_since = now().max(settings().faults_end);
     let deadline = calm_since + PATIENCE.max(plan().duration());
@@ -101,7 +102,7 @@ fn add(machine: MachineID) {
     wait_until_serving(machine);
 }
 
-/// The machines without which the others still have a quorum.
+/// Picks a random machine without which the others still have a quorum.
 fn any_expendable() -> Option<MachineID> {
     let voters = plan().last_voter();
     dice::any(all_machines().filter(|machine| voters >= 3 || *machine > voters))
@@ -267,7 +268,8 @@ fn repair(machine: MachineID) {
     }
 }
 
-/// Otherwise a dispute may be over, and its report just old.
+/// Whether the leader's latest check found a difference too. If not, the dispute may be over, and
+/// another member's report of it just stale.
 fn is_leader_disputed() -> bool {
     observer::leader().and_then(last_check_of).is_some_and(|check| check.differs)
 }
@@ -307,7 +309,8 @@ fn install(release: ReleaseID, ids: &[MachineID]) {
     }
 }
 
-/// A client may be waiting for another one that never comes, so in the end we restart its process.
+/// A client may be waiting for another client that never comes, so in the end we restart its
+/// process.
 fn end_clients(patience: Duration) {
     program::HAVE_CLIENTS_ENDED.set(true);
     all_machines().for_each(wait_until_serving);

@@ -43,21 +43,22 @@ pub(crate) struct Plan {
 #[derive(Clone, Copy)]
 pub(crate) struct BadRelease {
     pub(crate) machines: usize,
-    /// This runs before the members are compared, and `on_begin` after they have all agreed.
+    /// `before_check` runs before the members are compared, and `on_begin` after they have all
+    /// agreed.
     pub(crate) before_check: fn(),
     pub(crate) on_begin: fn(),
 }
 
 pub(crate) struct Release {
     pub(crate) service: Box<dyn Service>,
-    /// These two get what [`Replica::for_clients`] returns.
+    /// Clients and tasks get what [`Replica::for_clients`] returns.
     pub(crate) clients: Vec<Closure>,
     pub(crate) tasks: Vec<Closure>,
-    /// The rest get the state.
+    /// The remaining closures get the state.
     pub(crate) invariants: Vec<Closure>,
     pub(crate) goals: Vec<Closure>,
     pub(crate) digest: Closure<Result<StateDigest, String>>,
-    /// What the digest covers, if we can look into that.
+    /// What the digest covers, if we can inspect the state's structure.
     pub(crate) outline: Closure<Option<Outline>>,
 }
 
@@ -73,7 +74,7 @@ pub(crate) trait Service: Send + Sync {
         Ok(())
     }
 
-    /// `None` if it is not one of the user's commands.
+    /// `None` if `command` is not one of the user's commands.
     fn describe_command(&self, command: &Bytes) -> Option<String>;
 
     fn describe_outcome(&self, command: &Bytes, outcome: &dyn Any) -> String;
@@ -126,7 +127,7 @@ impl Plan {
         self.last_voter() + self.learners.unwrap_or(0)
     }
 
-    /// That is enough for about ten faults, or for a rollout with a rollback.
+    /// The default is enough for about ten faults, or for a rollout with a rollback.
     pub(crate) fn duration(&self) -> Duration {
         self.duration.unwrap_or(Duration::from_secs(if self.has_upgrade() { 25 } else { 15 }))
     }

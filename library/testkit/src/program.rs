@@ -18,7 +18,7 @@ pub(crate) const REPLICAS_AGREE: &str = "replicas agree";
 
 #[derive(Clone, Default)]
 pub(crate) struct Machine {
-    /// Which release it starts next, and which it has started last.
+    /// Which release the machine starts next, and which it started last.
     pub(crate) installed: ReleaseID,
     pub(crate) running: ReleaseID,
     /// How many of its clients are in the middle of a step.
@@ -39,7 +39,7 @@ pub(crate) fn with<R>(machine: MachineID, use_it: impl FnOnce(&mut Machine) -> R
     MACHINES.with_borrow_mut(|machines| use_it(machines.entry(machine).or_default()))
 }
 
-/// The release of the caller's process, as long as that is alive.
+/// The release of the caller's process, as long as that process is alive.
 pub(crate) fn own_release() -> ReleaseID {
     with(machine(), |machine| machine.running)
 }

@@ -132,8 +132,8 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
     }
 
     /// Not part of the public API. Gives this many machines a release with another rule, goes back,
-    /// and repairs the members that differ. Before that, all members agree on a state that has all
-    /// that had happened when `before_check` ran.
+    /// and repairs the members that differ. Before the bad release is installed, all members agree
+    /// on a state that includes everything that had happened when `before_check` ran.
     #[doc(hidden)]
     pub fn try_bad_release<NewR, NewS>(
         self, new: Simulation<NewR, NewS>, machines: usize, before_check: fn(), on_begin: fn(),

@@ -28,7 +28,7 @@ pub(crate) struct Story {
     latest: BTreeMap<(MachineID, Kind), String>,
     /// What each of the clients' commands is called.
     commands: BTreeMap<Bytes, String>,
-    /// By the library's number for the call.
+    /// The calls that have not returned yet, keyed by the library's number for the call.
     open_calls: BTreeMap<u64, OpenCall>,
     pub(crate) summary: Summary,
 }
@@ -162,8 +162,8 @@ impl Story {
         self.lines.iter().filter(|line| !line.is_repeat).map(Line::to_string).collect()
     }
 
-    /// The calls that most likely have to do with a failure, and the events that led up to them.
-    /// Those are the calls with an ID from its message, or else the latest ones.
+    /// The calls that most likely have to do with a failure, and the events that led up to them. We
+    /// pick the calls that have an ID from the failure's `message`, or else the latest calls.
     pub(crate) fn in_short(&self, message: &str) -> String {
         let ids = BTreeSet::from_iter(ids_in(message));
         let end = self.lines.len();

@@ -24,10 +24,10 @@ pub(crate) type Apply = Box<dyn FnMut(&Action<'_>) -> StoreResult<Outcome>>;
 
 /// A service under test.
 pub(crate) trait AnyService: Sync {
-    /// Its name, without its module.
+    /// The name of the service's type, without the module path.
     fn name(&self) -> String;
     fn methods(&self) -> &AllMethods;
-    /// The latest version that it supports.
+    /// The latest cluster version that the service supports.
     fn version(&self) -> u32;
     fn unchecked_fields(&self) -> &'static [&'static str];
     fn is_durable(&self) -> bool;
@@ -51,7 +51,7 @@ pub(crate) trait AnyState: Send {
     fn snapshot(&self) -> StoreResult<WriteSnapshot>;
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
     fn digest(&self) -> Option<u64>;
-    /// Whether it had no checkpoint when it was opened.
+    /// Whether the state had no checkpoint when it was opened.
     fn is_new(&self) -> bool;
     /// Only a durable state keeps a position, which becomes a part of its next checkpoint.
     fn position(&self) -> Option<Position>;
@@ -105,7 +105,7 @@ impl<S: Service> AnyService for Check<S> {
 struct Held<S> {
     /// Inspecting a durable state takes a checkpoint, which needs `&mut`.
     state: RefCell<S>,
-    /// `None` for a state in memory. It must be dropped after `state`.
+    /// `None` for a state in memory. This field must be dropped after `state`.
     state_dir: Option<StateDir>,
     is_new: bool,
     position: Option<Position>,

@@ -1,6 +1,7 @@
-//! Hands generated steps to the library's audit, which is also the one in `TestCluster`.
+//! Hands generated steps to the library's audit, which `TestCluster` uses too.
 //!
-//! That works on a `Store`, so we make an [`Instance`] one. Its commands are the numbers of the steps.
+//! The audit works on a `Store`, so we wrap an [`Instance`] in a `Store` whose commands are the
+//! indices of the steps.
 
 use super::any::AnyService;
 use super::instance::{Defect, Failure, Instance, Step};
@@ -14,11 +15,11 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Each of these steps costs several copies of the files.
+/// How many steps `check_disk` runs at most. Each step costs several copies of the files.
 const STEPS_WITH_KILLS: usize = 24;
 
-/// Compares copies of the service after every `period` steps, one of which then loads a snapshot.
-/// `replies` has what the steps have returned before, or is empty.
+/// Compares copies of the service after every `period` steps, and then has one copy load a
+/// snapshot. `replies` has what the steps have returned before, or is empty.
 pub(crate) fn compare_copies(
     service: &dyn AnyService, steps: &[Step], replies: &[Vec<u8>], period: usize,
 ) -> Option<Failure> {
@@ -40,7 +41,7 @@ pub(crate) fn compare_copies(
     Some(Failure { defect, at: command.unwrap_or(0), what, other })
 }
 
-/// Keeps several views of a durable state open, and kills it.
+/// Keeps several views of a durable state open, and simulates crashes of that state.
 pub(crate) fn check_disk(service: &dyn AnyService, steps: &[Step]) -> Result<(), AuditFailure> {
     audit(service, &steps[..steps.len().min(STEPS_WITH_KILLS)], Vec::new(), Scope::Disk)
 }
@@ -112,7 +113,7 @@ impl PartialEq for Outcome {
     }
 }
 
-/// This follows the word "returns" in a report.
+/// This output follows the word "returns" in a report.
 impl fmt::Debug for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.step, &self.reply) {

@@ -39,7 +39,7 @@ pub(crate) enum Value {
         variant: u32,
         parts: Vec<Value>,
     },
-    /// A value that we do not reuse. A random one is drawn in its place.
+    /// A value that we do not reuse. We generate a random value in its place.
     Other,
 }
 
@@ -69,7 +69,7 @@ impl Value {
             Value::Text(_) => Some(Form::Text),
             Value::Bytes(_) => Some(Form::Bytes),
             Value::Parts { form, .. } => Some(*form),
-            // These types have so few values that random draws repeat them anyway.
+            // These types have so few values that the generator repeats them anyway.
             Value::Bool(_) | Value::Letter(_) | Value::Float(_) | Value::None | Value::Other => {
                 None
             }
@@ -128,8 +128,8 @@ struct Look<'s> {
     corpus: &'s mut Corpus,
     /// How many more parts we may inspect.
     left: &'s mut usize,
-    /// Whether to keep large numbers and long strings. We do in an example, and in a `SystemTime`,
-    /// which cannot be summed.
+    /// Whether to keep large numbers and long strings. We keep them in an example, and in a
+    /// `SystemTime`, which cannot be summed.
     is_whole: bool,
 }
 
@@ -314,7 +314,7 @@ impl<'s> Serializer for Look<'s> {
         self.parts(Form::Named(name), variant)
     }
 
-    /// This matches the generator.
+    /// This must match `is_human_readable` in the generator.
     fn is_human_readable(&self) -> bool {
         false
     }
@@ -335,7 +335,8 @@ macro_rules! parts {
             }
 
             $(fn $skip(&mut self, _: &'static str) -> Result<(), Error> {
-                // The fields after it keep their positions.
+                // Add a placeholder for the skipped field, so that later fields keep their
+                // positions.
                 self.parts.push(Value::None);
                 Ok(())
             })?

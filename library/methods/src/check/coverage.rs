@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::mem::{replace, take};
 
 /// A method that has not changed the state after this many calls probably never will. With fewer
-/// calls, we may just not have drawn the right arguments yet.
+/// calls, we may just not have generated the right arguments yet.
 const ENOUGH_CALLS: u64 = 2_000;
 /// A method needs examples if at most one in this many calls changes the state.
 const SELDOM: u64 = 50;

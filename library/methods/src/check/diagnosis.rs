@@ -1,4 +1,5 @@
-//! Once something has gone wrong, finds out what it is, and the fewest steps that show it.
+//! Once something has gone wrong, identifies the defect, and finds the fewest steps that reproduce
+//! it.
 
 use super::any::AnyService;
 use super::audit::compare_copies;

@@ -1,7 +1,7 @@
 //! Generates random values of every type that serde can deserialize: the type asks for numbers,
-//! texts and lists, and gets random ones.
+//! strings and lists, and gets random ones.
 //!
-//! There are few different values, so that calls often use the same ones.
+//! We generate only a few different values, so that calls often have values in common.
 
 use super::Random;
 use super::corpus::{Corpus, Form, Value};
@@ -37,10 +37,11 @@ const FLOATS: [f64; 5] = [0.0, 0.5, 1.0, 2.0, -1.0];
 const TRIES: usize = 200;
 /// After this many rejections, we guess that the type wants a string in a particular format.
 const TRIES_WITHOUT_FORMATS: usize = 20;
-/// We redraw a value with more parts than this, because a recursive type could grow forever.
+/// We discard a value with more parts than this and try again, because a recursive type could grow
+/// forever.
 const MOST_PARTS: usize = 200;
 
-/// Draws a value. Parts of it may be values that were seen before.
+/// Generates a value. Parts of it may be values that were seen before.
 ///
 /// # Errors
 /// Why the type refuses every value.
@@ -52,8 +53,8 @@ pub(crate) fn draw<V: Deserialize<'static>>(
         let has_formats = tries >= TRIES_WITHOUT_FORMATS;
         match V::deserialize(&mut Source { random, corpus, planned: None, parts: 0, has_formats }) {
             Ok(value) => return Ok(value),
-            // We never get past a part that rejects everything, but sometimes get past the ones
-            // before it, so we blame the furthest.
+            // A part that rejects every value always stops us, whereas the parts before it only do
+            // so sometimes. So we blame the furthest part that we reached.
             Err(refusal) if refusal.index >= furthest.index => furthest = refusal,
             Err(_) => {}
         }
@@ -61,8 +62,8 @@ pub(crate) fn draw<V: Deserialize<'static>>(
     Err(furthest)
 }
 
-/// Draws a value like this one. Only what is [`Value::Other`] in it is random. Returns `None` if
-/// that does not fit.
+/// Generates a copy of `value` in which each [`Value::Other`] is replaced by a random value.
+/// Returns `None` if `V` rejects the result.
 pub(crate) fn draw_like<V: Deserialize<'static>>(
     value: &Value, random: &mut Random, corpus: &Corpus,
 ) -> Option<V> {
@@ -191,7 +192,7 @@ impl<'r> Source<'r> {
         BYTES.choose(self.random).copied().unwrap_or_default()
     }
 
-    /// The parts of a value. Without a length, there are a few.
+    /// The parts of a compound value. If `length` is `None`, we choose a small number of parts.
     fn parts(&mut self, form: Form, length: Option<usize>) -> Result<Parts<'_, 'r>, Refusal> {
         self.count_part()?;
         let drawn = self.random.random_range(0..4);

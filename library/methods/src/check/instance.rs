@@ -56,7 +56,7 @@ pub(crate) struct Failure {
     pub(crate) defect: Defect,
     /// The index of the step.
     pub(crate) at: usize,
-    /// What went wrong there or, if two results differ, what the first one returned.
+    /// What went wrong there or, if two results differ, what the first instance returned.
     pub(crate) what: String,
     /// What the other instance returned.
     pub(crate) other: String,
@@ -78,7 +78,7 @@ impl Failure {
 /// A state, and the replies of its methods.
 pub(crate) struct Instance {
     pub(crate) state: Box<dyn AnyState>,
-    /// That of a durable state, unless the caller has provided one.
+    /// The temporary directory of a durable state, unless the caller has provided a directory.
     dir: Option<TempDir>,
     /// The cluster version, and the timers that are enabled with it.
     version: u32,
@@ -93,10 +93,10 @@ impl Instance {
         Instance::with_version_of(service, service)
     }
 
-    /// A node of a new cluster that has the version of another program.
+    /// Creates a node that runs `service` in a new cluster, at the version of `version_of`.
     ///
     /// # Panics
-    /// If that fails. No cluster could be created then.
+    /// If the state cannot be opened or migrated, in which case no cluster could be created either.
     pub(crate) fn with_version_of(
         service: &dyn AnyService, version_of: &dyn AnyService,
     ) -> Instance {
@@ -105,7 +105,7 @@ impl Instance {
         Instance { dir, ..instance }
     }
 
-    /// Goes on from the checkpoint in this directory, if there is one.
+    /// Resumes from the checkpoint in `dir`, if there is one.
     pub(crate) fn open(
         service: &dyn AnyService, version_of: &dyn AnyService, dir: &Path,
     ) -> StoreResult<Instance> {
@@ -147,7 +147,7 @@ impl Instance {
         Ok(())
     }
 
-    /// The cluster raises its version to that of this node's program, and migrates.
+    /// Raises the cluster version to the version of `service`, and migrates the state.
     pub(crate) fn raise_version(
         &mut self, index: usize, service: &dyn AnyService, time: u64, is_leader: bool,
     ) -> Result<(), Failure> {
@@ -222,7 +222,8 @@ impl Instance {
         Ok(bytes)
     }
 
-    /// The same for equal states. `None` if the state cannot be serialized.
+    /// A hash of the state, which is the same for equal states. `None` if the state cannot be
+    /// serialized.
     pub(crate) fn digest(&self) -> Option<u64> {
         caught(|| self.state.digest()).ok().flatten()
     }

@@ -59,11 +59,11 @@ pub(crate) struct Method {
     /// The type of its arguments, a tuple.
     pub(crate) types: String,
     draw: fn(&mut Random, &mut Corpus) -> Result<Arguments, Refusal>,
-    /// Draws arguments like these.
+    /// Generates arguments that resemble the given `Value`.
     draw_like: fn(&Value, &mut Random, &mut Corpus) -> Option<Arguments>,
     /// Reads the arguments of an example.
     read_example: fn(&[u8]) -> Result<Example, String>,
-    /// If there are any, the arguments are taken from here.
+    /// If the method has examples, we take its arguments from them.
     examples: Vec<Example>,
     /// Whether the method can read these arguments, given the unchecked fields.
     pub(crate) accepts: fn(&[u8], &[&str]) -> bool,
@@ -127,7 +127,7 @@ impl Method {
         )
     }
 
-    /// Whether a test should see it change the state.
+    /// Whether a test should see this method change the state.
     pub(crate) fn may_change_state(&self) -> bool {
         self.changes_state && !self.changes_nothing
     }
@@ -201,7 +201,7 @@ impl Call {
         (self.method.remember)(reply, corpus);
     }
 
-    /// What a client learns from a reply. That of a blocking query is empty while it waits.
+    /// What a client learns from a reply. A blocking query has an empty reply while it is waiting.
     pub(crate) fn show_reply(&self, reply: &[u8]) -> String {
         if reply.is_empty() { "nothing yet".into() } else { (self.method.show)(reply) }
     }
@@ -308,12 +308,12 @@ impl AllMethods {
         None
     }
 
-    /// Draws a call that changes the state.
+    /// Generates a call that changes the state.
     pub(crate) fn draw_command(&self, random: &mut Random, corpus: &mut Corpus) -> Option<Call> {
         Call::draw(&self.commands, random, corpus)
     }
 
-    /// Draws a call that reads the state.
+    /// Generates a call that reads the state.
     pub(crate) fn draw_query(&self, random: &mut Random, corpus: &mut Corpus) -> Option<Call> {
         Call::draw(&self.queries, random, corpus)
     }

@@ -157,7 +157,8 @@ pub fn check_upgrade<Old: Service, New: Service>(seeds: Range<u64>) {
 
 /// The same test as [`check`], with arguments of your choice.
 ///
-/// This is needed for methods that refuse most values, such as a text of a certain form:
+/// This is needed for methods that refuse most values, such as one that needs a string in a certain
+/// format:
 ///
 /// ```
 /// # use little_raft_methods::replicated;
@@ -312,7 +313,7 @@ fn run_seeds(
     let total = total.into_inner().unwrap_or_else(PoisonError::into_inner);
     // Tests show this with `--nocapture`, or if they fail.
     println!("{}", total.table(service));
-    // Tests hide what `eprintln` writes, but not this.
+    // Tests hide what `eprintln` writes, but not direct writes to `stderr`.
     let _ = io::stderr().write_all(total.warnings(service).as_bytes());
     Ok(total)
 }

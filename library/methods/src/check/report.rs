@@ -147,7 +147,7 @@ pub(crate) fn repeat(seed: u64) -> String {
 fn calls(service: &dyn AnyService, diagnosis: &Diagnosis) -> String {
     let Diagnosis { steps, failure, period } = diagnosis;
     let mut instance = Instance::new(service);
-    // If a call fails, this has the replies before it.
+    // If a call fails, `instance` still has the replies of the earlier calls.
     let _ = instance.run(steps);
     let mut rows = Vec::new();
     for (index, step) in steps.iter().enumerate() {
@@ -236,7 +236,7 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
     }
 }
 
-/// Describes a failure that we could not bring about again.
+/// Describes a failure that we could not reproduce.
 pub(crate) fn happened_once(
     service: &dyn AnyService, steps: &[Step], failure: &Failure, seed: u64,
 ) -> String {

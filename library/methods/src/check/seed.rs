@@ -1,4 +1,4 @@
-//! One run of `check`: we draw random steps, and give them to the audit.
+//! One run of `check`: we generate random steps, and give them to the audit.
 
 use super::any::AnyService;
 use super::audit::{check_disk, compare_copies};
@@ -45,7 +45,7 @@ pub(crate) fn run(
     Ok(coverage)
 }
 
-/// Draws the steps. `instance` takes them as we go, because a result may become an argument.
+/// Generates the steps. `instance` runs them as we go, because a result may become an argument.
 fn draw(
     service: &dyn AnyService, seed: u64, instance: &mut Instance, steps: &mut Vec<Step>,
     coverage: &mut MethodCoverage,
@@ -72,7 +72,7 @@ fn draw(
     Ok(())
 }
 
-/// Usually a moment later, and sometimes minutes.
+/// Returns a time that is usually a moment after `time`, and sometimes minutes after it.
 pub(crate) fn later(time: u64, random: &mut Random) -> u64 {
     let max_step = if random.random_ratio(1, 20) { 600_000_000 } else { 50_000 };
     time + random.random_range(0..max_step)

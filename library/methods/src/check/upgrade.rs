@@ -52,7 +52,7 @@ pub(crate) struct Upgrade<'s> {
 /// The stage of an upgrade.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RolloutStage {
-    /// Some nodes have the old program. Clients send nothing that they cannot read.
+    /// Some nodes have the old program. Clients send nothing that those nodes cannot read.
     Mixed,
     /// The last old node has stopped. Calls may have new variants, but the cluster version is still
     /// the old one.
@@ -63,8 +63,8 @@ enum RolloutStage {
 
 #[derive(Clone)]
 enum Event {
-    /// A client makes a call, at a time in microseconds since 1970. Before the stage that it
-    /// `needs`, it is left out.
+    /// A client makes a call, at a time in microseconds since 1970. The call is skipped until the
+    /// rollout has reached the stage `needs`.
     Call { call: Call, time: u64, needs: RolloutStage },
     /// One of the nodes restarts with the other program.
     Restart,
@@ -132,7 +132,7 @@ impl Upgrade<'_> {
         ))
     }
 
-    /// Draws the events of a run. One node executes them as we go, which gives us the coverage.
+    /// Generates the events of a run. One node executes them as we go, which gives us the coverage.
     fn draw(&self, seed: u64, coverage: &mut MethodCoverage) -> Vec<Event> {
         let mut random = Random::seed_from_u64(seed);
         let mut corpus = self.new.methods().corpus.clone();
@@ -155,7 +155,7 @@ impl Upgrade<'_> {
             } else if let Some(call) = self.draw_call(stage, &mut random, &mut corpus) {
                 time = later(time, &mut random);
                 let steps = [Step::Timers { time }, Step::Call { call: call.clone(), time }];
-                // Its result may become an argument of the next call.
+                // The result of this call may become an argument of the next call.
                 if coverage.run(&mut learning, &steps).is_ok()
                     && let Some(reply) = learning.replies.last()
                 {
@@ -248,7 +248,7 @@ impl Upgrade<'_> {
     }
 
     /// The leader batches whatever arrives, so a call may share its log entry with the command that
-    /// raises the version. It must still find the state migrated, and due timers called.
+    /// raises the version. The call must still find the state migrated, and due timers called.
     fn run_shared_entry(&self, events: &[Event]) -> Option<Failure> {
         let dir = TempDir::new().ok()?;
         let mut store = self.new.open_store(dir.path()).ok()?;

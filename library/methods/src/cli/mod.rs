@@ -49,7 +49,7 @@ const GROUP: &str = "main";
 /// Each compaction costs a durable state a checkpoint. With the library's default of 1 MiB, a busy
 /// node would make dozens a second.
 const DURABLE_SNAPSHOT_BYTES: usize = 16 << 20;
-/// How often a new node looks whether it has become a member. The value is arbitrary.
+/// How often a new node checks whether it has become a member. The value is arbitrary.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Subcommand)]
@@ -235,13 +235,14 @@ fn carry_out<S: Service>(
 }
 
 /// Opens a copy of a node's state, which lasts as long as `scratch`. `recover` applies entries that
-/// may not be committed, so the node could not use its state again.
+/// may not be committed, so the node could not start again if we used the original.
 fn open_copy<S: Service>(
     dir: &Path, scratch: &mut Option<TempDir>,
 ) -> StoreResult<ServiceStore<S>> {
     let original = state_dir(dir, GROUP);
     if !original.try_exists()? {
-        // This disk is more likely to have room for a whole state, but it may be read-only.
+        // The node's data disk is more likely to have room for a whole state, but it may be
+        // read-only.
         let empty = TempDir::new_in(dir).or_else(|_| TempDir::new())?;
         return Ok(ServiceStore::open(scratch.insert(empty))?);
     }

@@ -1,12 +1,13 @@
 //! The [`Store`] that runs the user's methods.
 //!
-//! All that it does with a command must have the same outcome on every node, so it takes even the
-//! time from the log. A call has to get through these steps:
+//! Every command must have the same outcome on every node, so the store takes even the time from
+//! the log. A call has to get through these steps:
 //!
 //! 1. The state must not be new or frozen, and the leader must have known the time. Otherwise the
 //!    caller tries again.
-//! 2. If the call has an idempotency key, that must be new. Otherwise we return the first result.
-//! 3. Its method must be enabled, which means that every member has had it.
+//! 2. If the call has an idempotency key, the key must be new. Otherwise we return the first
+//!    result.
+//! 3. The call's method must be enabled, which means that every member has had it.
 //!
 //! A panic counts as a result, because it happens on every node. An error that only concerns this
 //! node, such as a full disk or a release that is too old, must not become a result, so we give it
@@ -42,11 +43,12 @@ use std::time::{Duration, Instant, SystemTime};
 /// How long a change may wait for a checkpoint while entries keep coming. That is about as much as
 /// a restart has to apply again.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
-/// Fewer changes than this are not worth a look at the free space. The value is arbitrary.
+/// Fewer changes than this are not worth checking the free disk space for. The value is arbitrary.
 const MIN_EARLY_CHECKPOINT_BYTES: u64 = 1 << 20;
-/// A dry run and the real one together stay below the time after which a store counts as stuck.
+/// A dry run and the real run together stay below the time after which a store counts as stuck.
 const MAX_DRY_RUN: Duration = Duration::from_secs(2);
-/// If an idle node warns of its keys, it ticks this long after one has expired, in microseconds.
+/// If an idle node is warning that its keys take too much room, it appends a tick this many
+/// microseconds after a key expires, so that the key gets deleted.
 const EXPIRY_DELAY: u64 = 10_000_000;
 pub(crate) const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
 
@@ -65,7 +67,7 @@ pub struct ServiceStore<S: Service> {
 
 struct Inner<S> {
     state: S,
-    /// `None` for a state in memory. It must be dropped after `state`.
+    /// `None` for a state in memory. This field must be dropped after `state`.
     state_dir: Option<StateDir>,
     own: Own,
     position: Option<Position>,
@@ -73,7 +75,7 @@ struct Inner<S> {
     unsaved_since: Option<Instant>,
     /// When the next timer is due, in microseconds since 1970.
     next_timer: Option<u64>,
-    /// These two are as in the [`Summary`].
+    /// For `changes` and `enables`, see [`Summary`].
     changes: u64,
     enables: u64,
     max_key_bytes: usize,
@@ -116,7 +118,7 @@ impl<S: Service> ServiceStore<S> {
         ServiceStore { wall_clock, ..self }
     }
 
-    /// Lets a read see the state. It must not be used once [`Shared::failure`] is set.
+    /// Lets a read see the state. The state must not be used once [`Shared::failure`] is set.
     pub(crate) fn show<R>(&self, look: impl FnOnce(&S, &Header) -> R) -> R {
         let inner = self.inner.lock();
         look(&inner.state, &inner.own.header)
@@ -173,7 +175,7 @@ impl<S: Service> ServiceStore<S> {
         Ok(())
     }
 
-    /// Migrates to the program's version without a trial, and returns the previous one.
+    /// Migrates to the program's version without a trial, and returns the previous version.
     pub(crate) fn migrate(&mut self) -> StoreResult<u32> {
         let inner = self.inner.get_mut();
         let before = inner.own.header.version;
@@ -181,8 +183,9 @@ impl<S: Service> ServiceStore<S> {
         Ok(before)
     }
 
-    /// A view and a snapshot only see what a checkpoint has. The library does not stop for an error
-    /// of either, but a state whose checkpoint has failed is of no more use.
+    /// A view and a snapshot only see what a checkpoint has. The library keeps running if taking
+    /// either of them fails, but a state whose checkpoint has failed is unusable, so we record the
+    /// failure.
     fn save_for_reader(&self, inner: &mut Inner<S>) -> StoreResult<()> {
         check_not_failed(&self.shared)?;
         inner.checkpoint().inspect_err(|error| drop(self.shared.failure.set(error.to_string())))
@@ -368,7 +371,7 @@ impl<S: Service> Inner<S> {
         S::Kind::checkpoint(&mut self.state, &self.own.for_checkpoint(self.position))
     }
 
-    /// Takes one step, and returns whether there may be more.
+    /// Takes one step of shrinking the state's files, and returns whether more steps may follow.
     fn shrink(&mut self) -> StoreResult<bool> {
         let shrinking = S::Kind::shrinking(&self.state)?;
         if shrinking == Shrinking::Due {
@@ -390,7 +393,7 @@ impl<S: Service> Inner<S> {
         // A leader that has only just started may not stamp its entries yet.
         let knows_time = header.stamped_in == Some(term);
         let outcome = match action {
-            // An operator is waiting for this one, and it needs no time.
+            // An operator is waiting for the `Reset`, which does not need the cluster time.
             Action::Upgrade { after, step: Step::Reset } => self.upgrade(after, Step::Reset)?,
             _ if !knows_time => return Ok(Outcome::TooEarly),
             Action::Stamp(_) | Action::Tick => Outcome::Applied,
@@ -399,7 +402,7 @@ impl<S: Service> Inner<S> {
             Action::ResetTime(to) => self.reset_time(to),
             Action::Upgrade { after, step } => self.upgrade(after, step)?,
         };
-        // The command may have made a timer due, and the next one must not overtake that.
+        // The command may have made a timer due, and that timer must fire before the next command.
         self.call_timers()?;
         Ok(outcome)
     }
@@ -532,7 +535,8 @@ impl<S: Service> Inner<S> {
                     let advice = "Nothing is lost: remove the cause, and restart this node";
                     match of_machine {
                         Some(kind) => io::Error::new(kind, format!("{text}. {advice}")).into(),
-                        // Only one node has tried the migration, and its data may be the wrong one.
+                        // Only one node has tried the migration, and that node may be the one with
+                        // the wrong data.
                         None => differs(format!(
                             "{text}. If it fails on most nodes, their data may be the right one, so \
                              copy their directories before you replace it"

@@ -7,7 +7,7 @@ use super::os::scheduler::{self, MachineID, Time, count};
 use super::os::{self, machines};
 use super::settings::{all_machines, settings};
 
-/// If the machine's program ends, it is not started again before then.
+/// If the machine's program ends, it is not started again before `until`.
 pub fn keep_off(victim: MachineID, until: Time) {
     machines::with(victim, |machine| extend(&mut machine.off_until, until));
 }

@@ -18,7 +18,7 @@ pub fn raft_of(replica: &mut dyn LoadedReplica) -> &mut Raft {
 pub(super) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
     let observer = settings().observer;
     let raft = raft_of(replica);
-    // The core has drawn these two from the real generator.
+    // The core initialized `random` and `election_at` from real randomness, so we replace both.
     raft.random = SeedableRng::seed_from_u64(dice::number());
     raft.election_at = dice::within(Time::ZERO..=*raft.election_timeout.end());
     raft.max_batch = Limit::new("transitions in a message", raft.max_batch, 1).get();

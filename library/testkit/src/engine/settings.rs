@@ -17,7 +17,7 @@ pub struct Settings {
     pub is_traced: bool,
     /// Faults hit the machines from 1 up to this one.
     pub last_machine: MachineID,
-    /// The shortest one, which is our unit for most times.
+    /// The shortest election timeout, which is our unit for most times.
     pub election_timeout: Duration,
     pub faults_end: Time,
     pub locks_per_preemption: u64,
@@ -26,7 +26,7 @@ pub struct Settings {
     pub small_limits: f64,
 }
 
-/// Its methods are called on the simulated thread that they are about.
+/// Observes the replicas. Each method is called on the simulated thread that it reports on.
 pub trait Observer {
     /// A replica has loaded its log. `Break` stops it before its first iteration.
     fn on_loaded(&self, _raft: &Raft) -> ControlFlow<()> {

@@ -17,13 +17,14 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 thread_local! {
-    /// An `Instant` cannot be made from nothing. Only the differences to this one ever matter.
+    /// An `Instant` cannot be made from nothing. Only the differences from `EPOCH` ever matter.
     static EPOCH: Instant = Instant::now();
     static STATICS: RefCell<BTreeMap<(ProcessID, usize), Static>> = RefCell::default();
     static LIMITS: RefCell<BTreeMap<&'static str, usize>> = RefCell::default();
-    /// We count locks down to the next preemption, which is cheaper than a draw for each.
+    /// We count locks down to the next preemption, which is cheaper than generating a random number
+    /// for each lock.
     static LOCKS_LEFT: Cell<u64> = const { Cell::new(0) };
-    /// How long that preemption takes, if somebody has asked for it.
+    /// How long the next preemption takes, if `preempt_within` has asked for one.
     static NEXT_PREEMPTION: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 

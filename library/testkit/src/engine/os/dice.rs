@@ -52,8 +52,8 @@ pub fn one_of<T: Copy, const COUNT: usize>(choices: [T; COUNT]) -> T {
     choices[within(0..COUNT)]
 }
 
-/// A time of at most `max`. Each of the eight halvings below that is about equally likely, so
-/// that we see both what is over in a moment and what outlasts a timeout.
+/// A random time of at most `max`, on a roughly logarithmic scale that goes down to `max / 256`.
+/// That way we see both delays that are over in a moment and delays that outlast a timeout.
 pub fn up_to(max: Duration) -> Duration {
     let nanos = max.as_nanos() as u64 >> within(0..8);
     Duration::from_nanos(within(nanos / 2..=nanos))

@@ -23,21 +23,21 @@ pub struct Disk {
     /// The disk does one fsync at a time, and each takes about this long.
     pub fsync: Duration,
     pub busy_until: Time,
-    /// Until `slow_until`, they take this much longer.
+    /// Until `slow_until`, fsyncs take this much longer.
     pub slowdown: Duration,
     pub slow_until: Time,
     /// How long it takes to delete a segment or a snapshot, or to close a deleted file of a megabyte.
     pub freeing: Duration,
     pub hung_until: Time,
     pub full_until: Time,
-    /// Until `small_until`, its files can only have this many bytes together.
+    /// Until `small_until`, the disk's files can only hold this many bytes in total.
     pub capacity: usize,
     pub small_until: Time,
-    /// Until then, it has room for a log, but for nothing large.
+    /// Until this time, the disk has room for a log, but for nothing large.
     pub low_until: Time,
     /// Makes the next call fail. A trap can set this for the call that has sprung it.
     pub fails_next: bool,
-    /// Until then, the fsyncs of paths that end like this fail now and then.
+    /// Until `flaky_until`, the fsyncs of paths that end in `flaky_suffix` fail now and then.
     pub flaky_until: Time,
     pub flaky_suffix: &'static str,
     pub traps: Vec<Trap>,
@@ -45,7 +45,7 @@ pub struct Disk {
     pub bytes_to_segments: usize,
     /// How many threads are blocked in a call.
     pub waiting: usize,
-    /// How many there have been, by thread and extension.
+    /// How many renames there have been, by thread and extension.
     pub renames: BTreeMap<String, usize>,
     /// The files that we have refused to delete, and the process that last tried.
     pub undeleted: BTreeMap<PathBuf, ProcessID>,
@@ -69,8 +69,8 @@ pub enum Call {
     Sync,
     Create,
     Rename,
-    /// One of the first few for its thread and kind of file. Otherwise, routine work would spring
-    /// nearly all traps.
+    /// One of the first few renames for its thread and kind of file. Otherwise, routine work would
+    /// spring nearly all traps.
     RareRename,
     Remove,
 }
@@ -155,7 +155,7 @@ impl Disk {
         sprung
     }
 
-    /// Returns when it will be done.
+    /// Queues an fsync, and returns the time at which it will finish.
     fn queue_fsync(&mut self) -> Time {
         let start = self.busy_until.max(now());
         let slowdown = if start < self.slow_until { self.slowdown } else { Duration::ZERO };
@@ -352,7 +352,8 @@ impl Read for Descriptor {
         })
     }
 
-    /// The default would make a dozen calls, and use up the traps that wait for what comes next.
+    /// The default implementation would make a dozen calls, and use up the traps that wait for what
+    /// comes next.
     fn read_to_end(&mut self, buffer: &mut Vec<u8>) -> io::Result<usize> {
         let mut rest = vec![0; self.metadata()?.len as usize];
         let count = self.read(&mut rest)?;

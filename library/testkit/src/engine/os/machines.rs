@@ -10,9 +10,9 @@ use std::time::Duration;
 pub const BEGINNING: Duration = Duration::from_secs(1_800_000_000);
 
 pub struct Machine {
-    /// The supervisor starts no process before then.
+    /// The supervisor starts no process before this time.
     pub off_until: Time,
-    /// What its wall clock takes for [`BEGINNING`].
+    /// What the machine's wall clock shows at the true time [`BEGINNING`].
     pub clock_origin: Duration,
 }
 

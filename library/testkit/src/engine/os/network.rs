@@ -1,8 +1,8 @@
 //! A model of TCP and DNS. Each machine has one name and one port.
 //!
-//! A connection delivers its bytes in order. While its link is cut, they wait, as they would be
-//! sent again and again. So an old connection can deliver them long after a new one has overtaken
-//! it. Buffers are limited, and a writer blocks if they are full.
+//! A connection delivers its bytes in order. While its link is cut, the bytes wait, because TCP
+//! would keep retransmitting them. So an old connection can deliver them long after a new one has
+//! overtaken it. Buffers are limited, and a writer blocks if they are full.
 
 use super::dice;
 use super::scheduler::{self, MachineID, NEVER, ProcessID, ThreadID, Time, count, now, trace};
@@ -31,7 +31,7 @@ pub struct Wires {
     pub buffer_bytes: usize,
     /// The names that point at another machine than their own, and until when.
     pub stale_names: BTreeMap<MachineID, (MachineID, Time)>,
-    /// By the machine that looks a name up.
+    /// Keyed by the machine that does the lookup.
     pub slow_lookups: BTreeMap<MachineID, SlowLookups>,
     /// Until then, no machine can listen, because its own name does not resolve.
     pub nameless_until: Time,
@@ -63,10 +63,10 @@ pub struct Link {
     /// Until `slow_until`, each byte takes this long to send.
     pub time_per_byte: Duration,
     pub slow_until: Time,
-    /// Until then, it flips bits that TCP does not notice.
+    /// Until this time, the link flips bits that TCP does not notice.
     pub corrupts_until: Time,
-    /// Until then, a receiver's thread may stall with bytes in its hands, while the sender dials
-    /// again. That is the only way in which packets overtake each other.
+    /// Until then, a receiver's thread may stall after reading some bytes, while the sender
+    /// reconnects. That is the only way in which packets overtake each other.
     pub stalls_until: Time,
 }
 
@@ -76,7 +76,7 @@ struct Listener {
     thread: Option<ThreadID>,
 }
 
-/// The two ends of a connection only differ in the lowest bit.
+/// The IDs of a connection's two ends only differ in the lowest bit.
 type EndID = usize;
 
 #[derive(Default)]
@@ -89,11 +89,11 @@ struct End {
     is_closed: bool,
     /// When this end learns that the connection is gone.
     reset_at: Option<Time>,
-    /// Nothing that it sends arrives any more.
+    /// Nothing that this end sends arrives any more.
     is_muted: bool,
     read_timeout: Option<Duration>,
     write_timeout: Option<Duration>,
-    /// The thread that is blocked on it.
+    /// The thread that is blocked on this end.
     thread: Option<ThreadID>,
 }
 
@@ -144,8 +144,8 @@ impl Wires {
         }
     }
 
-    /// Lets one of a machine's connections swallow everything, like a firewall that has forgotten
-    /// it.
+    /// Makes one of a machine's connections silently drop everything, as if a firewall had
+    /// forgotten the connection.
     pub fn swallow_one(&mut self, machine: MachineID) {
         if let Some(end) = dice::any(self.open_ends(|end| end.machine == machine)) {
             self.ends[end].is_muted = true;

@@ -11,7 +11,7 @@
 //!
 //! We cannot free the threads of a killed process without running their destructors, which may
 //! block. So we let them run to their end, but all their I/O fails, and `check!` ignores them. A
-//! user's thread might retry forever, so that one is *interruptible*: we unwind it instead.
+//! user's thread might retry forever, so such a thread is *interruptible*: we unwind it instead.
 
 use super::{dice, panics};
 use generator::{Generator, Gn};
@@ -33,7 +33,7 @@ pub type MachineID = usize;
 pub type ProcessID = usize;
 pub type ThreadID = usize;
 
-/// As much as a thread of `std` gets. Only what is used takes memory.
+/// The same stack size as a thread of `std` gets. Only what is used takes memory.
 const STACK_WORDS: usize = 256 << 10;
 /// The longest time that a thread takes to wake up, unless it is preempted.
 const WAKE_UP: Duration = Duration::from_micros(100);
@@ -73,7 +73,7 @@ pub struct Report {
     pub steps: u64,
     /// How much virtual time has passed.
     pub duration: Duration,
-    /// One line for each event, if you have asked for that.
+    /// One line for each event, if you have asked for a trace.
     pub trace: Vec<String>,
 }
 
@@ -97,9 +97,9 @@ impl fmt::Display for Violation {
 struct Thread {
     name: String,
     process: ProcessID,
-    /// What it is going to run, until it has started.
+    /// What the thread is going to run, until it has started.
     job: Option<Box<dyn FnOnce()>>,
-    /// When it runs next. Any other entries for it in `due` are out of date.
+    /// When the thread runs next. Any other entries for it in `due` are out of date.
     due_at: Option<Time>,
     is_interruptible: bool,
 }
@@ -117,17 +117,19 @@ pub struct Process {
     is_dead: bool,
     paused_until: Time,
     watchers: Vec<ThreadID>,
-    /// The sum of its pauses and preemptions, by which its timeouts may be late.
+    /// The sum of the process's pauses and preemptions, by which its timeouts may be late.
     pub delays: Duration,
-    /// When its last preemption ends. `delays` has all of that from its beginning.
+    /// When the process's last preemption ends. `delays` includes a whole preemption as soon as it
+    /// begins.
     pub preempted_until: Time,
-    /// How many errors we have made it see. They excuse the replicas that were running then.
+    /// How many errors we have injected into the process. They excuse a failure of the replicas
+    /// that were running at the time.
     pub errors: usize,
-    /// Its disk was mounted over, so no replica can start in it any more.
+    /// The process's disk was mounted over, so no replica can start in this process any more.
     pub has_lost_its_disk: bool,
     /// The library cannot start a thread until then.
     pub out_of_threads_until: Time,
-    /// Until then, it has too few file descriptors left for another group.
+    /// Until this time, the process has too few file descriptors left for another group.
     pub out_of_files_until: Time,
 }
 
@@ -166,7 +168,7 @@ fn with<R>(use_it: impl FnOnce(&mut Scheduler) -> R) -> R {
     SCHEDULER.with_borrow_mut(use_it)
 }
 
-/// Runs `main` and all threads that it starts, until they have ended or a promise is broken.
+/// Runs `main` and all threads that it starts, until they have ended or an invariant is violated.
 pub fn run(is_tracing: bool, main: impl FnOnce() + 'static) -> Report {
     with(|scheduler| scheduler.is_tracing = is_tracing);
     panics::record();
@@ -226,14 +228,15 @@ fn running_threads() -> Vec<String> {
 /// The body of a coroutine. It returns when it is resumed without a new job.
 fn run_jobs() {
     while let Some(job) = with(|scheduler| scheduler.threads[scheduler.current].job.take()) {
-        // If it is a panic, and not just an interruption, our hook has recorded it.
+        // If the job panicked, rather than being interrupted, our hook has recorded the panic.
         let _ = catch_unwind(AssertUnwindSafe(job));
         with(|scheduler| scheduler.ended.push(scheduler.current));
         suspend();
     }
 }
 
-// The replacement needs a handle to the coroutine, which we cannot pass down through the library.
+// The replacement for the deprecated `yield_with` needs a handle to the coroutine, which we cannot
+// pass down through the library.
 #[allow(deprecated)]
 fn suspend() {
     generator::yield_with(());
@@ -391,7 +394,8 @@ pub fn sleep(duration: Duration) {
 
 /// Holds the calling thread up, as if it had lost its core.
 pub fn preempt(duration: Duration) {
-    // Rust counts panics by real thread, so all others would seem to be panicking too.
+    // Rust counts panics by real thread, so all other simulated threads would seem to be panicking
+    // too.
     if !std::thread::panicking() {
         let end = now() + duration;
         with_process(process(), |process| {
@@ -402,7 +406,7 @@ pub fn preempt(duration: Duration) {
     }
 }
 
-/// Blocks until `is_ready` or the deadline, and returns whether it was the former.
+/// Blocks until `is_ready` or the deadline, and returns `false` if the deadline came first.
 pub fn watch(deadline: Time, mut is_ready: impl FnMut() -> bool) -> bool {
     let watcher = thread();
     while !is_ready() {

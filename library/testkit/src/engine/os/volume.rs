@@ -45,7 +45,7 @@ enum Change {
         bytes: Vec<u8>,
     },
     Resize(usize),
-    /// A rename does both.
+    /// A rename both removes a name and adds one.
     Names {
         removed: Option<String>,
         added: Option<(String, Inode)>,
@@ -163,7 +163,8 @@ impl Volume {
         self.change(file, Change::Resize(len));
     }
 
-    /// An fsync only covers the changes from before it began. This returns the number of the last.
+    /// An fsync only covers the changes from before it began. This returns the number of the last
+    /// such change.
     pub fn begin_sync(&self, inode: Inode) -> u64 {
         self.nodes[inode].changes_made
     }
