@@ -23,8 +23,7 @@
 //! * `rollback`: detects a directory that was replaced with an older copy.
 //! * `succession`: detects that a restored group has replaced ours.
 //!
-//! They build on `protocol::meta` and `protocol::discovery`. `Identity.tla` in the repository has
-//! the same rules as a model.
+//! They build on `protocol::meta` and `protocol::discovery`.
 
 pub(crate) mod joiner;
 pub(crate) mod member;
