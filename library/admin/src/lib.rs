@@ -1,4 +1,5 @@
 #![doc = include_str!("../README.md")]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // `admin_dir` and `protocol` are what the two sides share. `server`, `metrics` and `metrics_port`
 // run in the program. `cli` parses a command, `online` and `offline` carry it out, and `display` prints the

@@ -26,7 +26,7 @@ const UNKNOWN: f64 = f64::NAN;
 
 /// Returns the [metrics](crate#metrics) of these replicas in Prometheus' text format. `healths` is
 /// keyed by group name. This is for a program that has no [`Admin`](crate::Admin), because it
-/// brings its own commands.
+/// brings its own commands. It needs the feature `prometheus`.
 pub fn metrics_of(healths: &BTreeMap<String, Health>) -> String {
     let families = RefCell::default();
     for (group, health) in healths {

@@ -144,6 +144,7 @@ impl Admin {
 
     /// Returns the [metrics](crate#metrics) in Prometheus' text format, for a web server of your own.
     /// You can append your own metrics to that text. The call never waits for a disk or a store.
+    /// It needs the feature `prometheus`.
     #[cfg(feature = "prometheus")]
     pub fn metrics(&self) -> String {
         metrics_of(&self.server.healths())
@@ -151,7 +152,7 @@ impl Admin {
 
     /// Serves the [metrics](crate#metrics) to Prometheus over HTTP, at an address such as
     /// `"0.0.0.0:9000"`, until this `Admin` is dropped. The port keeps 16 connections at most, and
-    /// closes those that are idle for 10 s.
+    /// closes those that are idle for 10 s. This needs the feature `prometheus`.
     ///
     /// # Errors
     /// If we cannot listen at that address, or start a thread.

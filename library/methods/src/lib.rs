@@ -8,6 +8,7 @@
 
 //!
 #![doc = include_str!("../README.md")]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // This package only uses the documented API of the library. Time, threads and locks come from
 // `little_raft_system`, so that the simulator can replace them. Read the modules in this order:

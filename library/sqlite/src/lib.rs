@@ -6,6 +6,7 @@
 //! [sizing]: #disk-space
 //!
 #![doc = include_str!("../README.md")]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // From the top: `store` is what the node calls, and `database` is what the user's methods call.
 // Both run their SQL in a `sandbox`, which applies the `rules` and has our `functions`. A

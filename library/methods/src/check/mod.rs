@@ -6,6 +6,9 @@
 //! of which keeps loading snapshots, and compares the results and the states.
 //! [`check_upgrade`] does the same for a rolling upgrade to a new version of
 //! your program, and [`Check`] lets you supply arguments that a random generator would not find.
+//!
+//! This module needs the feature `check`, which `little_raft_testkit` switches on with its feature
+//! `methods`.
 
 mod any;
 mod audit;

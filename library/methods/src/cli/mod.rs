@@ -2,6 +2,9 @@
 //! commands of [`little_raft_admin`], and a few for versions, time and backups. Try it with
 //! `--help`.
 //!
+//! This module needs the feature `cli`. The features `tls` and `prometheus` add the options `--tls`
+//! and `--metrics`.
+//!
 //! ```no_run
 //! # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 //! # struct Queue;

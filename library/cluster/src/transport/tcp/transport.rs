@@ -108,7 +108,7 @@ impl Transport {
         transport
     }
 
-    /// Uses mutual TLS on all connections, including your own streams.
+    /// Uses mutual TLS on all connections, including your own streams. This needs the feature `tls`.
     #[cfg(feature = "tls")]
     pub fn with_tls(self, tls: Tls) -> Transport {
         Transport { tls: Some(tls), ..self }
