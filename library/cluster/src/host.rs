@@ -26,8 +26,9 @@ const MAX_NAME_BYTES: usize = 64;
 /// A process's data directory and address, on which it runs its replicas of one or more groups.
 ///
 /// Most programs have one group. A program that has outgrown a single leader splits its data among
-/// several groups. Each group takes two threads, and can be started, stopped
-/// and erased while the others run. Hosts spread the leaders of their groups evenly.
+/// several groups. Groups can be started, stopped and erased while the others run, and hosts spread
+/// the leaders of their groups evenly. Each group has two threads, and a third on a slow disk. Further
+/// threads come and go for work in the background, such as snapshots.
 ///
 /// ```
 /// use little_raft_cluster::{Config, Host};

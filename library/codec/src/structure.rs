@@ -19,8 +19,8 @@ use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
 use std::sync::LazyLock;
 
 /// The seed for the digest of a map. Each kind of value has a different, arbitrary seed, so that an
-/// empty list differs from an empty map, for example. The other seeds are the literals from 3 to 14
-/// in the serializer below. This seed has a name because structs use it too. Digests are stored and
+/// empty list differs from an empty map, for example. The other seeds are the small literals in
+/// this file. This seed has a name because structs use it too. Digests are stored and
 /// compared across releases, so no seed may ever change.
 const MAP: u64 = 12;
 

@@ -162,7 +162,7 @@ impl Database {
         self.run_migration(1, Inputs::default())?;
         if self.draws > 0 {
             return Err(
-                "migration 1 draws random numbers, which would be the same in every cluster, \
+                "migration 1 generates random numbers, which would be the same in every cluster, \
                 because it runs before there is one. Put an empty migration in front of it"
                     .into(),
             );

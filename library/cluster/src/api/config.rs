@@ -52,8 +52,8 @@ pub struct Config {
     /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 1 MiB.
     pub snapshot_bytes: usize,
     /// While a member is down or behind, the other members keep up to this many bytes of their
-    /// compacted logs on disk, where each write takes at least 512 bytes. A member that misses more
-    /// has to start over with a new snapshot. Default: 512 MiB.
+    /// compacted logs on disk, where each write to the log takes at least 512 bytes. A member that
+    /// misses more has to start over with a new snapshot. Default: 512 MiB.
     pub catch_up_bytes: usize,
     /// How long after a change the replicas check that their states agree, or `None` if they should
     /// not. A state that takes long to hash is checked less often, and so is a state on a slow

@@ -7,7 +7,8 @@
 //! * `config`: the settings of a replica.
 //! * `address`: the addresses of hosts, and the names of groups.
 //! * `pending`, `error`, `bookmark`: the result of a call, and its position in the log.
-//! * `health`, `progress`: what a replica reports about itself and its snapshots.
+//! * `loss_mark`: how a snapshot says that a `State` changes when it is loaded.
+//! * `health`, `phase`, `statistics`, `progress`: what a replica reports about itself and its snapshots.
 
 pub(crate) mod address;
 pub(crate) mod bookmark;

@@ -300,7 +300,7 @@ impl Joiner {
             Ok(initial_members) => {
                 let bootstrapped_alone = initial_members.len() == 1 && !self.is_restore;
                 let member_meta = self.meta_for(
-                    GroupID::draw(self.is_restore),
+                    GroupID::generate(self.is_restore),
                     CommittedMembership::initial(initial_members),
                 );
                 Decision::Bootstrap(MemberMeta { bootstrapped_alone, ..member_meta })

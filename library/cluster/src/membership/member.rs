@@ -21,7 +21,7 @@ use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Ne
 use crate::protocol::message::Change;
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMark};
 use crate::protocol::meta::{
-    HighWaterMarks, MemberMeta, Seats, Succession, Successor, draw_replica_id,
+    HighWaterMarks, MemberMeta, Seats, Succession, Successor, generate_replica_id,
 };
 use crate::protocol::nomination::Nominations;
 use crate::protocol::stats::PeerStats;
@@ -333,7 +333,7 @@ impl LocalMember {
             self.next_id = None;
             return self.fence(FenceReason::Removed);
         }
-        let id = *self.next_id.get_or_insert_with(draw_replica_id);
+        let id = *self.next_id.get_or_insert_with(generate_replica_id);
         // The next core could not finish an entry or a read that the current core has begun.
         let is_core_idle = status.leader.is_none() && status.applied == status.commit;
         if members.contains_key(&id) && is_core_idle {

@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_restore_at_the_address_of_a_former_member_is_no_successor() {
-        let successor = Some(Successor { group: GroupID::draw(true), found_at: 3 });
+        let successor = Some(Successor { group: GroupID::generate(true), found_at: 3 });
         let news = Succession { successor, kept_beside: None };
         let mut membership = Membership::default();
         membership.voters.extend([1, 2, 3]);

@@ -195,7 +195,7 @@ impl Placement {
         self.round_trips.values().max().copied()
     }
 
-    /// Returns how we should give up the leadership now, if at all. This runs about once per
+    /// Returns how we should give up the leadership now, if at all. This runs about twice per
     /// heartbeat.
     pub(crate) fn choose(&mut self, situation: &Situation, now: Instant) -> Option<Move> {
         let own = &situation.own;

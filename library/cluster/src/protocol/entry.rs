@@ -10,8 +10,8 @@ use crate::api::store::Position;
 use little_raft::{Entry, LogId, LogUpdate, Snapshot, StateMachineTransition};
 use serde::{Deserialize, Serialize};
 
-/// The bytes that we count for an entry besides its commands. On disk, each entry takes at least a
-/// sector.
+/// The bytes that we count for an entry besides its commands. On disk, an entry that is written by
+/// itself takes at least a sector.
 pub(crate) const ENTRY_BYTES: usize = 512;
 
 /// One item of a log entry.

@@ -96,7 +96,7 @@ pub(crate) struct CommittedMembership {
     pub(crate) seats: Seats,
 }
 
-pub(crate) fn draw_replica_id() -> ReplicaID {
+pub(crate) fn generate_replica_id() -> ReplicaID {
     (system::random() & ID_MASK) as ReplicaID
 }
 
@@ -109,7 +109,7 @@ impl GroupID {
     /// year 2109.
     const TIME_SHIFT: u32 = 22;
 
-    pub(crate) fn draw(is_restored: bool) -> GroupID {
+    pub(crate) fn generate(is_restored: bool) -> GroupID {
         let random = system::random() >> (u64::BITS - Self::TIME_SHIFT);
         let bits = (unix_millis() << Self::TIME_SHIFT | random).max(2);
         GroupID(bits & !1 | u64::from(is_restored))
@@ -158,7 +158,7 @@ impl ReplicaMeta {
             }
             // If somebody copies the directory here a second time, the copy must become yet another
             // replica.
-            ReplicaMeta::Initialized(_) => return draw_replica_id(),
+            ReplicaMeta::Initialized(_) => return generate_replica_id(),
             // Several machines may have been cloned from one image with an uninitialized replica.
             ReplicaMeta::Uninitialized { salt } => {
                 salt ^ u64::from(crc32fast::hash(address.canonical().as_bytes()))

@@ -1,7 +1,8 @@
 //! Small tools that know nothing of Raft.
 //!
 //! * `background`: threads that only exist while they have work.
-//! * `logger`: warnings that don't flood the log.
+//! * `copiers`: the threads that copy a state.
+//! * `logger`, `subjects`: warnings that don't flood the log, and the targets of our log lines.
 //! * `stack`: threads with enough stack for the user's values.
 //! * `ticker`: the thread that keeps time for all replicas of a process.
 //! * `turns`: a queue in which threads take turns.
