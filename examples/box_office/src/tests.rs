@@ -156,3 +156,20 @@ fn imbl_replaces_an_equal_key_where_std_keeps_it() {
     assert!(std::sync::Arc::ptr_eq(in_std.keys().next().unwrap(), &old));
     assert!(std::sync::Arc::ptr_eq(in_imbl.keys().next().unwrap(), &new));
 }
+
+#[test]
+fn these_orders_compute_what_they_did_in_the_previous_release() -> Result<()> {
+    use little_raft_cluster::{State, backup};
+
+    let mut show = Show::new(3);
+    for order in ["cy", "ann", "cy", "bo", "dee"] {
+        show.apply(buy(order));
+    }
+    let file = "tests/computed.backup";
+    if std::env::var_os("PIN").is_some() {
+        backup::write(file, &show)?;
+    }
+    let pinned = backup::read_exactly::<Show>(file)?;
+    assert_eq!(format!("{:?}", show.sold), format!("{:?}", pinned.sold));
+    Ok(())
+}
