@@ -38,6 +38,9 @@ impl Store for Db {
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
+        // Without two durable commits before it, an open view keeps redb from reusing any page.
+        self.database.begin_write()?.commit()?;
+        self.database.begin_write()?.commit()?;
         let frozen = self.database.begin_read()?.open_table(TEXTS)?;
         Ok(SnapshotWriter::new(move |to| {
             for row in frozen.iter()? {

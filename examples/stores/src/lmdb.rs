@@ -7,6 +7,9 @@ use little_raft_cluster::store::Scan;
 use little_raft_cluster::{Batch, Position, SnapshotWriter, Store, StoreResult};
 use std::{io::Read, path::Path};
 
+/// This only takes address space. It is large because each commit needs new pages while a view is open.
+const MAP_BYTES: usize = 256 << 30;
+
 pub(crate) struct Lmdb {
     env: Env<WithoutTls>,
     texts: Database<'static, Bytes, Bytes>,
@@ -17,7 +20,7 @@ impl Texts for Lmdb {
     fn open(dir: &Path) -> StoreResult<Lmdb> {
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
         // SAFETY: nothing but LMDB touches the files that it maps.
-        let env = unsafe { options.map_size(1 << 30).max_dbs(2).open(dir)? };
+        let env = unsafe { options.map_size(MAP_BYTES).max_dbs(2).open(dir)? };
         let created = env.create_databases_and_commit(env.write_txn()?, |opener, changes| {
             let mut create = |name| opener.create_database(changes, Some(name));
             heed::Result::Ok(CommitOrAbort::<_, ()>::Commit((create("texts")?, create("meta")?)))
