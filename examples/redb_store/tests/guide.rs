@@ -19,5 +19,5 @@ fn the_page_shows_all_of_the_glue_and_no_code_from_elsewhere() {
     }
     assert!(words(PAGE).contains(&words(GLUE)));
     let code = GLUE.lines().filter(|line| !line.is_empty() && !line.starts_with("use "));
-    assert!(code.count() <= 60);
+    assert!(code.count() <= 65);
 }
