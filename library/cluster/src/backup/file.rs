@@ -63,8 +63,9 @@ pub struct BackupInfo {
 /// If the snapshot or the disk fails, if a state cannot be serialized and read back, or if a
 /// store's position shows that a restore was interrupted. Rather than fill a disk that a log may
 /// need, this function fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on
-/// a tiny disk. It also has the errors of [`BackupTarget::create`], so it replaces no file that is not
-/// a backup.
+/// a tiny disk. It fails with [`ErrorKind::AlreadyExists`] rather than replace a symbolic link or a
+/// file that is not a backup, and with [`ErrorKind::ResourceBusy`] if another backup is being written to
+/// the same path.
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     let store: &dyn DynStore = store;
     store.check_complete()?;

@@ -17,4 +17,7 @@ pub use crate::storage::crash_marker::CommandPlace;
 pub use file::{BackupInfo, read, read_exactly, restore, verify, write};
 pub use inspect::{Inspection, has_data, inspect, list_groups};
 pub use recover::{Recovered, Recovery, recover};
+
+// Not part of the public API. The `backup` commands of kv and `little_raft_admin` use it.
+#[doc(hidden)]
 pub use target::BackupTarget;
