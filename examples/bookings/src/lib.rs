@@ -173,7 +173,7 @@ impl Bookings {
         {
             self.ends.pop_first();
             self.bookings.remove(&seat);
-            self.lapsed += u32::from(version() >= 2);
+            self.lapsed = self.lapsed.saturating_add(u32::from(version() >= 2));
         }
     }
 

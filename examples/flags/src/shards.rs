@@ -49,5 +49,6 @@ pub(crate) async fn stopped(shard: Shard) -> io::Result<()> {
     let mut subscription = shard.subscribe();
     while subscription.changed().await.is_ok() {}
     let is_removed = subscription.changed().await == Err(Error::Fenced(FenceReason::Removed));
+    // The replica has stopped by now, so this hardly blocks.
     if is_removed { Ok(()) } else { shard.wait_until_stopped() }
 }

@@ -11,6 +11,8 @@ pub(crate) struct Flags {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Flag {
     /// New. The snapshots of the first release don't have it, so it is `None` for their flags.
+    /// It is only stored once it is set, so until then, the first release can still read our snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<String>,
     pub(crate) value: String,
 }
