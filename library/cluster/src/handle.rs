@@ -50,7 +50,9 @@ use std::{fmt, io};
 /// [`read_stale`](Self::read_stale), [`stop`](Self::stop),
 /// [`wait_until_stopped`](Self::wait_until_stopped), [`bootstrap`](Self::bootstrap),
 /// [`bootstrap_from`](Self::bootstrap_from) and [`write_backup`](Self::write_backup). So does dropping
-/// the last clone.
+/// the last clone. If you drop it in a read's closure or in a waker, the stop has to wait for that very
+/// code until [`Config::stop_timeout`](field@crate::Config::stop_timeout), and cannot save the state. So keep
+/// a clone in `main`.
 ///
 /// ```
 /// use little_raft_cluster::{Config, Host};

@@ -22,8 +22,8 @@ use std::future::poll_fn;
 use std::io;
 use std::mem::take;
 use std::ops::Deref;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -37,8 +37,10 @@ const MIN_GRACE: Duration = Duration::from_millis(1);
 const MAX_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) struct StateLock {
-    /// The user's store, which is only `None` once the handle has been dropped.
+    /// The user's store, which is only `None` once the last handle has been dropped.
     store: RwLock<Option<Box<dyn DynStore>>>,
+    /// Whether the store is to be dropped as soon as nobody reads it.
+    is_released: AtomicBool,
     /// The replica's status, which says whether users may read the store.
     status: StatusWatch,
     /// The last entry of which the store has applied any command. A `State` can be read in the
@@ -91,6 +93,7 @@ impl StateLock {
     pub(super) fn new(store: Box<dyn DynStore>, status: StatusWatch) -> StateLock {
         StateLock {
             store: RwLock::new(Some(store)),
+            is_released: AtomicBool::new(false),
             status,
             begun: AtomicUsize::new(0),
             queue: Mutex::default(),
@@ -212,9 +215,14 @@ impl StateLock {
 
     /// Drops the store now, so that its files can be opened again, even if a pending read or the
     /// ticker still refers to us. We cannot drop the store while a reader's closure is running, and
-    /// that closure may be our own caller.
+    /// that closure may be our own caller. In that case, the last reader drops the store.
     pub(crate) fn release(&self) {
-        let store = self.store.try_write_for(CHECK_INTERVAL).and_then(|mut store| store.take());
+        self.is_released.store(true, SeqCst);
+        self.try_to_drop_store(CHECK_INTERVAL);
+    }
+
+    fn try_to_drop_store(&self, patience: Duration) {
+        let store = self.store.try_write_for(patience).and_then(|mut store| store.take());
         drop(store);
     }
 }
@@ -258,6 +266,9 @@ impl Drop for ReadTurn<'_> {
     fn drop(&mut self) {
         self.lock.queue.lock().reading.remove(&self.number);
         self.lock.reader_left.notify_one();
+        if self.lock.is_released.load(SeqCst) {
+            self.lock.try_to_drop_store(Duration::ZERO);
+        }
     }
 }
 

@@ -4,8 +4,10 @@ use crate::operator::*;
 use crate::support::*;
 use little_raft_cluster::backup::{Recovery, recover};
 use little_raft_cluster::error::{FenceReason, NotMemberReason};
-use little_raft_cluster::{Config, Error, Host};
+use little_raft_cluster::{Config, Error, Host, State};
 use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
 
 fn run_all<const N: usize>(hosts: &[Host; N], group: &str, config: &Config) -> [Replica; N] {
     let replicas = hosts.each_ref().map(|host| run(host, group, config));
@@ -256,4 +258,32 @@ fn a_replica_stops_with_its_last_handle_although_calls_and_subscriptions_are_lef
     assert_eq!(start().unwrap().submit(0).wait().map(|sum| sum >= 1), Ok(true));
     assert_eq!(read.wait(), Err(Error::Stopped));
     drop(write);
+}
+
+#[test]
+fn a_store_that_is_being_read_when_its_last_handle_goes_is_dropped_after_that_read() {
+    /// The counter tells how many copies of the state are left.
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct Counted(#[serde(skip)] Arc<()>);
+
+    impl State for Counted {
+        type Command = ();
+        type Outcome = ();
+
+        fn apply(&mut self, (): ()) {}
+    }
+
+    let mut disks = Disks::new(1, 0);
+    // The stop may want to wait for the read that it is called from.
+    disks.config.stop_timeout = Duration::from_secs(1);
+    let replica = disks.start::<Counted>(1);
+    replica.submit(()).wait().unwrap();
+    let _idle = replica.read(|_| ());
+    let last = replica.clone();
+    let read = replica.read(move |state| {
+        drop(last);
+        Arc::downgrade(&state.0)
+    });
+    drop(replica);
+    assert_eq!(read.wait().unwrap().strong_count(), 0);
 }
