@@ -3,12 +3,13 @@
 //! damage in time.
 
 use crate::checks::liveness::{expect_service, machines};
+use crate::checks::members::Change;
 use crate::checks::{history, logs};
 use crate::os::dice::{self, chance, one_of};
 use crate::os::network;
 use crate::os::scheduler::{self, MachineID, NEVER, check, count, now, trace};
 use crate::scenario::{Kind, Scenario, scenario, set_quiet};
-use crate::situations::steps::{IN_TIME, millis, seconds};
+use crate::situations::steps::{IN_TIME, any_follower, millis, seconds};
 use crate::workload::clients::Flood;
 use crate::workload::ledger::{COSTS, WORKS_IN_COMMITS};
 use crate::workload::program;
@@ -157,6 +158,15 @@ fn probe_for(time: Duration) -> Rc<Tally> {
     tally
 }
 
+fn transfer_leadership_after(time: Duration) {
+    scheduler::spawn("operator", move || {
+        scheduler::sleep(time);
+        let successor = any_follower();
+        let transfer = Change::Transfer(successor);
+        program::ask(successor, 0, move |client| client.change(&transfer));
+    });
+}
+
 /// Checks all that we guarantee under overload.
 pub(crate) fn any_load() {
     let timeout = scenario().config.call_timeout;
@@ -164,6 +174,10 @@ pub(crate) fn any_load() {
     count(if load.length.is_zero() { "bursts" } else { "lasting floods" });
     count(if load.writers.len() == 1 { "floods at one replica" } else { "floods at all replicas" });
     let probes = probe_for(load.length.max(timeout / 2));
+    if chance(0.3) {
+        count("leadership transfers during a flood");
+        transfer_leadership_after(load.length.max(timeout / 2).mul_f64(dice::within(0.0..=1.0)));
+    }
     let writes = load.offer();
     expect_answers_within(timeout + timeout / 10);
     scheduler::sleep(2 * timeout);

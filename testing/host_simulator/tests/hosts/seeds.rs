@@ -236,7 +236,13 @@ fn overload_gives_definite_answers_and_lets_an_operator_through() {
 
 #[test]
 fn no_burst_or_flood_of_writes_takes_a_group_down() {
-    let shapes = ["bursts", "lasting floods", "floods at one replica", "floods at all replicas"];
+    let shapes = [
+        "bursts",
+        "lasting floods",
+        "floods at one replica",
+        "floods at all replicas",
+        "leadership transfers during a flood",
+    ];
     survive_until(Situation::AnyLoad, 8, &shapes);
 }
 
