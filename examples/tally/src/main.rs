@@ -46,7 +46,8 @@ fn run(config: &Config, id: ReplicaID) -> Result<()> {
     }
     let endpoint = network.endpoint("tally", INITIAL_MEMBERS)?;
     let endpoint = endpoint.with_election_timeout(5 * HEARTBEAT);
-    let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
+    let control = endpoint.control();
+    let recv_msg = endpoint.notifications();
     let (notify, recv_transition) = bounded(1);
 
     let peers = INITIAL_MEMBERS.into_iter().filter(|peer| *peer != id).collect();
@@ -82,7 +83,8 @@ fn run(config: &Config, id: ReplicaID) -> Result<()> {
     };
     let listener = Arc::new(TcpListener::bind(for_clients)?);
     for _ in 0..CLIENT_THREADS {
-        let (listener, answer) = (listener.clone(), answer.clone());
+        let listener = listener.clone();
+        let answer = answer.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let _ = serve(&stream, &answer);

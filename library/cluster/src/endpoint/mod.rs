@@ -738,7 +738,8 @@ impl Control {
                 return Step::Wait(ControlError::Rejected(RejectionReason::NoQuorum));
             }
             when_ready = None;
-            let (voters, learners) = (voters.clone(), learners.clone());
+            let voters = voters.clone();
+            let learners = learners.clone();
             Step::Request(Request::ChangeMembers { voters, learners })
         })
     }

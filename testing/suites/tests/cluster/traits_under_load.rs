@@ -137,7 +137,8 @@ impl Group {
     fn start_next(&mut self, before_write: impl Fn(&Update) + Send + 'static) {
         let id = self.nodes.len();
         let endpoint = self.network.endpoint(id).with_election_timeout(ELECTION.0);
-        let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
+        let control = endpoint.control();
+        let recv_msg = endpoint.notifications();
         let (queue, queued) = unbounded();
         let highest = Arc::<AtomicUsize>::default();
         let machine = Arc::new(Mutex::new(Machine { highest: highest.clone(), queue: queued }));
@@ -213,7 +214,8 @@ fn only_the_first_slow_snapshots_can_cause_an_election() {
         }
         group.term()
     };
-    let (early, late) = (term_after(6), term_after(30));
+    let early = term_after(6);
+    let late = term_after(30);
     assert!(late <= early + 1, "from term {early} to {late}");
 }
 

@@ -71,7 +71,8 @@ pub(crate) fn run(dir: &Path, id: usize, addresses: &[&str]) -> StoreResult<()> 
     let heartbeat = Duration::from_millis(100);
     let election = (5 * heartbeat, 10 * heartbeat);
     let endpoint = network.endpoint("main", 0..3)?.with_election_timeout(5 * heartbeat);
-    let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
+    let control = endpoint.control();
+    let recv_msg = endpoint.notifications();
     let machine = Arc::new(Mutex::new(Machine::default()));
 
     let peers = (0..3).filter(|peer| *peer != id).collect();
