@@ -27,3 +27,11 @@ pub use endpoint::try_endpoint;
 pub use files::try_files;
 pub use packets::try_packets;
 pub use world::Reach;
+
+/// The fuzzer's target `packets`. One input in eight goes to an `Endpoint`, and the others to a `Host`.
+pub fn try_host_or_endpoint(bytes: &[u8]) -> Reach {
+    match bytes {
+        [224..=255, ..] => try_endpoint(bytes),
+        _ => try_packets(bytes),
+    }
+}

@@ -1,6 +1,6 @@
 //! Random inputs, and those with which the fuzzer has found something.
 
-use bad_input::{Reach, try_codec, try_endpoint, try_files, try_packets};
+use bad_input::{Reach, try_codec, try_endpoint, try_files, try_host_or_endpoint, try_packets};
 use std::fs;
 use std::iter::repeat_with;
 use std::panic::catch_unwind;
@@ -65,8 +65,7 @@ fn the_fuzzers_finds_stay_repaired() {
         let bytes = fs::read(&path).unwrap();
         println!("{}", path.display());
         match path.extension().unwrap().to_str().unwrap() {
-            "packets" => drop(try_packets(&bytes)),
-            "endpoint" => drop(try_endpoint(&bytes)),
+            "packets" => drop(try_host_or_endpoint(&bytes)),
             "files" => drop(try_files(&bytes)),
             "codec" => drop(try_codec(&bytes)),
             other => panic!("there is no target {other}"),
