@@ -40,7 +40,7 @@ async fn run(arguments: &[String]) -> Result<()> {
     let host = Host::open(dir, "flags", address)?;
     let shards = shards::start(&host, setting("GROUPS", 4)?, &config)?;
     let failure = try_join_all(shards.iter().cloned().map(shards::stopped));
-    let server = axum::serve(TcpListener::bind(http).await?, web::routes(shards.clone().into()));
+    let server = axum::serve(TcpListener::bind(http).await?, web::routes(shards.clone()));
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         result = async { tokio::try_join!(server.into_future(), failure) } => drop(result?),

@@ -14,11 +14,10 @@ use little_raft_cluster::{Advice, Error};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-type Shards = State<Arc<[Shard]>>;
+type Shards = State<Vec<Shard>>;
 
-pub(crate) fn routes(shards: Arc<[Shard]>) -> Router {
+pub(crate) fn routes(shards: Vec<Shard>) -> Router {
     Router::new()
         .route("/flags/{name}", get(get_flag).put(put_flag).post(change_flag))
         .route("/events", get(events))

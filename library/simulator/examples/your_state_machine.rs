@@ -56,6 +56,10 @@ impl StateMachine<Transfer, Bank> for Bank {
     fn register_transition_state(&mut self, _: u64, _: TransitionState) {}
 
     fn apply_transition(&mut self, transfer: Transfer) {
+        // A panic here would stop every replica, so we ignore a transfer with an unknown account.
+        if transfer.from.max(transfer.to) >= self.accounts.len() {
+            return;
+        }
         let balance = self.accounts[transfer.from];
         if transfer.amount > 0 && transfer.amount <= balance {
             self.accounts[transfer.from] -= transfer.amount;

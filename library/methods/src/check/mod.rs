@@ -116,7 +116,7 @@ pub fn check<S: Service>(seeds: Range<u64>) {
 ///     impl Seats {
 ///         pub fn hold(&mut self, customer: &str) -> bool {
 ///             let held = self.held.entry(customer.to_string()).or_default();
-///             *held += 1;
+///             *held = held.saturating_add(1);
 ///             *held <= 2
 ///         }
 ///     }
@@ -135,7 +135,7 @@ pub fn check<S: Service>(seeds: Range<u64>) {
 ///     impl Seats {
 ///         pub fn hold(&mut self, customer: &str) -> bool {
 ///             let held = self.held.entry(customer.to_string()).or_default();
-///             *held += 1;
+///             *held = held.saturating_add(1);
 ///             // Without `version`, the test fails.
 ///             *held <= if version() >= 2 { 3 } else { 2 }
 ///         }
