@@ -144,6 +144,8 @@ pub enum Situation {
     BadRelease,
     /// All machines crash, and come back with such a release. Each notices by itself.
     BadReleaseEverywhere,
+    /// A replica diverges, and `recover` can use its state although the others compact their logs.
+    OutvotedReplica,
     /// A replica that has diverged panics, and keeps its vote.
     PanicAfterDivergence,
     /// A release cannot read the commands in the log, and is rolled out all the same.
@@ -314,9 +316,10 @@ pub(crate) fn draw(seed: u64, situation: Option<Situation>, is_recorded: bool) {
 
 fn draw_situation(is_recorded: bool) -> Option<Situation> {
     use Situation::*;
-    // The first is always the same, and the others take as long as dozens of runs.
+    // The first two hardly vary, and the others take as long as dozens of runs.
     let left_out = [
         ForeignStore,
+        OutvotedReplica,
         ElectionStorm,
         SnapshotStorm,
         LargeRollingRestart,

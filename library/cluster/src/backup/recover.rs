@@ -1,7 +1,7 @@
 //! Gets the state out of a group that cannot run any more, to bootstrap a new group from it.
 //!
 //! This is an election among directories (§5.4.1). Every committed entry is on a quorum, so the
-//! most up-to-date log of any quorum has every committed entry.
+//! most up-to-date log of any quorum has every committed entry, or has compacted it.
 
 use super::file::unreadable;
 use crate::api::address::check_group_name;
@@ -29,6 +29,9 @@ use std::ptr;
 
 /// We commit about this much of the log at a time. The value is arbitrary.
 const BATCH_BYTES: usize = 1 << 20;
+
+/// A whole log as it is stored, without the bytes of its snapshot.
+type Log = LogUpdate<Transition, ()>;
 
 /// The result of [`recover`].
 #[derive(Debug)]
@@ -94,7 +97,7 @@ pub(super) struct Survivor {
     pub(super) member_meta: MemberMeta,
     dir: LogDir,
     /// `None` if the replica has not received anything yet.
-    log: Option<LogUpdate<Transition, ()>>,
+    log: Option<Log>,
     pub(super) last: LogId,
     pub(super) applied_record: AppliedRecord,
     pub(super) fatal_command: Option<CommandPlace>,
@@ -133,6 +136,7 @@ pub fn recover<S: Store>(
     let survivors = read_survivors(&dirs, group)?;
     let winner = elect(&survivors, group, &recovery)?;
     let fatal = find_fatal_command(&survivors, &recovery)?;
+    let log = extend_backwards(winner.log()?.clone(), &survivors);
     if let Some(dir) = &recovery.state_dir {
         let refuse =
             |reason| io::Error::new(ErrorKind::InvalidInput, format!("{} {reason}", dir.display()));
@@ -141,12 +145,12 @@ pub fn recover<S: Store>(
             refuse("has no data, or is not in the list of directories with the same spelling")
         })?;
         let mut state = open(dir).map_err(to_io)?;
-        if winner.rebuild(source, &source.snapshot()?, fatal, &mut state)? {
+        if winner.rebuild(&log, source, &source.snapshot()?, fatal, &mut state)? {
             return Ok(Recovered { state, last: winner.last });
         }
         return Err(refuse(
-            "has no state that reaches the most up-to-date log. If it is only too far behind, \
-             recover from that directory alone, and accept the loss",
+            "has lost its state, or lacks entries that the other replicas have compacted. In the \
+             latter case, you can recover from that directory alone, which loses the later writes",
         ));
     }
     // The winner's own store may have been deleted, or may have diverged.
@@ -157,7 +161,7 @@ pub fn recover<S: Store>(
             result => result?,
         };
         let mut state = open(&source.host_dir).map_err(to_io)?;
-        if winner.rebuild(source, &snapshot, fatal, &mut state)? {
+        if winner.rebuild(&log, source, &snapshot, fatal, &mut state)? {
             return Ok(Recovered { state, last: winner.last });
         }
     }
@@ -204,6 +208,22 @@ fn elect<'a>(
         check_quorum(newest, survivors)?;
     }
     Ok(newest)
+}
+
+/// Takes the entries that `log` has compacted from the survivors that still have them. A replica that
+/// has diverged takes no snapshots, so its state is often older than all logs but its own. Two logs
+/// that share an entry are identical up to that entry (§5.3).
+fn extend_backwards(mut log: Log, survivors: &[Survivor]) -> Log {
+    let others = Vec::from_iter(survivors.iter().filter_map(|survivor| survivor.log.as_ref()));
+    while let Some(older) = others.iter().find(|it| it.first < log.first && contains(it, log.base))
+    {
+        let compacted = &older.entries[..log.first - older.first];
+        log.entries.splice(..0, compacted.iter().cloned());
+        log.base = older.base;
+        log.first = older.first;
+        log.membership = older.membership.clone();
+    }
+    log
 }
 
 /// Returns the command to stop at, if `recovery` wants one.
@@ -297,7 +317,7 @@ impl Survivor {
         Some(memberships.next_back().unwrap_or(&log.membership))
     }
 
-    fn log(&self) -> io::Result<&LogUpdate<Transition, ()>> {
+    fn log(&self) -> io::Result<&Log> {
         self.log.as_ref().ok_or_else(|| no_state(self.dir.path.display()))
     }
 
@@ -319,11 +339,11 @@ impl Survivor {
         self.member_meta.check.diverged_at.is_some()
     }
 
-    /// Brings the store of `source` to the end of our log. Returns false if neither that store nor the
-    /// `snapshot` of `source` reaches our log.
+    /// Brings the store of `source` to the end of `log`, which ends like our own log. Returns false if
+    /// neither that store nor the `snapshot` of `source` reaches `log`.
     fn rebuild(
-        &self, source: &Survivor, snapshot: &Snapshot<SnapshotData>, fatal: Option<&CommandPlace>,
-        store: &mut dyn DynStore,
+        &self, log: &Log, source: &Survivor, snapshot: &Snapshot<SnapshotData>,
+        fatal: Option<&CommandPlace>, store: &mut dyn DynStore,
     ) -> io::Result<bool> {
         // Right after a bootstrap from a backup, the store has no position in the group yet.
         let position = store.position()?.filter(|position| position.is_in_group());
@@ -339,7 +359,6 @@ impl Survivor {
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        let log = self.log()?;
         let position = position.filter(|it| it.continues(log, snapshot.last()));
         let has_snapshot = snapshot.data.has_bytes() && contains(log, snapshot.last());
         if position.is_none() && !has_snapshot {
@@ -352,7 +371,7 @@ impl Survivor {
                 snapshot.data.restore(&Meters::default(), "use another replica", restore)?;
             }
             let start = position.unwrap_or(Position::after(owner, snapshot.last()));
-            self.apply_after(start, fatal, store).map(|()| true)
+            self.apply_after(log, start, fatal, store).map(|()| true)
         })?;
         result.map_err(|error| match Error::inside(&error) {
             Some(Error::Outdated(reason)) => unreadable(reason, &self.dir.path),
@@ -368,9 +387,8 @@ impl Survivor {
     }
 
     fn apply_after(
-        &self, applied: Position, fatal: Option<&CommandPlace>, store: &mut dyn DynStore,
+        &self, log: &Log, applied: Position, fatal: Option<&CommandPlace>, store: &mut dyn DynStore,
     ) -> io::Result<()> {
-        let log = self.log()?;
         let owner = self.recovery_owner();
         let entries = log.entries.iter().skip(applied.last.index - log.base.index);
         let mut batch = Vec::new();

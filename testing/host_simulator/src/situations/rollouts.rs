@@ -165,7 +165,14 @@ pub(crate) fn bad_release_everywhere() {
     }
     let recovered = audit::recover_from_all(Recovery::from_quorum());
     check!(recovered.is_none(), MISTAKES, "we recover a state that is known to have diverged");
-    let recovery = Recovery::from_quorum().with_state_of(audit::copy_of(dice::within(1..=3)));
+    expect_recovery_with_state_of(dice::within(1..=3));
+    (1..=3).for_each(change_release);
+    expect_service(&BTreeSet::new());
+    check!(!(1..=3).any(is_rotten), MISTAKES, "going back has not repaired all");
+}
+
+fn expect_recovery_with_state_of(machine: MachineID) {
+    let recovery = Recovery::from_quorum().with_state_of(audit::copy_of(machine));
     let recovered = audit::recover_from_all(recovery);
     let applied = history::with(0, |history| history.applied);
     check!(
@@ -174,9 +181,23 @@ pub(crate) fn bad_release_everywhere() {
         "we recover {recovered:?}"
     );
     count("diverged states that were recovered");
-    (1..=3).for_each(change_release);
-    expect_service(&BTreeSet::new());
-    check!(!(1..=3).any(is_rotten), MISTAKES, "going back has not repaired all");
+}
+
+/// Only the log of machine 1 reaches back to its state, and it may lack the last write.
+pub(crate) fn outvoted_replica() {
+    make_leader_of_all(3);
+    rot(1);
+    expect_diverged(1);
+    compact(&[2, 3]);
+    scheduler::sleep(seconds(1));
+    switch_off(1);
+    if chance(0.5) {
+        time_of_write(3);
+    }
+    (2..=3).for_each(switch_off);
+    expect_recovery_with_state_of(1);
+    (1..=3).for_each(switch_on);
+    expect_service(&[1].into());
 }
 
 pub(crate) fn panic_after_divergence() {

@@ -454,6 +454,11 @@ fn a_bad_release_spreads_nothing_and_leaves_nobody_stuck() {
 }
 
 #[test]
+fn recover_brings_a_diverged_state_up_to_date_although_the_others_have_compacted_their_logs() {
+    survive(Situation::OutvotedReplica, 6);
+}
+
+#[test]
 fn recover_goes_by_the_latest_voters() {
     survive(Situation::ChangedQuorum, 2);
 }
