@@ -48,6 +48,8 @@ const ENOUGH_SEEDS: u64 = 100;
 
 /// Tests a struct with [`#[replicated]`](crate::replicated) methods.
 ///
+/// This needs the feature `check`, or the feature `methods` of `little_raft_testkit`.
+///
 /// For each seed, we make random calls and let time pass. Several copies of the struct get the same
 /// calls, and must agree on every result. One copy goes through a snapshot every few calls. With
 /// the first seed, a SQLite database is also killed. This is the audit of `TestCluster`, with
@@ -96,6 +98,8 @@ pub fn check<S: Service>(seeds: Range<u64>) {
 }
 
 /// Tests whether a cluster survives a rolling upgrade from one version of your program to the next.
+///
+/// This needs the feature `check`, or the feature `methods` of `little_raft_testkit`.
 ///
 /// Two nodes make the same random calls. One node keeps the old program, while the other restarts
 /// repeatedly with either the new or the old one. Both must return the same results until all nodes
@@ -160,7 +164,9 @@ pub fn check_upgrade<Old: Service, New: Service>(seeds: Range<u64>) {
 
 /// The same test as [`check`], with arguments of your choice.
 ///
-/// This is needed for methods that refuse most values, such as one that needs a string in a certain
+/// This needs the feature `check`, or the feature `methods` of `little_raft_testkit`.
+///
+/// Use it for methods that refuse most values, such as one that needs a string in a certain
 /// format:
 ///
 /// ```
