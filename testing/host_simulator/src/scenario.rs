@@ -48,6 +48,8 @@ pub enum Situation {
     /// Three times as many writes arrive as the group can take. Few have an unknown outcome, and it
     /// stays more than half as fast.
     Overload,
+    /// A follower gets more writes than its link to the leader can carry.
+    OverloadedLink,
     /// A burst or a flood of any length, size and cost arrives. Few writes have an unknown outcome,
     /// essential ones get through, and all replicas serve a timeout after its end.
     AnyLoad,
@@ -329,6 +331,7 @@ fn draw_situation(is_recorded: bool) -> Option<Situation> {
         ManyReaders,
         SlowFollower,
         Overload,
+        OverloadedLink,
         AnyLoad,
         LoadBeyondTheGuarantee,
         LongRoundTrips,
@@ -600,9 +603,9 @@ impl Scenario {
                 self.config.snapshot_bytes = 1 << 20;
                 self.locks_per_preemption = 1_000_000;
             }
-            Situation::LongRoundTrips => {
+            Situation::LongRoundTrips | Situation::OverloadedLink => {
                 self.scale_down_limits();
-                // The load has to fit into the largest window.
+                // Several seconds of these loads have to fit into the largest window.
                 self.command_bytes = 1000;
                 self.state_bytes = 700;
             }

@@ -226,7 +226,8 @@ pub(crate) fn torn_writes() {
         let others = Vec::from_iter((1..=3).filter(|it| *it != laggard));
         switch_off(laggard);
         disk::with(others[0], |disk| {
-            disk.flaky_suffix = ".state.new";
+            // The fsyncs of a new snapshot fail, or those of the group's directory.
+            disk.flaky_suffix = dice::one_of([".state.new", "g0"]);
             disk.flaky_until = now() + seconds(1);
         });
         for _ in 0..4 {

@@ -9,7 +9,7 @@ use crate::checks::{history, logs, saving};
 use crate::faults::nemesis::inject;
 use crate::os::dice::{self, chance};
 use crate::os::scheduler::{self, MachineID, check, count, counted, now, trace};
-use crate::os::{self, disk};
+use crate::os::{self, disk, network};
 use crate::scenario::{Fault, Kind, scenario};
 use crate::situations::steps::{IN_TIME, any_follower, leader_of, make_leader_of_all};
 use crate::situations::steps::{millis, seconds, set_fsyncs};
@@ -91,6 +91,8 @@ pub(crate) fn long_uncommitted_log() {
     cut_links(|_, to| to == 1, now() + seconds(2));
     write_at_rate(&[1], 200, seconds(1));
     scenario().machines().for_each(os::cut_power);
+    // These commands arrive just when the next leader commits all that at once.
+    write_at_rate(&[1, 2, 3], 200, seconds(3));
     expect_service(&BTreeSet::new());
 }
 
@@ -166,6 +168,32 @@ pub(crate) fn long_round_trips() {
     let refused = counted("errors: busy");
     check!(refused <= 100, IN_TIME, "{refused} of 1,000 writes have failed with `Busy`");
     set_fsyncs(millis(1));
+}
+
+/// A follower's link to the leader becomes too slow for its writes. They cost the store nothing, so
+/// only the window of bytes keeps them from timing out, once it has shrunk.
+pub(crate) fn overloaded_link() {
+    const RATE: u32 = 100;
+    let timeout = scenario().config.call_timeout;
+    make_leader_of_all(1);
+    // This opens the window all the way.
+    write_at_rate(&[2], RATE, seconds(1));
+    let window = limit("unsettled bytes").expect("the scenario has set it") as u32;
+    network::with(|wires| {
+        let link = wires.link(2, 1);
+        link.time_per_byte = timeout.mul_f64(dice::within(2.0..=3.0)) / window;
+        link.slow_until = now() + 10 * timeout;
+    });
+    // What the open window lets out times out, as `docs/limits.md` says.
+    write_at_rate(&[2], RATE, 6 * timeout);
+    let applied_before = history::with(0, |history| history.applied);
+    let successes_before = counted("writes");
+    write_at_rate(&[2], RATE, 4 * timeout);
+    scheduler::sleep(2 * timeout);
+    let applied = (history::with(0, |history| history.applied) - applied_before) as u64;
+    let unknown = applied.saturating_sub(counted("writes") - successes_before);
+    check!(counted("errors: busy") > 0, IN_TIME, "no write was refused");
+    check!(10 * unknown <= applied, IN_TIME, "{unknown} of {applied} applied writes are unknown");
 }
 
 /// Far more writes arrive during an election than the new leader can be sent at once.

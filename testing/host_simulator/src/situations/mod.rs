@@ -36,6 +36,7 @@ pub(crate) fn play(situation: Situation) {
         Situation::LongUncommittedLog => load::long_uncommitted_log(),
         Situation::DroppedLog => load::dropped_log(),
         Situation::Overload => load::overload(),
+        Situation::OverloadedLink => load::overloaded_link(),
         Situation::AnyLoad => floods::any_load(),
         Situation::LoadBeyondTheGuarantee => floods::load_beyond_the_guarantee(),
         Situation::LongRoundTrips => load::long_round_trips(),

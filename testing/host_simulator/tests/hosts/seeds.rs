@@ -235,6 +235,11 @@ fn overload_gives_definite_answers_and_lets_an_operator_through() {
 }
 
 #[test]
+fn a_replica_refuses_the_writes_that_its_link_cannot_carry() {
+    survive(Situation::OverloadedLink, 2);
+}
+
+#[test]
 fn no_burst_or_flood_of_writes_takes_a_group_down() {
     let shapes = [
         "bursts",
