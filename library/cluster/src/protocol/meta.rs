@@ -242,7 +242,7 @@ impl IncarnationHistory {
             self.earlier.pop_front();
         }
         self.earlier.push_back(HighWaterMark { incarnation: self.current, index: last });
-        let number = self.current.number + 1;
+        let number = self.current.number.saturating_add(1);
         self.current = Incarnation { number, nonce: system::random() as u32 };
     }
 
