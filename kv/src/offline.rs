@@ -102,7 +102,10 @@ pub fn with_state_of(recovery: Recovery, dir: &Path) -> io::Result<Recovery> {
 fn rebuild(dirs: &[PathBuf], recovery: Recovery, scratch: &Path) -> io::Result<DurableStore> {
     let logs: io::Result<Vec<_>> = dirs.iter().map(|dir| Ok(Directory::at(dir)?.raft())).collect();
     let open_copy = |raft: &Path| {
-        std::fs::copy(Directory::at(parent_of(raft))?.store().join(FILE), scratch.join(FILE))?;
+        let file = Directory::at(parent_of(raft))?.store().join(FILE);
+        std::fs::copy(&file, scratch.join(FILE)).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot copy {}: {error}", file.display()))
+        })?;
         DurableStore::open(scratch)
     };
     Ok(backup::recover(logs?, GROUP, recovery, open_copy)?.state)
