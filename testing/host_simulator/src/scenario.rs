@@ -548,6 +548,7 @@ impl Scenario {
                 self.kind = one_of([Kind::State, Kind::PlainStore]);
                 self.state_bytes = 1_100_000;
             }
+            Situation::OutvotedReplica => self.config.catch_up_bytes = one_of([0, 64 << 20]),
             Situation::RetiredCommands => self.kind = Kind::PlainStore,
             Situation::SlowCommits
             | Situation::AwaitedReads

@@ -107,13 +107,15 @@ pub(super) struct Survivor {
 /// run any more. The group must be stopped in each directory, but the hosts' other groups may run.
 /// Copies will do, but only if their replicas have not run since. The logs are not changed.
 ///
-/// `open` gets one of the directories, and returns the store that goes with it. If that store is of
-/// no use, we try another directory. We use the log of a replica that has
-/// [diverged](Error::Diverged), but not its state, unless you [ask for that](Recovery::with_state_of).
-/// Run the build that the group ran last, because
-/// nothing checks the result. For a [`State`](crate::State), any value will do. **We apply the rest
-/// of the log to that store,** so if the store keeps a position, its old replica can no longer use
-/// it. Give us a copy if you may want to go back.
+/// `open` gets one of the directories, and returns the store that goes with it. If that store
+/// does not fit the log, we try another directory. If `open` fails, so does this call, and you can
+/// [choose another directory](Recovery::with_state_of). We use the log of a replica that has
+/// [diverged](Error::Diverged), but not its state, unless you choose it. Run the build that the group
+/// ran last, because nothing checks the result.
+///
+/// For a [`State`](crate::State), `open` may return any value. **We apply the rest of the log to the
+/// store that we get,** so if the store keeps a position, its old replica can no longer use it. Give
+/// us a copy if you may want to go back.
 ///
 /// With a quorum, the state has every write that was ever acknowledged, provided that the old group
 /// never runs again. It may also have some writes whose callers were told that they had failed,
@@ -136,7 +138,6 @@ pub fn recover<S: Store>(
     let survivors = read_survivors(&dirs, group)?;
     let winner = elect(&survivors, group, &recovery)?;
     let fatal = find_fatal_command(&survivors, &recovery)?;
-    let log = extend_backwards(winner.log()?.clone(), &survivors);
     if let Some(dir) = &recovery.state_dir {
         let refuse =
             |reason| io::Error::new(ErrorKind::InvalidInput, format!("{} {reason}", dir.display()));
@@ -145,11 +146,11 @@ pub fn recover<S: Store>(
             refuse("has no data, or is not in the list of directories with the same spelling")
         })?;
         let mut state = open(dir).map_err(to_io)?;
-        if winner.rebuild(&log, source, &source.snapshot()?, fatal, &mut state)? {
+        if winner.rebuild(&survivors, source, &source.snapshot()?, fatal, &mut state)? {
             return Ok(Recovered { state, last: winner.last });
         }
         return Err(refuse(
-            "has lost its state, or lacks entries that the other replicas have compacted. In the \
+            "has lost its state, or lacks entries that the other replicas have deleted. In the \
              latter case, you can recover from that directory alone, which loses the later writes",
         ));
     }
@@ -161,7 +162,7 @@ pub fn recover<S: Store>(
             result => result?,
         };
         let mut state = open(&source.host_dir).map_err(to_io)?;
-        if winner.rebuild(&log, source, &snapshot, fatal, &mut state)? {
+        if winner.rebuild(&survivors, source, &snapshot, fatal, &mut state)? {
             return Ok(Recovered { state, last: winner.last });
         }
     }
@@ -210,20 +211,24 @@ fn elect<'a>(
     Ok(newest)
 }
 
-/// Takes the entries that `log` has compacted from the survivors that still have them. A replica that
-/// has diverged takes no snapshots, so its state is often older than all logs but its own. Two logs
-/// that share an entry are identical up to that entry (§5.3).
-fn extend_backwards(mut log: Log, survivors: &[Survivor]) -> Log {
-    let others = Vec::from_iter(survivors.iter().filter_map(|survivor| survivor.log.as_ref()));
-    while let Some(older) = others.iter().find(|it| it.first < log.first && contains(it, log.base))
-    {
-        let compacted = &older.entries[..log.first - older.first];
-        log.entries.splice(..0, compacted.iter().cloned());
-        log.base = older.base;
-        log.first = older.first;
-        log.membership = older.membership.clone();
+/// Makes `log` reach back to the entry `start` if possible, with the entries that the survivors still
+/// have on disk. A replica that has diverged takes no snapshots, so its state is often older than all
+/// logs but its own. Two logs that share an entry are identical up to that entry (§5.3).
+fn extend_backwards(mut log: Log, start: LogId, survivors: &[Survivor]) -> io::Result<Log> {
+    if contains(&log, start) {
+        return Ok(log);
     }
-    log
+    let read = |survivor: &Survivor| Wal::<Transition, ()>::read_with_compacted(&survivor.dir.path);
+    let others = survivors.iter().map(read).collect::<io::Result<Vec<_>>>()?;
+    while let Some((base, older)) = others.iter().find_map(|(base, entries)| {
+        let older = entries.get(..log.base.index.checked_sub(base.index)?)?;
+        (older.last()?.term == log.base.term).then_some((*base, older))
+    }) {
+        log.entries.splice(..0, older.iter().cloned());
+        log.base = base;
+        log.first = base.index + 1;
+    }
+    Ok(log)
 }
 
 /// Returns the command to stop at, if `recovery` wants one.
@@ -339,10 +344,10 @@ impl Survivor {
         self.member_meta.check.diverged_at.is_some()
     }
 
-    /// Brings the store of `source` to the end of `log`, which ends like our own log. Returns false if
-    /// neither that store nor the `snapshot` of `source` reaches `log`.
+    /// Brings the store of `source` to the end of our log. Returns false if the `survivors` lack the
+    /// entries that follow that store, and also those that follow the `snapshot` of `source`.
     fn rebuild(
-        &self, log: &Log, source: &Survivor, snapshot: &Snapshot<SnapshotData>,
+        &self, survivors: &[Survivor], source: &Survivor, snapshot: &Snapshot<SnapshotData>,
         fatal: Option<&CommandPlace>, store: &mut dyn DynStore,
     ) -> io::Result<bool> {
         // Right after a bootstrap from a backup, the store has no position in the group yet.
@@ -359,6 +364,7 @@ impl Survivor {
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
+        let log = &extend_backwards(self.log()?.clone(), snapshot.last(), survivors)?;
         let position = position.filter(|it| it.continues(log, snapshot.last()));
         let has_snapshot = snapshot.data.has_bytes() && contains(log, snapshot.last());
         if position.is_none() && !has_snapshot {

@@ -183,7 +183,8 @@ fn expect_recovery_with_state_of(machine: MachineID) {
     count("diverged states that were recovered");
 }
 
-/// Only the log of machine 1 reaches back to its state, and it may lack the last write.
+/// Only the log of machine 1 reaches back to its state, and it may lack the last write. If the others
+/// keep entries for members that are behind, it also lacks writes that they have compacted.
 pub(crate) fn outvoted_replica() {
     make_leader_of_all(3);
     rot(1);
@@ -191,6 +192,10 @@ pub(crate) fn outvoted_replica() {
     compact(&[2, 3]);
     scheduler::sleep(seconds(1));
     switch_off(1);
+    if scenario().config.catch_up_bytes > 0 {
+        compact(&[2, 3]);
+        scheduler::sleep(seconds(3));
+    }
     if chance(0.5) {
         time_of_write(3);
     }

@@ -484,15 +484,16 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         if !(self.start()?..self.base).contains(&index) {
             return None;
         }
-        Some(self.try_read_after(index).inspect_err(|_| self.index.forget_compacted()))
+        let result = self.try_read_after(index, BATCH_BYTES.get());
+        Some(result.inspect_err(|_| self.index.forget_compacted()))
     }
 
-    fn try_read_after(&self, after: Index) -> io::Result<(LogId, Vec<Entry<T>>)> {
+    fn try_read_after(&self, after: Index, max_bytes: usize) -> io::Result<(LogId, Vec<Entry<T>>)> {
         let mut prev = self.index.origin();
         let mut entries = Vec::new();
         let mut bytes = 0;
         for extent in self.index.extents_from(after) {
-            if bytes >= BATCH_BYTES.get() || extent.entries.start > self.base {
+            if bytes >= max_bytes || extent.entries.start > self.base {
                 break;
             }
             for (index, entry) in extent.entries.clone().zip(self.read_entries(&extent.place)?) {
@@ -535,10 +536,26 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
 
     /// See [`DiskStorage::read`](crate::storage::DiskStorage::read).
     pub fn read(dir: impl AsRef<Path>) -> io::Result<Option<LogUpdate<T, D>>> {
-        let dir = dir.as_ref();
+        Wal::open_for_reading(dir.as_ref())?.read_all(Access::Read)
+    }
+
+    /// Returns all entries that the segments still have, compacted or not, along with the ID of the
+    /// entry before them.
+    pub(crate) fn read_with_compacted(dir: &Path) -> io::Result<(LogId, Vec<Entry<T>>)> {
+        let mut wal = Wal::<T, D>::open_for_reading(dir)?;
+        let Some(log) = wal.read_all(Access::Read)? else { return Ok(Default::default()) };
+        let (base, mut entries) = match wal.index.start() {
+            Some(start) if start < wal.base => wal.try_read_after(start, usize::MAX)?,
+            _ => (log.base, Vec::new()),
+        };
+        entries.extend(log.entries);
+        Ok((base, entries))
+    }
+
+    fn open_for_reading(dir: &Path) -> io::Result<Wal<T, D>> {
         let identity = read_identity(dir)?;
         let lock = lock_for_reading(dir)?.map(Arc::new);
-        Wal::new(dir.to_path_buf(), identity, lock).read_all(Access::Read)
+        Ok(Wal::new(dir.to_path_buf(), identity, lock))
     }
 
     /// Reads the segments after the last one that is damaged or missing. If those segments have all
