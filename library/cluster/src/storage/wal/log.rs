@@ -591,6 +591,10 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         &mut self, number: u64, access: Access, replay: &mut Replay<T, D>,
     ) -> io::Result<()> {
         let mut segment = Segment::open(&self.dir, number, access)?;
+        // No log ever gets that far, and counting on from such a number could overflow.
+        if number > u64::MAX / 2 {
+            return Err(corrupt(&segment.path, 0));
+        }
         self.next_record = number;
         let mut start = 0;
         for record in segment.read(self.owner)? {
