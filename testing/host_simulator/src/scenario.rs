@@ -548,7 +548,12 @@ impl Scenario {
                 self.kind = one_of([Kind::State, Kind::PlainStore]);
                 self.state_bytes = 1_100_000;
             }
-            Situation::OutvotedReplica => self.config.catch_up_bytes = one_of([0, 64 << 20]),
+            Situation::OutvotedReplica => {
+                // Compacted entries stay on the disk until their whole segment is freed.
+                self.small_limits = one_of([0.0, 1.0]);
+                self.config.snapshot_bytes = 0;
+                self.config.catch_up_bytes = one_of([0, 64 << 20]);
+            }
             Situation::RetiredCommands => self.kind = Kind::PlainStore,
             Situation::SlowCommits
             | Situation::AwaitedReads
