@@ -11,6 +11,7 @@ use little_raft_methods::{Replicated, replicated};
 use little_raft_sqlite::Database;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use std::alloc::System;
+use std::collections::HashSet;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{env, fs, io, thread};
@@ -24,7 +25,7 @@ const COUNTS: [&str; 3] = ["allocations", "system calls", "hand-offs"];
 /// is 5 to 20 % above what we have measured, depending on how much that varies.
 const BUDGETS: [(&str, usize, &[usize]); 4] = [
     ("library", 1, &[150, 31, 25]),
-    ("sqlite", 1, &[240, 34, 33]),
+    ("sqlite", 1, &[240, 34, 25]),
     ("library", 1000, &[12_300]),
     ("sqlite", 1000, &[63_000]),
 ];
@@ -89,18 +90,43 @@ fn trace(subject: &str, writes: usize) -> StoreResult<[Vec<usize>; 3]> {
     }
     let printed = String::from_utf8(output.stdout)?;
     let trace = fs::read_to_string(file.path())?;
-    let count = |is_counted: fn(&&str) -> bool| {
+    let locks = locks(&trace);
+    let count = |is_counted: &dyn Fn(&&str) -> bool| {
         let rounds = trace.split(" write(1,").take(ROUNDS);
         Vec::from_iter(rounds.map(|round| round.lines().skip(1).filter(is_counted).count()))
     };
     Ok([
         printed.lines().map(str::parse).collect::<Result<_, _>>()?,
         // Waiting counts as a hand-off instead, and only some machines need a call for the time.
-        count(|line| {
+        count(&|line| {
             !["resumed>", "futex(", "sched_yield(", "clock_"].iter().any(|it| line.contains(it))
         }),
-        count(|line| line.contains("FUTEX_WAKE") || line.contains("sendto(")),
+        count(&|line| match futex_call(line, "FUTEX_WAKE") {
+            Some((address, _)) => !locks.contains(address),
+            None => line.contains("sendto("),
+        }),
     ])
+}
+
+/// Returns the addresses of the futexes that are locks. Waking a thread at a lock is no hand-off:
+/// how often two threads meet there depends on the machine.
+///
+/// The mutexes of Rust and of glibc always wait for the value 2, which means "contended". A
+/// condition variable waits for a counter, and a parked thread for -1.
+fn locks(trace: &str) -> HashSet<&str> {
+    let waits = || trace.lines().filter_map(|line| futex_call(line, "FUTEX_WAIT"));
+    let mut locks = HashSet::from_iter(waits().map(|(address, _)| address));
+    for (address, _) in waits().filter(|(_, value)| *value != "2") {
+        locks.remove(address);
+    }
+    locks
+}
+
+/// Returns the address and the value, if this line of the trace begins that operation on a futex.
+fn futex_call<'a>(line: &'a str, operation: &str) -> Option<(&'a str, &'a str)> {
+    let mut arguments = line.split_once("futex(")?.1.split(", ");
+    let (address, name, value) = (arguments.next()?, arguments.next()?, arguments.next()?);
+    name.starts_with(operation).then_some((address, value))
 }
 
 fn run(subject: &str, writes: usize) -> StoreResult<()> {
