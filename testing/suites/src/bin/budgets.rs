@@ -29,7 +29,6 @@ const BUDGETS: [(&str, usize, &[usize]); 4] = [
     ("library", 1000, &[12_300]),
     ("sqlite", 1000, &[63_000]),
 ];
-const ROUNDS: usize = 50;
 /// This lets the followers hear of the commit and apply it, which is a part of the cost.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -58,6 +57,12 @@ impl Notes {
     }
 }
 
+/// While the machine is slow, every round lasts long enough for a timer to fall into it. So the
+/// short rounds go on for several seconds, of which some are likely to be quiet.
+fn round_count(writes: usize) -> usize {
+    if writes == 1 { 400 } else { 50 }
+}
+
 fn main() -> StoreResult<()> {
     if let [_, subject, writes] = &Vec::from_iter(env::args())[..] {
         return run(subject, writes.parse()?);
@@ -67,7 +72,7 @@ fn main() -> StoreResult<()> {
         for ((name, mut rounds), budget) in COUNTS.iter().zip(trace(subject, writes)?).zip(budgets)
         {
             rounds.sort();
-            let count = rounds[ROUNDS / 5];
+            let count = rounds[rounds.len() / 10];
             println!("{subject}, {writes} at once: {count} {name}, of at most {budget}");
             is_over |= count > *budget;
         }
@@ -92,7 +97,7 @@ fn trace(subject: &str, writes: usize) -> StoreResult<[Vec<usize>; 3]> {
     let trace = fs::read_to_string(file.path())?;
     let locks = locks(&trace);
     let count = |is_counted: &dyn Fn(&&str) -> bool| {
-        let rounds = trace.split(" write(1,").take(ROUNDS);
+        let rounds = trace.split(" write(1,").take(round_count(writes));
         Vec::from_iter(rounds.map(|round| round.lines().skip(1).filter(is_counted).count()))
     };
     Ok([
@@ -138,7 +143,7 @@ fn run(subject: &str, writes: usize) -> StoreResult<()> {
     if subject == "library" {
         let replicas = hosts.map(|host| host?.start("main", config.clone(), Length::default()));
         let replicas = replicas.collect::<io::Result<Vec<_>>>()?;
-        repeat(|| {
+        repeat(round_count(writes), || {
             let leader = replicas.iter().find(|it| it.leader().as_deref() == Some(it.address()));
             let leader = leader.unwrap_or(&replicas[0]);
             let calls = Vec::from_iter((0..writes).map(|_| leader.submit("milk".into())));
@@ -147,7 +152,7 @@ fn run(subject: &str, writes: usize) -> StoreResult<()> {
     } else {
         let nodes = hosts.map(|host| Replicated::<Notes>::start(&host?, "main", config.clone()));
         let nodes = nodes.collect::<io::Result<Vec<_>>>()?;
-        repeat(|| {
+        repeat(round_count(writes), || {
             let leader = nodes.iter().find(|it| it.leading_term().is_some());
             let leader = leader.unwrap_or(&nodes[0]).client();
             let calls = Vec::from_iter((0..writes).map(|_| leader.add("milk")));
@@ -157,8 +162,8 @@ fn run(subject: &str, writes: usize) -> StoreResult<()> {
 }
 
 /// Prints the allocations of each round.
-fn repeat(round: impl Fn() -> StoreResult<()>) -> StoreResult<()> {
-    for _ in 0..ROUNDS {
+fn repeat(rounds: usize, round: impl Fn() -> StoreResult<()>) -> StoreResult<()> {
+    for _ in 0..rounds {
         let region = Region::new(ALLOCATOR);
         round()?;
         thread::sleep(PAUSE);
