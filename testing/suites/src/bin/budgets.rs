@@ -24,8 +24,8 @@ const COUNTS: [&str; 3] = ["allocations", "system calls", "hand-offs"];
 /// divided into entries depends on the scheduler, so there we only pin the allocations. Each budget
 /// is 5 to 20 % above what we have measured, depending on how much that varies.
 const BUDGETS: [(&str, usize, &[usize]); 4] = [
-    ("library", 1, &[150, 31, 25]),
-    ("sqlite", 1, &[240, 34, 25]),
+    ("library", 1, &[150, 31, 23]),
+    ("sqlite", 1, &[240, 34, 23]),
     ("library", 1000, &[12_300]),
     ("sqlite", 1000, &[63_000]),
 ];
