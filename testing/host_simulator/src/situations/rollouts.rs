@@ -189,7 +189,9 @@ pub(crate) fn outvoted_replica() {
     make_leader_of_all(3);
     rot(1);
     expect_diverged(1);
-    (0..3).for_each(|_| compact(&[2, 3]));
+    for _ in 0..3 {
+        compact(&[2, 3]);
+    }
     scheduler::sleep(seconds(1));
     switch_off(1);
     if scenario().config.catch_up_bytes > 0 {

@@ -129,8 +129,11 @@ fn locks(trace: &str) -> HashSet<&str> {
 
 /// Returns the address and the value, if this line of the trace begins that operation on a futex.
 fn futex_call<'a>(line: &'a str, operation: &str) -> Option<(&'a str, &'a str)> {
-    let mut arguments = line.split_once("futex(")?.1.split(", ");
-    let (address, name, value) = (arguments.next()?, arguments.next()?, arguments.next()?);
+    let (_, call) = line.split_once("futex(")?;
+    let mut arguments = call.split(", ");
+    let address = arguments.next()?;
+    let name = arguments.next()?;
+    let value = arguments.next()?;
     name.starts_with(operation).then_some((address, value))
 }
 
