@@ -138,7 +138,8 @@ fn futex_call<'a>(line: &'a str, operation: &str) -> Option<(&'a str, &'a str)> 
 }
 
 fn run(subject: &str, writes: usize) -> StoreResult<()> {
-    let dir = tempfile::tempdir()?;
+    // While a disk is slow, the log is written on a thread of its own, which raises all counts.
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
     let addresses = [(); 3].map(|()| test_support::free_address());
     let mut config = Config::new(&addresses).bootstrapping().for_many_groups();
     config.call_timeout = Duration::from_secs(60);
