@@ -35,7 +35,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_latest_revisions_are_kept() {
-        let dir = tempfile::TempDir::new().unwrap();
+        let dir = test_support::dir_in_memory();
         let http = free_address();
         let node = format!("{{ name: a, id: 1, raft: '{}', http: '{http}' }}", free_address());
         let text = format!("cluster: test\nhistory_revisions: 2\nnodes: [{node}]");

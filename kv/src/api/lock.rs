@@ -405,7 +405,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_observer_that_has_stopped_reading_is_not_granted_memory() {
-        let dir = tempfile::TempDir::new().unwrap();
+        let dir = test_support::dir_in_memory();
         let node = format!("{{ name: a, id: 1, raft: '{}', http: 'a:2379' }}", free_address());
         let mut config = Config::parse(&format!("cluster: test\nnodes: [{node}]")).unwrap();
         config.data_directory = dir.path().into();

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use test_support::free_address;
+use test_support::{dir_in_memory, free_address};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -65,7 +65,7 @@ impl Database {
 
 #[tokio::test]
 async fn small_writes_do_not_wait_behind_a_flood_of_large_ones() {
-    let dir = tempfile::TempDir::new().unwrap();
+    let dir = dir_in_memory();
     let is_patient = |config: &mut Config| config.request_timeout = Duration::from_secs(60);
     let database = Database::start_alone(dir.path(), is_patient).await;
     let release = database.block_store().await;
@@ -83,7 +83,7 @@ async fn small_writes_do_not_wait_behind_a_flood_of_large_ones() {
 
 #[tokio::test]
 async fn a_flood_of_large_writes_gets_etcds_error_for_too_many_requests() {
-    let dir = tempfile::TempDir::new().unwrap();
+    let dir = dir_in_memory();
     let is_hasty = |config: &mut Config| config.request_timeout = Duration::from_secs(1);
     let database = Database::start_alone(dir.path(), is_hasty).await;
     let release = database.block_store().await;
@@ -97,7 +97,7 @@ async fn a_flood_of_large_writes_gets_etcds_error_for_too_many_requests() {
 
 #[tokio::test]
 async fn an_idle_node_stops_when_a_reader_finds_its_file_damaged() {
-    let dir = tempfile::TempDir::new().unwrap();
+    let dir = dir_in_memory();
     let database = Database::start_alone(dir.path(), |_| {}).await;
     // The announcement is the last write of an idle node.
     let mut changes = database.follow();

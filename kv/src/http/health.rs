@@ -109,7 +109,7 @@ mod tests {
 
     #[tokio::test]
     async fn liveness_fails_while_the_node_is_stuck_and_after_it_has_stopped() {
-        let dir = tempfile::TempDir::new().unwrap();
+        let dir = test_support::dir_in_memory();
         let database = Database::start_alone(dir.path(), |_| {}).await;
         let server = Server::new(database.clone());
         assert!(liveness(&server).is_ok());

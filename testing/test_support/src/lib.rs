@@ -16,7 +16,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::{env, fs, thread};
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempDir};
 
 /// A loopback address that nothing listens on. Each call returns a different one.
 ///
@@ -34,6 +34,23 @@ pub fn free_address() -> String {
             return address;
         }
     }
+}
+
+/// The bytes that are free on the file system of `dir`, or 0 if we cannot tell.
+pub fn free_bytes(dir: &Path) -> u64 {
+    little_raft_system::files().space(dir).map_or(0, |space| space.free)
+}
+
+/// A temporary directory whose fsyncs take no time, if the system has room for one in memory.
+///
+/// On a disk, an fsync can take seconds while other tests write. A cluster then loses its leader,
+/// and rightly lets calls fail and leases expire.
+pub fn dir_in_memory() -> TempDir {
+    // The tests of kv need about 300 MB together, and a container may only have 64 MB.
+    const NEEDED_BYTES: u64 = 1 << 30;
+    let memory = Path::new("/dev/shm");
+    let parent = if free_bytes(memory) >= NEEDED_BYTES { memory.into() } else { env::temp_dir() };
+    TempDir::new_in(parent).unwrap()
 }
 
 /// Lets systemd-tmpfiles clean the parent of `dir`, and checks that it skips `dir`. Version 252 does

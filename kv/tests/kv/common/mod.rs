@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use test_support::free_address;
+use test_support::{dir_in_memory, free_address};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -51,7 +51,7 @@ impl Cluster {
     }
 
     pub(crate) async fn start_with(nodes: usize, change: impl FnOnce(&mut Config)) -> Cluster {
-        let dir = TempDir::new().unwrap();
+        let dir = dir_in_memory();
         let mut config = Config::new("test", (1..=nodes).map(node_config).collect(), dir.path());
         // Long enough that a busy machine does not cause an election during a test.
         config.election_timeout = (Duration::from_millis(1000), Duration::from_millis(1500));

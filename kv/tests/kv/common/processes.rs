@@ -9,7 +9,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
-use test_support::{Process, free_address, insist};
+use test_support::{Process, dir_in_memory, free_address, insist};
 use tokio::sync::watch;
 
 /// A cluster in which each node is a separate process.
@@ -59,7 +59,7 @@ impl Processes {
 
     pub(crate) fn prepare(nodes: usize, settings: &'static str) -> Processes {
         Processes {
-            dir: TempDir::new().unwrap(),
+            dir: dir_in_memory(),
             http: (0..nodes).map(|_| free_address()).collect(),
             raft: (0..nodes).map(|_| free_address()).collect(),
             children: (0..nodes).map(|_| None).collect(),

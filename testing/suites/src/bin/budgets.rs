@@ -139,7 +139,7 @@ fn futex_call<'a>(line: &'a str, operation: &str) -> Option<(&'a str, &'a str)> 
 
 fn run(subject: &str, writes: usize) -> StoreResult<()> {
     // While a disk is slow, the log is written on a thread of its own, which raises all counts.
-    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
+    let dir = test_support::dir_in_memory();
     let addresses = [(); 3].map(|()| test_support::free_address());
     let mut config = Config::new(&addresses).bootstrapping().for_many_groups();
     config.call_timeout = Duration::from_secs(60);

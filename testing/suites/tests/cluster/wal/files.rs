@@ -9,6 +9,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 use tempfile::TempDir;
+use test_support::dir_in_memory;
 
 /// The files of a directory, by name.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
@@ -21,15 +22,9 @@ pub(crate) fn create(dir: impl AsRef<Path>) -> io::Result<()> {
     DiskStorage::create(dir, identity())
 }
 
-/// An empty directory. We put it in memory if possible, where an fsync takes no time.
-pub(crate) fn empty_dir() -> TempDir {
-    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-    dir.expect("a directory")
-}
-
 /// The directory of a new replica.
 pub(crate) fn new_dir() -> TempDir {
-    let dir = empty_dir();
+    let dir = dir_in_memory();
     create(&dir).expect("created");
     dir
 }

@@ -1,11 +1,12 @@
 //! The files of this release and of earlier ones, and files from the future.
 
-use super::files::{create, empty_dir, identity, read_files, write_files};
+use super::files::{create, identity, read_files, write_files};
 use little_raft::{Entry, LogId, LogUpdate, Membership, Snapshot, Storage};
 use little_raft_cluster::storage::DiskStorage;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
+use test_support::dir_in_memory;
 use test_support::fixtures;
 
 type Update = LogUpdate<String, String>;
@@ -52,7 +53,7 @@ fn the_log_of_every_release_can_be_loaded() {
 
 #[test]
 fn we_write_the_very_bytes_of_a_fixture() {
-    let dir = empty_dir();
+    let dir = dir_in_memory();
     write(dir.path());
     let written = read_files(dir.path());
     assert!(fixtures("disk", write).iter().any(|stored| read_files(stored.path()) == written));
@@ -60,7 +61,7 @@ fn we_write_the_very_bytes_of_a_fixture() {
 
 #[test]
 fn a_sector_of_a_newer_version_is_refused_and_left_unchanged() {
-    let dir = empty_dir();
+    let dir = dir_in_memory();
     write(dir.path());
     let files = read_files(dir.path());
     assert_eq!(files.len(), 3);

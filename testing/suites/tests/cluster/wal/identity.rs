@@ -1,12 +1,13 @@
 //! A directory records its owner, and is never created by accident.
 
 use super::changes::next_vote;
-use super::files::{create, empty_dir, identity, load, new_dir, open, read_files};
+use super::files::{create, identity, load, new_dir, open, read_files};
 use little_raft::{Snapshot, Storage};
 use little_raft_cluster::storage::{ClusterID, DiskStorage, Identity, read_identity};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use test_support::dir_in_memory;
 
 fn open_error(dir: impl AsRef<Path>, identity: Identity) -> ErrorKind {
     DiskStorage::<String>::open(dir, identity).expect_err("it must be refused").kind()
@@ -14,7 +15,7 @@ fn open_error(dir: impl AsRef<Path>, identity: Identity) -> ErrorKind {
 
 #[test]
 fn an_unmounted_volume_is_not_a_first_start() {
-    let mount_point = empty_dir();
+    let mount_point = dir_in_memory();
     assert_eq!(open_error(&mount_point, identity()), ErrorKind::NotFound);
     assert_eq!(open_error(mount_point.path().join("data"), identity()), ErrorKind::NotFound);
     assert_eq!(fs::read_dir(&mount_point).unwrap().count(), 0, "nothing was left behind");
@@ -34,7 +35,7 @@ fn the_directory_of_another_replica_or_cluster_is_refused() {
 fn a_directory_that_is_in_use_is_not_created_again() {
     let dir = new_dir();
     assert_eq!(create(&dir).unwrap_err().kind(), ErrorKind::AlreadyExists);
-    let foreign = empty_dir();
+    let foreign = dir_in_memory();
     fs::write(foreign.path().join("letter.txt"), "Dear Ann").unwrap();
     assert_eq!(create(&foreign).unwrap_err().kind(), ErrorKind::AlreadyExists);
     assert_eq!(fs::read_dir(&foreign).unwrap().count(), 1, "nothing was left behind");
@@ -42,7 +43,7 @@ fn a_directory_that_is_in_use_is_not_created_again() {
 
 #[test]
 fn an_interrupted_create_can_be_repeated() {
-    let dir = empty_dir();
+    let dir = dir_in_memory();
     fs::write(dir.path().join("lock"), "").unwrap();
     fs::write(dir.path().join("identity.new"), "little_ra").unwrap();
     fs::write(dir.path().join("000000000001.segment"), "").unwrap();
@@ -74,7 +75,7 @@ fn with_snapshot() -> super::changes::Update {
 #[test]
 #[cfg(unix)] // Windows does not let anybody move a directory with open files.
 fn a_replica_leaves_a_directory_alone_that_has_taken_the_place_of_its_own() {
-    let parent = empty_dir();
+    let parent = dir_in_memory();
     let dir = parent.path().join("data");
     create(&dir).unwrap();
     let mut storage = open(&dir);
@@ -137,7 +138,7 @@ fn a_log_without_an_identity_is_not_adopted_by_a_new_replica() {
 #[test]
 fn a_segment_of_another_replica_or_cluster_is_refused() {
     for (cluster, replica) in [(identity().cluster, 2), (ClusterID::from(8), 1)] {
-        let other = empty_dir();
+        let other = dir_in_memory();
         DiskStorage::create(&other, Identity { cluster, replica }).unwrap();
         let dir = new_dir();
         fs::copy(vote(other.path()), vote(dir.path())).unwrap();

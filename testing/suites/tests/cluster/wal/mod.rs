@@ -154,7 +154,7 @@ fn types_can_change_and_a_compacted_transition_can_be_deleted() {
 fn only_the_owner_can_read_the_files() {
     use std::os::unix::fs::PermissionsExt;
 
-    let parent = files::empty_dir();
+    let parent = test_support::dir_in_memory();
     let dir = parent.path().join("new");
     files::create(&dir).unwrap();
     let mut storage = files::open(&dir);
