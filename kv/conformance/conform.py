@@ -38,6 +38,8 @@ MEASURED = {"raft_term", "cluster_id", "member_id", "memberID", "dbSize", "dbSiz
 TEXTS = {"version", "peerURLs", "clientURLs", "token", "etcdserver", "etcdcluster"}
 # Fields of later versions, which a server may have.
 LATER = {"storageVersion", "dbSizeQuota", "downgradeInfo"}
+# kv's own field for the operator. It depends on the machine: a node that is held up for a moment adds a note.
+OWN = {"notes"}
 BYTES = {"key", "range_end", "value", "keys", "blob"}
 
 
@@ -86,7 +88,7 @@ class Names:
         if isinstance(value, dict):
             if len(value) == 4 and {"cluster_id", "member_id", "revision", "raft_term"} == set(value):
                 return self.readable(value["revision"], "revision", "", over_http)
-            shown = {k: self.readable(v, k, message, over_http) for k, v in value.items() if k not in LATER}
+            shown = {k: self.readable(v, k, message, over_http) for k, v in value.items() if k not in LATER | OWN}
             if "grantedTTL" in value and 0 < int(value.get("TTL", 0)) <= int(value["grantedTTL"]):
                 shown["TTL"] = "running"
             return shown

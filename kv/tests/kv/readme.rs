@@ -8,8 +8,8 @@ use kv::config::{Config, Limits};
 use regex::{Captures, Regex};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
-use test_support::Process;
+use std::process::{Command, Output, Stdio};
+use test_support::{Process, dir_in_memory, insist};
 
 const README: &str = include_str!("../../README.md");
 const DEPLOYMENT: &str = include_str!("../../docs/deployment.md");
@@ -31,8 +31,7 @@ fn commands() -> Vec<(String, String)> {
     commands
 }
 
-#[track_caller]
-fn compare(command: &str, shown: &str, printed: &str) {
+fn matches(shown: &str, printed: &str) -> bool {
     let mut pattern = String::new();
     for line in shown.lines() {
         match line {
@@ -45,15 +44,21 @@ fn compare(command: &str, shown: &str, printed: &str) {
     }
     let printed =
         printed.trim_end().to_string() + if printed.trim().is_empty() { "" } else { "\n" };
-    let matches = Regex::new(&format!("^{pattern}$")).unwrap().is_match(&printed);
-    assert!(matches, "$ {command}\n{printed}instead of\n{shown}");
+    Regex::new(&format!("^{pattern}$")).unwrap().is_match(&printed)
+}
+
+#[track_caller]
+fn compare(command: &str, shown: &str, printed: &str) {
+    assert!(matches(shown, printed), "$ {command}\n{printed}instead of\n{shown}");
 }
 
 #[test]
 fn the_commands_print_what_the_readme_shows() {
     let mut commands = commands().into_iter();
-    let demo = Process::spawn(Command::new(PROGRAM).arg("demo").stdout(Stdio::piped()));
-    let mut demo = demo.ending_with("-INT");
+    let data = dir_in_memory();
+    let mut demo = Command::new(PROGRAM);
+    demo.arg("demo").env("TMPDIR", data.path()).stdout(Stdio::piped());
+    let mut demo = Process::spawn(&mut demo).ending_with("-INT");
     let mut output = BufReader::new(demo.stdout.take().unwrap());
     let mut banner = String::new();
     while !banner.contains("Press Ctrl-C to stop") {
@@ -96,17 +101,20 @@ fn the_commands_print_what_the_readme_shows() {
         }
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("exec 2>&1; {typed}")]).env("PATH", &path);
-        let output = shell
-            .env("KV_NODES", actual.join(","))
-            .env("ETCDCTL_ENDPOINTS", &actual[0])
-            .output()
-            .unwrap();
+        shell.env("KV_NODES", actual.join(",")).env("ETCDCTL_ENDPOINTS", &actual[0]);
+        let printed =
+            |output: &Output| replace(&String::from_utf8_lossy(&output.stdout), &actual, &usual);
+        let output = insist(|| {
+            let output = shell.output().unwrap();
+            // If a busy machine has held up a node, the status warns of that for a few seconds.
+            let is_final = command != "kv status" || matches(&shown, &printed(&output));
+            if is_final { Ok(output) } else { Err(output) }
+        });
         if output.status.code() == Some(127) {
             return test_support::skip(&format!("{command:?} needs a program that is missing"));
         }
-        let printed = String::from_utf8(output.stdout).unwrap();
         if !is_replaced {
-            compare(&command, &shown, &replace(&printed, &actual, &usual));
+            compare(&command, &shown, &printed(&output));
         }
     }
 }
