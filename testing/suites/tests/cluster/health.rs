@@ -7,7 +7,7 @@ use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::{Phase, SnapshotTask};
 use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::{Config, Error, Handle, Host, Store};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::process::Command;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -264,11 +264,14 @@ fn snapshot_to_a_small_disk() {
         leader.submit("x".repeat(MIB)).wait().unwrap();
     }
     write_and_compact(&leader);
-    let free = || leader.health().free_bytes.unwrap() as usize;
+    // The figure in `health` may be an election timeout old, so we measure for ourselves.
+    let free = || test_support::free_bytes(&dir) as usize;
+    wait_until("the old segments to be deleted", || free() > 48 * MIB);
     let has_warning = |text| leader.health().warnings.iter().any(|it| it.contains(text));
     assert!(!has_warning("enlarge its disk"));
-    let filler = dir.join("filler");
-    fs::write(&filler, vec![1; free() - 20 * MIB]).unwrap();
+    let mut filler = tempfile::tempfile_in(&dir).unwrap();
+    let mut leave_free = |bytes| filler.write_all(&vec![1; free().saturating_sub(bytes)]).unwrap();
+    leave_free(20 * MIB);
 
     let error = leader.write_backup(dir.join("backup")).unwrap_err();
     assert!(error.to_string().contains("which we keep for the log"), "{error}");
@@ -276,10 +279,13 @@ fn snapshot_to_a_small_disk() {
     leader.add_learner(follower.address()).wait().unwrap();
     wait_until("the snapshot to fail", || has_warning("which we keep for the log"));
     leader.submit("row".into()).wait().unwrap();
-    fs::write(dir.join("more"), vec![1; 6 * MIB]).unwrap();
-    wait_until("the warning", || has_warning("enlarge its disk"));
+    // The leader may still free a segment, or what it had written of the snapshot.
+    wait_until("the warning", || {
+        leave_free(14 * MIB);
+        has_warning("enlarge its disk")
+    });
 
-    fs::remove_file(filler).unwrap();
+    drop(filler);
     assert_eq!(rows_at(&follower), 27);
 }
 
@@ -321,7 +327,9 @@ fn health_and_the_log_show_each_change_as_soon_as_it_has_returned() {
 
 #[test]
 fn health_has_the_indexes_of_the_latest_snapshot_and_of_the_start_of_the_log() {
-    let disks = Disks::new(1, 0).calm();
+    let mut disks = Disks::new(1, 0).calm();
+    // A consistency check would add entries of its own, at any time.
+    disks.config.consistency_check_interval = None;
     let [replica] = disks.bootstrap();
     let snapshots = [0..5, 5..10].map(|numbers| {
         write(&replica, numbers);
