@@ -47,8 +47,8 @@ struct Note {
     engine: Option<String>,
     /// A hash of the name of each method that writes, or `None` if they would not fit into a note.
     commands: Option<Vec<u32>>,
-    /// Whether the node serves, or did so until a recent election. While there is no leader, only
-    /// the node itself knows whether it serves, and a rollback restarts every leader.
+    /// Whether the node serves, or did so a moment ago. While there is no leader, only the node
+    /// itself knows whether it serves, and a rollback restarts every leader.
     is_serving: bool,
 }
 
@@ -59,11 +59,14 @@ fn hash_of(method: &str) -> u32 {
     crc32fast::hash(method.as_bytes())
 }
 
-/// A node counts as serving during an election, but not if it stays cut off from the leader.
+/// A node counts as serving during an election or a short stall of its disk, but not if it stays
+/// cut off from the leader, or stuck.
 fn last_served(phase: Phase, before: Option<Instant>, now: Instant) -> Option<Instant> {
     match phase {
         Phase::Serving => Some(now),
-        Phase::Leaderless | Phase::Loading => before.filter(|at| now - *at < MAX_NOTE_AGE),
+        Phase::Leaderless | Phase::Loading | Phase::Stuck => {
+            before.filter(|at| now - *at < MAX_NOTE_AGE)
+        }
         _ => None,
     }
 }
@@ -361,11 +364,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_stays_without_a_leader_no_longer_counts_as_serving() {
+    fn a_node_only_stops_counting_as_serving_if_it_stays_leaderless_or_stuck() {
         let now = Instant::now();
         let served = last_served(Phase::Serving, None, now);
-        assert!(last_served(Phase::Leaderless, served, now + NOTE_INTERVAL).is_some());
-        assert!(last_served(Phase::Leaderless, served, now + MAX_NOTE_AGE).is_none());
+        for phase in [Phase::Leaderless, Phase::Stuck] {
+            assert!(last_served(phase, served, now + NOTE_INTERVAL).is_some());
+            assert!(last_served(phase, served, now + MAX_NOTE_AGE).is_none());
+        }
         assert!(last_served(Phase::Outdated, served, now).is_none());
     }
 }
