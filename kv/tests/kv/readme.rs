@@ -103,7 +103,7 @@ fn the_commands_print_what_the_readme_shows() {
         shell.args(["-c", &format!("exec 2>&1; {typed}")]).env("PATH", &path);
         shell.env("KV_NODES", actual.join(",")).env("ETCDCTL_ENDPOINTS", &actual[0]);
         let printed =
-            |output: &Output| replace(&String::from_utf8_lossy(&output.stdout), &actual, &usual);
+            |output: &Output| replace(str::from_utf8(&output.stdout).unwrap(), &actual, &usual);
         let output = insist(|| {
             let output = shell.output().unwrap();
             // If a busy machine has held up a node, the status warns of that for a few seconds.
