@@ -400,22 +400,14 @@ mod tests {
     use futures_util::FutureExt;
     use http_body_util::{BodyExt, Full};
     use std::time::Duration;
-    use test_support::free_address;
     use tonic::codegen::Service;
 
     #[tokio::test]
     async fn an_observer_that_has_stopped_reading_is_not_granted_memory() {
         let dir = test_support::dir_in_memory();
-        let node = format!("{{ name: a, id: 1, raft: '{}', http: 'a:2379' }}", free_address());
-        let mut config = Config::parse(&format!("cluster: test\nnodes: [{node}]")).unwrap();
-        config.data_directory = dir.path().into();
-        config.request_timeout = Duration::from_secs(60);
-        config.bootstraps = true;
-        let half_of_share = config.limits.memory_bytes / 32;
-        let database = Database::start(config, "a").await.unwrap();
-        while database.read().await.is_err() {
-            sleep(Duration::from_millis(20)).await;
-        }
+        let is_patient = |config: &mut Config| config.request_timeout = Duration::from_secs(60);
+        let database = Database::start_alone(dir.path(), is_patient).await;
+        let half_of_share = database.config().limits.memory_bytes / 32;
         let server = Server::new(database.clone());
         let client = Arc::new(Client {
             caller: Caller::default(),
