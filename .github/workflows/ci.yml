@@ -58,5 +58,5 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.91 --profile minimal
-      - run: cargo +1.91 check --workspace --all-features
+      - run: rustup toolchain install 1.100 --profile minimal
+      - run: cargo +1.100 check --workspace --all-features

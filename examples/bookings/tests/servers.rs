@@ -36,7 +36,7 @@ const PROGRESS: usize = 20;
 #[test]
 fn server_with_version_1() {
     let Ok(arguments) = env::var("SERVER") else { return };
-    cli::main::<version_1::Bookings>(
+    let _ = cli::main::<version_1::Bookings>(
         ["bookings"].into_iter().chain(arguments.split(' ')),
         |node| {
             let address = env::var("HTTP")?;

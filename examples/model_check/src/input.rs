@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// One input for a replica.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub enum Input {
     /// The replica starts, with what it has persisted.
     Start,
@@ -47,4 +47,10 @@ pub struct Packet {
     pub message: Message,
     /// A hash of the message, without its time.
     pub(crate) hash: u64,
+}
+
+impl PartialEq for Packet {
+    fn eq(&self, other: &Packet) -> bool {
+        self.hash == other.hash
+    }
 }

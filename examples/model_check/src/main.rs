@@ -111,5 +111,8 @@ impl Reporter<ClusterModel> for Progress {
         }
     }
 
-    fn report_discoveries(&mut self, _: BTreeMap<&'static str, ReportDiscovery<ClusterModel>>) {}
+    fn report_discoveries(
+        &mut self, _: &ClusterModel, _: BTreeMap<&'static str, ReportDiscovery<ClusterModel>>,
+    ) {
+    }
 }

@@ -13,7 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 /// One step.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub enum Action {
     /// A replica runs an iteration with one input, and may crash during it.
     Iteration(ReplicaID, Input, Option<CrashPoint>),

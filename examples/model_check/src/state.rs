@@ -29,6 +29,12 @@ impl Hash for State {
     }
 }
 
+impl PartialEq for State {
+    fn eq(&self, other: &State) -> bool {
+        self.fingerprint == other.fingerprint
+    }
+}
+
 impl State {
     /// Charges an iteration to the budget, and removes the message that it consumes.
     pub(crate) fn pay(&mut self, id: ReplicaID, input: &Input, crash: Option<CrashPoint>) {

@@ -464,14 +464,15 @@ impl Writer {
                 if let Some((value, entry)) = value.zip(change.new.as_ref()) {
                     verify(entry, value)?;
                     row.resize(lz4_flex::block::get_maximum_output_size(value.len()), 0);
-                    let length = lz4_flex::compress_into(value, &mut row).map_err(corrupt)?;
+                    let length =
+                        lz4_flex::block::compress_into(value, &mut row).map_err(corrupt)?;
                     row.truncate(length);
                     end_of_values.insert_before(sequence, &row[..])?;
                 }
                 // We only learn a change's length by encoding it. So we append it to the chunk, and
                 // if it does not fit, split it off again to begin the next one.
                 let previous_length = chunk.len();
-                chunk = postcard::to_extend(change, chunk).map_err(corrupt)?;
+                chunk = postcard::serialize_with_flavor(change, chunk).map_err(corrupt)?;
                 let quota_bytes = change.offset - *chunk_offset.get_or_insert(change.offset);
                 let is_overfull = chunk.len() > CHUNK_BYTES || quota_bytes >= CHUNK_SPAN;
                 if is_overfull && previous_length > 0 {
@@ -515,7 +516,7 @@ impl Writer {
                 for change in changes {
                     let Change { key, new, .. } = &change;
                     if let Some(entry) = new {
-                        let row = postcard::to_stdvec(entry).map_err(corrupt)?;
+                        let row = postcard::to_vec(entry).map_err(corrupt)?;
                         base.insert(&key[..], &append_checksum(key, row)[..])?;
                     } else {
                         base.remove(&key[..])?;
@@ -560,7 +561,8 @@ impl Reader {
         self.fuse.guard(|| {
             let row = self.values.get(entry.value_id)?;
             let row = row.ok_or_else(|| corrupt("a value is missing"))?;
-            let value = lz4_flex::decompress(row.value(), entry.value_bytes).map_err(corrupt)?;
+            let value =
+                lz4_flex::block::decompress(row.value(), entry.value_bytes).map_err(corrupt)?;
             verify(entry, &value)?;
             Ok(value.into())
         })

@@ -111,7 +111,7 @@ fn write(dir: &Path) {
         store.sync().unwrap();
     }
     store.store().export(&mut File::create(dir.join("export")).unwrap()).unwrap();
-    fs::write(dir.join("calls"), postcard::to_stdvec(&log).unwrap()).unwrap();
+    fs::write(dir.join("calls"), postcard::to_vec(&log).unwrap()).unwrap();
 }
 
 /// What a store shows of its content, for comparison with another one.

@@ -362,7 +362,8 @@ impl<'a> Footer<'a> {
     fn append_to(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         let start = bytes.len();
         bytes.reserve_exact(self.places.len() * USUAL_PLACE_BYTES);
-        let mut bytes = postcard::to_io(self, bytes).expect("postcard supports a footer");
+        let mut bytes =
+            postcard::serialize_with_flavor(self, bytes).expect("postcard supports a footer");
         let length = (bytes.len() - start) as u32;
         bytes.extend(length.to_le_bytes());
         bytes

@@ -83,7 +83,7 @@ impl Command {
         Some((method, arguments, key.map(|key| key.text)))
     }
 
-    pub(crate) fn action(&self) -> postcard::Result<Action<'_>> {
+    pub(crate) fn action(&self) -> Result<Action<'_>, impl std::error::Error + use<>> {
         let Command(bytes) = self;
         postcard::from_bytes(bytes)
     }

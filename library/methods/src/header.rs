@@ -6,7 +6,6 @@ use crate::service::Service;
 use fnv::FnvHasher;
 use little_raft_cluster::store::outdated;
 use little_raft_cluster::{StoreResult, Term};
-use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
@@ -187,7 +186,8 @@ pub(crate) fn check_version<S: Service>(version: u32, checksum: Option<u32>) -> 
 /// Encodes a type of our own.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     // Measuring the value first is cheaper than letting the buffer grow.
-    let size = postcard::serialize_with_flavor(value, Size::default());
-    let encoded = size.and_then(|size| postcard::to_io(value, Vec::with_capacity(size)));
+    let size = postcard::serialized_size(value);
+    let encoded =
+        size.and_then(|size| postcard::serialize_with_flavor(value, Vec::with_capacity(size)));
     encoded.expect("our types only use what postcard supports")
 }

@@ -95,5 +95,5 @@ impl Input {
 }
 
 pub(crate) fn encoded(value: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("it is one of our own types")
+    postcard::to_vec(value).expect("it is one of our own types")
 }

@@ -27,7 +27,7 @@ impl LossMark {
     pub(crate) const MAX_BYTES: u64 = 22;
 
     pub(crate) fn to_bytes(self) -> Vec<u8> {
-        postcard::to_extend(&self, vec![FIRST_BYTE]).expect("a vector can grow")
+        postcard::serialize_with_flavor(&self, vec![FIRST_BYTE]).expect("a vector can grow")
     }
 
     /// Splits a snapshot into its mark, if it has one, and the encoded state.

@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn a_count_that_the_bytes_have_no_room_for_is_refused() {
         let send = |commands: &Commands| {
-            postcard::from_bytes::<Commands>(&postcard::to_allocvec(commands).unwrap()).ok()
+            postcard::from_bytes::<Commands>(&postcard::to_vec(commands).unwrap()).ok()
         };
         let empty = Commands::join(&[&Bytes::new(); MAX_COUNT]);
         assert_eq!(send(&empty).as_ref(), Some(&empty));

@@ -2,7 +2,6 @@
 
 use super::meta::GroupID;
 use little_raft_system::Limit;
-use postcard::ser_flavors::Size;
 use serde::Serialize;
 use std::io::{self, Cursor, Read};
 
@@ -62,9 +61,10 @@ impl Packet {
 
 /// Encodes a value in postcard. We measure it first, which is cheaper than letting the buffer grow.
 pub(crate) fn encode_sized(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_io(value, Vec::with_capacity(encoded_size(value)?)).map_err(io::Error::other)
+    let buffer = Vec::with_capacity(encoded_size(value)?);
+    postcard::serialize_with_flavor(value, buffer).map_err(io::Error::other)
 }
 
 pub(crate) fn encoded_size(value: &impl Serialize) -> io::Result<usize> {
-    postcard::serialize_with_flavor(value, Size::default()).map_err(io::Error::other)
+    postcard::serialized_size(value).map_err(io::Error::other)
 }

@@ -94,7 +94,7 @@ fn without_mark(id: usize, sent: &[u8]) -> Vec<u8> {
         };
         let ((from, to, mut marks), content) = postcard::take_from_bytes::<Header>(packet).unwrap();
         marks.remove(&id);
-        let header = postcard::to_stdvec(&(from, to, marks)).unwrap();
+        let header = postcard::to_vec(&(from, to, marks)).unwrap();
         edited.extend(whole_packet(group, group_id, &[&header, content].concat()));
     }
     edited
@@ -139,7 +139,7 @@ fn a_connection_from_every_release_is_understood() {
 
 /// What a peer answers to a release that speaks these versions, and has appended a field.
 fn answer_to_newer(peer: &Peer, oldest: u8, newest: u8) -> Vec<u8> {
-    let mut hello = [hello("1", &peer.address()), postcard::to_stdvec("eu").unwrap()].concat();
+    let mut hello = [hello("1", &peer.address()), postcard::to_vec("eu").unwrap()].concat();
     hello[1..3].copy_from_slice(&[oldest, newest]);
     let (_, answer) = greet(TcpStream::connect(peer.address()).unwrap(), &hello);
     answer

@@ -119,7 +119,7 @@ impl Store for Rows {
         let frozen = self.table.clone();
         let machine = self.machine.clone();
         Ok(SnapshotWriter::new(move |to| {
-            to.write_all(&postcard::to_stdvec(&frozen)?)?;
+            to.write_all(&postcard::to_vec(&frozen)?)?;
             to.flush()?;
             machine.snapshot.pass()
         }))

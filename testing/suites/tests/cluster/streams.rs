@@ -86,7 +86,7 @@ impl Switchboard {
     /// that address before it reads on, so we answer there too.
     pub(crate) fn dial_as(&self, from: &str, process: u64, to: &str) -> TcpStream {
         let [kind, version, _] = WELCOME;
-        let welcome = frame(&postcard::to_stdvec(&(kind, version, process)).unwrap());
+        let welcome = frame(&postcard::to_vec(&(kind, version, process)).unwrap());
         let kept_open = Mutex::new(Vec::new());
         let answer = move |mut stream: TcpStream| {
             stream.write_all(&welcome)?;

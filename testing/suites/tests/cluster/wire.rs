@@ -26,7 +26,7 @@ pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
 
 /// The frame for a packet that has only one piece.
 pub(crate) fn whole_packet(group: &str, group_id: u64, packet: &[u8]) -> Vec<u8> {
-    frame(&postcard::to_stdvec(&(PIECE, group, Some(group_id), true, true, packet)).unwrap())
+    frame(&postcard::to_vec(&(PIECE, group, Some(group_id), true, true, packet)).unwrap())
 }
 
 /// Returns the body of the next frame.
@@ -48,7 +48,7 @@ pub(crate) fn read_hello(mut stream: &TcpStream) -> Vec<u8> {
 /// The handshake of process 0, from one address to another.
 pub(crate) fn hello(from: &str, to: &str) -> Vec<u8> {
     let hello: Hello = (0, 1, 1, identity(0).cluster.to_string(), from.into(), to.into(), 0, 0);
-    postcard::to_stdvec(&hello).unwrap()
+    postcard::to_vec(&hello).unwrap()
 }
 
 /// Sends a first frame with this body, and returns the connection along with the answer.

@@ -82,7 +82,7 @@ impl<'a> Frame<'a> {
     pub(super) fn write(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
         let start = buffer.len();
         buffer.extend([0; HEADER_BYTES]);
-        *buffer = postcard::to_io(self, take(buffer)).map_err(io::Error::other)?;
+        *buffer = postcard::serialize_with_flavor(self, take(buffer)).map_err(io::Error::other)?;
         let (header, body) = buffer[start..].split_at_mut(HEADER_BYTES);
         let length = u16::try_from(body.len()).map_err(|_| invalid("a frame is too long"))?;
         header[..2].copy_from_slice(&length.to_le_bytes());
