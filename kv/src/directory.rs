@@ -16,19 +16,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Fails if the directory has the format that kv had before it ran on the library. Creates
-    /// nothing.
-    pub(crate) fn at(path: &Path) -> io::Result<Directory> {
-        if path.join("node").is_file() {
-            return Err(io::Error::other(format!(
-                "{} has the format of an earlier release, which this one cannot read, so it was left \
-                 as it is. Start that release again, and take a snapshot with `etcdctl snapshot save \
-                 FILE`. Then start all nodes with empty directories, under etcd's flags with \
-                 --initial-cluster-state=existing, and run `kv bootstrap --from FILE`",
-                path.display()
-            )));
-        }
-        Ok(Directory { path: path.into() })
+    pub(crate) fn at(path: &Path) -> Directory {
+        Directory { path: path.into() }
     }
 
     /// The library's part: the log, and snapshots on their way.

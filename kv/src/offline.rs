@@ -56,7 +56,7 @@ pub fn inspect_backup(path: &Path) -> io::Result<Contents> {
 /// # Errors
 /// Fails if `dir` is corrupt, is not a data directory, cannot be read, or is in use.
 pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
-    let raft = Directory::at(dir)?.raft();
+    let raft = Directory::at(dir).raft();
     let Some(replica) = little_raft_cluster::backup::inspect(raft, GROUP)? else { return Ok(None) };
     if replica.last.index == 0 || replica.has_diverged {
         return Ok(Some(NodeData { id: None, replica, contents: None }));
@@ -91,22 +91,19 @@ pub fn recover(dirs: &[PathBuf], recovery: Recovery, file: &Path) -> io::Result<
 }
 
 /// Makes `recovery` use the store in this data directory, even if that has diverged.
-///
-/// # Errors
-/// Fails if `dir` is not a data directory.
-pub fn with_state_of(recovery: Recovery, dir: &Path) -> io::Result<Recovery> {
-    Ok(recovery.with_state_of(Directory::at(dir)?.raft()))
+pub fn with_state_of(recovery: Recovery, dir: &Path) -> Recovery {
+    recovery.with_state_of(Directory::at(dir).raft())
 }
 
 /// Copies the best node's store into `scratch`, and applies the rest of its log there.
 fn rebuild(dirs: &[PathBuf], recovery: Recovery, scratch: &Path) -> io::Result<DurableStore> {
-    let logs: io::Result<Vec<_>> = dirs.iter().map(|dir| Ok(Directory::at(dir)?.raft())).collect();
+    let logs: Vec<_> = dirs.iter().map(|dir| Directory::at(dir).raft()).collect();
     let open_copy = |raft: &Path| {
-        let file = Directory::at(parent_of(raft))?.store().join(FILE);
+        let file = Directory::at(parent_of(raft)).store().join(FILE);
         std::fs::copy(&file, scratch.join(FILE)).map_err(|error| {
             io::Error::new(error.kind(), format!("cannot copy {}: {error}", file.display()))
         })?;
         DurableStore::open(scratch)
     };
-    Ok(backup::recover(logs?, GROUP, recovery, open_copy)?.state)
+    Ok(backup::recover(logs, GROUP, recovery, open_copy)?.state)
 }

@@ -98,7 +98,7 @@ pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> 
         recovery = recovery.before_fatal_command();
     }
     if let Some(dir) = &recover.use_state_of {
-        recovery = offline::with_state_of(recovery, dir)?;
+        recovery = offline::with_state_of(recovery, dir);
     }
     let file = recover.file.display();
     let contents = offline::recover(&recover.dirs, recovery, &recover.file)

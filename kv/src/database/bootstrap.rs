@@ -42,7 +42,7 @@ pub(super) struct Started {
 pub(super) fn start_replica(
     config: &Config, own: &NodeConfig, shared: Shared,
 ) -> io::Result<Started> {
-    let directory = Directory::at(&config.dir_of(own))?;
+    let directory = Directory::at(&config.dir_of(own));
     let etcd_data = check_data(config, own, &directory)?;
     let consent = match etcd_data {
         EtcdData::None => Consent::ToAny,

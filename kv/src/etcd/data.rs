@@ -36,7 +36,7 @@ impl Identity {
     pub fn load(data_dir: &Path) -> io::Result<Option<Identity>> {
         let dir = data_dir.join(SUBDIRECTORY);
         let explain = |error| io::Error::other(format!("{SUBDIRECTORY}/{IDENTITY}: {error}"));
-        Directory::at(&dir)?.has_data()?.then(|| Identity::read(&dir).map_err(explain)).transpose()
+        Directory::at(&dir).has_data()?.then(|| Identity::read(&dir).map_err(explain)).transpose()
     }
 
     fn read(dir: &Path) -> io::Result<Identity> {

@@ -9,7 +9,7 @@
 //! is emptied.
 
 use crate::config::{NodeConfig, SUBDIRECTORY, Url, is_same_address};
-use crate::directory::{Directory, sync_parent, write_durably};
+use crate::directory::{sync_parent, write_durably};
 use crate::proto::kv::{EtcdHardState, EtcdLogEntry, EtcdLogRecord, EtcdMemberChange};
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -38,15 +38,13 @@ struct Member {
 /// create its cluster from that restore.
 ///
 /// # Errors
-/// Fails if the directory cannot be written, or if our part of it has the old format.
+/// Fails if the directory cannot be written.
 pub fn take_over_restore(data_dir: &Path) -> io::Result<()> {
     let member = data_dir.join("member");
     if member.join(MARK).exists() || restored_members(&member).is_none() {
         return Ok(());
     }
     let ours = data_dir.join(SUBDIRECTORY);
-    // The releases with the old format left no mark, so their data may well be the newer one.
-    Directory::at(&ours)?;
     if ours.exists() {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let aside = ours.with_extension(format!("before-restore-{}", now.as_millis()));

@@ -126,7 +126,7 @@ async fn an_upload_needs_the_token_from_the_data_directory_and_must_fit_the_quot
 }
 
 #[tokio::test]
-async fn a_directory_of_the_old_format_or_without_its_log_is_left_alone() {
+async fn a_directory_without_its_log_is_left_alone() {
     let mut cluster = Processes::start(1, "").await;
     cluster.kill(0);
     let dir = cluster.dir.path().join("data/node1");
@@ -136,13 +136,6 @@ async fn a_directory_of_the_old_format_or_without_its_log_is_left_alone() {
     assert!(cluster.logs().contains("raft is missing"), "{}", cluster.logs());
     std::fs::remove_dir_all(dir.join("raft")).unwrap();
 
-    std::fs::write(dir.join("node"), "").unwrap();
-    cluster.spawn(0);
-    assert_eq!(cluster.wait(0), Some(5));
-    assert!(cluster.logs().contains("etcdctl snapshot save"), "{}", cluster.logs());
-    assert!(!dir.join("raft").exists());
-
-    std::fs::remove_file(dir.join("node")).unwrap();
     std::fs::rename(dir.join("elsewhere"), dir.join("raft")).unwrap();
     cluster.spawn(0);
     run(&cluster.addresses(), &["get", "ready"]).prints("yes");
