@@ -146,8 +146,7 @@ pub struct Parts<M> {
 
 /// Runs `start` for three replicas, each in its own thread, until the client has finished.
 pub fn measure<M: Send + 'static>(
-    setup: &Setup,
-    start: fn(Parts<M>),
+    setup: &Setup, start: fn(Parts<M>),
 ) -> Result<Measurement, String> {
     let leads = Arc::new(AtomicBool::new(false));
     let halt = Arc::new(AtomicBool::new(false));
@@ -165,9 +164,7 @@ pub fn measure<M: Send + 'static>(
 }
 
 fn start_replicas<M: Send + 'static>(
-    start: fn(Parts<M>),
-    leads: &Arc<AtomicBool>,
-    halt: &Arc<AtomicBool>,
+    start: fn(Parts<M>), leads: &Arc<AtomicBool>, halt: &Arc<AtomicBool>,
 ) -> Vec<Shared<Machine>> {
     let mut mailboxes = Vec::new();
     let mut message_receivers = Vec::new();

@@ -187,8 +187,7 @@ fn spread(replicas: &[Handle<Store>], in_flight: usize, duration: Duration) -> R
 
 /// Runs a thread for each client, which keeps its number of calls in flight.
 fn run<Call>(
-    load: &[&str],
-    begin: impl Fn() -> Call + Sync,
+    load: &[&str], begin: impl Fn() -> Call + Sync,
     wait: impl Fn(Call) -> std::result::Result<(), Error> + Sync,
 ) -> Result<String> {
     let [clients, in_flight, milliseconds, max_pause @ ..] = load else {

@@ -22,10 +22,7 @@ pub struct Callers {
 
 /// The leader and one follower each get writes and reads, all at the same time.
 pub fn measure(
-    servers: &mut [Process],
-    callers: Callers,
-    dir: &Path,
-    duration: Duration,
+    servers: &mut [Process], callers: Callers, dir: &Path, duration: Duration,
     add: &mut dyn FnMut(&str, Run),
 ) -> Result<()> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/slow_fsync.c");

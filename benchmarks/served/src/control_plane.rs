@@ -70,9 +70,7 @@ async fn clients() -> Result<Vec<Client>> {
 }
 
 async fn create_update_and_list(
-    servers: &[Process],
-    objects: usize,
-    add: Figures<'_>,
+    servers: &[Process], objects: usize, add: Figures<'_>,
 ) -> Result<()> {
     let clients = clients().await?;
     let revisions = Arc::new((0..objects).map(|_| AtomicI64::new(0)).collect());

@@ -199,10 +199,7 @@ async fn visit_each_server(call: Call, duration: Duration) -> Result<Vec<Duratio
 }
 
 async fn keep_busy(
-    mut client: KvClient<Channel>,
-    call: Call,
-    end: Instant,
-    max_pause: Option<Duration>,
+    mut client: KvClient<Channel>, call: Call, end: Instant, max_pause: Option<Duration>,
 ) -> Result<Vec<Duration>> {
     let mut latencies = Vec::new();
     while Instant::now() < end {
@@ -274,9 +271,7 @@ fn put(key: String) -> PutRequest {
 
 /// Starts watchers, each with a connection. They count their events until the result is dropped.
 pub async fn count_events(
-    watchers: usize,
-    watch: WatchCreateRequest,
-    events: &Arc<AtomicUsize>,
+    watchers: usize, watch: WatchCreateRequest, events: &Arc<AtomicUsize>,
 ) -> Result<JoinSet<()>> {
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) };
     let mut tasks = JoinSet::new();

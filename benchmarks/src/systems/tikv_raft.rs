@@ -224,11 +224,7 @@ impl Storage for Log {
     }
 
     fn entries(
-        &self,
-        low: u64,
-        high: u64,
-        max_size: impl Into<Option<u64>>,
-        _: GetEntriesContext,
+        &self, low: u64, high: u64, max_size: impl Into<Option<u64>>, _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         if low <= self.compacted {
             return Err(Error::Store(StorageError::Compacted));
