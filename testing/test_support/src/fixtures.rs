@@ -1,5 +1,6 @@
 //! Files that each release has written, which all later releases must be able to read. They are in
-//! `testing/fixtures/RELEASE/NAME/`, and `docs/formats.md` explains how to add more.
+//! `testing/fixtures/RELEASE/NAME/`, and `docs/formats.md` explains how to add more. Those of a
+//! published release are frozen.
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};

@@ -2,6 +2,7 @@
 
 mod architecture;
 mod documents;
+mod frozen;
 mod imports;
 
 use std::fs;
