@@ -164,7 +164,7 @@ def _cargo(task: str, workspace: Path, *arguments: str) -> None:
     """Runs Cargo. We only show its output if it fails, because old programs may cause warnings."""
     began = time.monotonic()
     done = subprocess.run(
-        ["cargo", *arguments],
+        ["cargo", *arguments, "--quiet"],
         cwd=workspace,
         env=os.environ | {"CARGO_TARGET_DIR": str(BUILT.parent)},
         stdout=subprocess.PIPE,
