@@ -309,7 +309,7 @@ impl Held {
                 Ok(()) = self.holder.changed() => {}
             }
         };
-        guarded.wait().await?;
+        let _ = guarded.wait().await?;
         Err(failure)
     }
 }

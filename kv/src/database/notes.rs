@@ -21,6 +21,7 @@ const MAX_AGE: Duration = Duration::from_secs(2);
 /// A recent note.
 pub(crate) struct Heard {
     pub(crate) note: Note,
+    pub(crate) is_confirmed: bool,
     age: Duration,
 }
 
@@ -30,7 +31,8 @@ impl Database {
         let notes = self.replica.with(Handle::notes).unwrap_or_default();
         let recent = notes.into_iter().filter(|(_, note)| note.age <= MAX_AGE);
         let decoded = recent.filter_map(|(replica, it)| {
-            Some((replica, Heard { note: Note::decode(&it.bytes[..]).ok()?, age: it.age }))
+            let note = Note::decode(&it.bytes[..]).ok()?;
+            Some((replica, Heard { note, is_confirmed: it.is_confirmed, age: it.age }))
         });
         decoded.collect()
     }
@@ -85,7 +87,7 @@ pub(super) async fn exchange_notes(database: Arc<Database>) {
             let heard = notes.get(&member.replica);
             let failures = metrics.scope(|| counter!("etcd_network_peer_sent_failures_total", &to));
             failures.increment(u64::from(heard.is_none()));
-            let Some(Heard { note, age }) = heard else { continue };
+            let Some(Heard { note, age, .. }) = heard else { continue };
             let reading = Reading {
                 theirs: Duration::from_micros(note.clock),
                 ours: now.saturating_sub(*age),

@@ -114,7 +114,8 @@ pub(super) async fn maintain_store(database: Arc<Database>) {
 
 /// The version that all members understand. One that is not responding counts as 0.
 fn common_release(database: &Database) -> Option<u32> {
-    let notes = database.notes();
+    let mut notes = database.notes();
+    notes.retain(|_, heard| heard.is_confirmed);
     let replicas = database.node_status()?.replicas;
     replicas.iter().map(|it| notes.get(&it.replica).map_or(0, |heard| heard.note.release)).min()
 }

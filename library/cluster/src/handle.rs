@@ -508,7 +508,7 @@ impl<S: Store> Handle<S> {
     }
 
     /// Replaces this replica's note, which all members can see in their [`notes`](Self::notes). The
-    /// note bypasses the log, and is forgotten at a restart. Use it for a version, a reading of
+    /// note bypasses the log, and all members forget it at a restart. Use it for a version, a reading of
     /// your clock, or the address of your own API.
     ///
     /// # Errors

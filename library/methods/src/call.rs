@@ -350,7 +350,8 @@ impl<S, R> Query<S, R> {
             (Source::Method(method), Some(program)) if program.queries.contains(method) => method,
             (Source::Method(method), _) => return Run::Over(Err(CallError::not_enabled(method))),
         };
-        let (result, signs) = as_query(must_yield, || header.context().run(|| (self.run)(state)));
+        let (result, signs) =
+            as_query(must_yield, || header.local_context().run(|| (self.run)(state)));
         match result {
             Err(failure) => {
                 let _ = shared.failure.set(failed_in(name, failure).to_string());

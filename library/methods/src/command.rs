@@ -1,5 +1,6 @@
 //! What we put into the log, and what a caller gets back for it.
 
+use crate::context::Seed;
 use crate::error::CallError;
 use crate::header::{Program, encode};
 use crate::keys::Key;
@@ -33,6 +34,8 @@ pub(crate) enum Action<'a> {
     Upgrade { after: u64, step: Step },
     /// An operator's statement, for the state's console.
     Statement(&'a str),
+    /// A `Stamp` with a new seed for random numbers. It needs rules 2.
+    SeededStamp(Option<Stamp>, Seed),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +56,11 @@ pub(crate) enum Step {
     Fail(String),
     /// Ends a trial, or forgets a failure, so that the leader begins again.
     Reset,
+    /// Puts newer rules into force. The seed serves until the next `SeededStamp`.
+    RaiseRules {
+        rules: u32,
+        seed: Seed,
+    },
 }
 
 /// What has become of a command.

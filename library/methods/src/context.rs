@@ -5,6 +5,8 @@
 //! this goes through thread-locals, so that methods keep their ordinary signatures.
 
 use little_raft_cluster::{StoreError, Term};
+use little_raft_system as system;
+use serde::{Deserialize, Serialize};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -19,6 +21,7 @@ thread_local! {
     static VERSION: Cell<u32> = const { Cell::new(u32::MAX) };
     static MIGRATION_TARGET: Cell<Option<u32>> = const { Cell::new(None) };
     static TERM: Cell<usize> = const { Cell::new(0) };
+    static RANDOMNESS: Cell<Randomness> = const { Cell::new(Randomness::Unseeded) };
     static FAILURE: Cell<Option<String>> = const { Cell::new(None) };
     static MUST_YIELD: RefCell<Option<Rc<dyn Fn() -> bool>>> = const { RefCell::new(None) };
     static HAS_YIELDED: Cell<bool> = const { Cell::new(false) };
@@ -31,6 +34,45 @@ pub(crate) struct Context {
     pub(crate) time: u64,
     pub(crate) term: Term,
     pub(crate) version: u32,
+    pub(crate) randomness: Randomness,
+}
+
+/// What the random numbers of one call are generated from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seed {
+    /// Random bytes that no client knows.
+    pub key: [u8; 32],
+    /// How many calls have had this key before. A call that fails leaves no other trace, but its
+    /// error may show the caller what it drew, so the next call must draw something else.
+    pub calls: u32,
+}
+
+/// Where SQL's random numbers come from.
+#[derive(Clone, Copy)]
+pub(crate) enum Randomness {
+    /// There is no seed, because the code runs outside a node, or under the rules of 0.3.
+    Unseeded,
+    /// The leader has put this seed into the log, so all nodes draw the same numbers.
+    FromLog(Seed),
+    /// The code only runs on this node, and must not learn what a write is going to draw.
+    Local,
+}
+
+pub(crate) fn new_seed() -> Seed {
+    let mut key = [0; 32];
+    for part in key.chunks_mut(size_of::<u64>()) {
+        part.copy_from_slice(&system::random().to_le_bytes());
+    }
+    Seed { key, calls: 0 }
+}
+
+/// The seed for the random numbers of a call that begins now.
+pub fn seed() -> Option<Seed> {
+    match RANDOMNESS.get() {
+        Randomness::Unseeded => None,
+        Randomness::FromLog(seed) => Some(seed),
+        Randomness::Local => Some(new_seed()),
+    }
 }
 
 /// The error that a method has given to [`OrStop::or_stop`].
@@ -57,7 +99,8 @@ impl Context {
     ) -> Result<thread::Result<R>, MachineFailure> {
         // The user may have called a method on a plain value before.
         take_failure();
-        let method = || catch_unwind(AssertUnwindSafe(method));
+        let method =
+            || with(&RANDOMNESS, self.randomness, || catch_unwind(AssertUnwindSafe(method)));
         let result =
             at(system_time(self.time), || at_term(self.term, || at_version(self.version, method)));
         take_failure().map_or(Ok(result), |error| Err(MachineFailure(error)))

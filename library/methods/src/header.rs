@@ -1,7 +1,7 @@
 //! The part of the replicated state that is ours rather than the user's, apart from the idempotency
 //! keys.
 
-use crate::context::Context;
+use crate::context::{Context, Randomness, Seed};
 use crate::service::Service;
 use fnv::FnvHasher;
 use little_raft_cluster::store::outdated;
@@ -10,6 +10,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 use std::sync::Arc;
+
+/// The newest rules that this release can apply. A cluster only changes to them once all of its
+/// members can, as `upgrade.rs` explains.
+///
+/// 1. The rules of 0.3.
+/// 2. Random numbers come from a seed in the log.
+pub(crate) const RULES: u32 = 2;
 
 /// A header is cheap to clone. All times are in microseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +51,12 @@ pub(crate) struct Header {
     pub(crate) trial: Option<Trial>,
     /// Why the latest migration failed. We don't try again until an operator asks us to.
     pub(crate) migration_error: Option<String>,
+    /// The [rules](RULES) that are in force. `records.rs` stores this field and the next one.
+    #[serde(skip)]
+    pub(crate) rules: u32,
+    /// The latest seed in the log. Rules 1 have none.
+    #[serde(skip)]
+    pub(crate) seed: Option<Seed>,
 }
 
 /// What a release of the user's program can do.
@@ -90,6 +103,8 @@ impl Header {
             steps: 0,
             trial: None,
             migration_error: None,
+            rules: 1,
+            seed: None,
         }
     }
 
@@ -124,8 +139,24 @@ impl Header {
         self.enabled.as_deref().map_or(Ok(()), Program::check_timers::<S>)
     }
 
+    /// The context of code that runs on every node.
     pub(crate) fn context(&self) -> Context {
-        Context { time: self.time, term: self.term, version: self.version }
+        let randomness = self.seed.map_or(Randomness::Unseeded, Randomness::FromLog);
+        Context { time: self.time, term: self.term, version: self.version, randomness }
+    }
+
+    /// Like [`context`](Self::context), for a call whose result goes to a client.
+    pub(crate) fn context_of_call(&mut self) -> Context {
+        let context = self.context();
+        if let Some(seed) = &mut self.seed {
+            seed.calls = seed.calls.wrapping_add(1);
+        }
+        context
+    }
+
+    /// The context of code that only runs on this node.
+    pub(crate) fn local_context(&self) -> Context {
+        Context { randomness: Randomness::Local, ..self.context() }
     }
 
     /// The program whose methods and timers may run at the moment.

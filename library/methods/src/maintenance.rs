@@ -4,8 +4,8 @@
 
 use crate::clock::TOLERANCE;
 use crate::command::{Action, Command, Outcome, Stamp};
-use crate::context::microseconds;
-use crate::header::{Header, Program, encode};
+use crate::context::{microseconds, new_seed};
+use crate::header::{Header, Program, RULES, encode};
 use crate::health;
 use crate::service::Service;
 use crate::service_store::ServiceStore;
@@ -50,6 +50,12 @@ struct Note {
     /// Whether the node serves, or did so a moment ago. While there is no leader, only the node
     /// itself knows whether it serves, and a rollback restarts every leader.
     is_serving: bool,
+    /// The newest rules that the node can apply. They follow the other fields, except under 0.3.
+    #[serde(skip)]
+    rules: u32,
+    /// What the library says about a note that we have received.
+    #[serde(skip)]
+    is_confirmed: bool,
 }
 
 /// A note may have 4 KiB, and a hash takes up to five bytes.
@@ -109,11 +115,17 @@ impl<S: Service> Maintenance<S> {
             commands: (S::COMMANDS.len() <= MAX_COMMANDS_IN_NOTE)
                 .then(|| S::COMMANDS.iter().map(|method| hash_of(method)).collect()),
             is_serving: false,
+            rules: RULES,
+            is_confirmed: true,
         };
         let for_stamps = shared.clone();
         handle.stamp_entries(move || {
-            let clock = for_stamps.clock.lock();
-            Command::new(&Action::Stamp(clock.stamp(system::now())))
+            let stamp = for_stamps.clock.lock().stamp(system::now());
+            // Only SQL draws random numbers.
+            if S::Kind::IS_DURABLE && for_stamps.summary.lock().header.seed.is_some() {
+                return Command::new(&Action::SeededStamp(stamp, new_seed()));
+            }
+            Command::new(&Action::Stamp(stamp))
         });
         Maintenance {
             handle,
@@ -163,7 +175,7 @@ impl<S: Service> Maintenance<S> {
             self.own.wall_clock = microseconds((self.wall_clock)());
             self.served_at = last_served(self.handle.health().phase, self.served_at, now);
             self.own.is_serving = self.served_at.is_some();
-            let _ = self.handle.publish_note(encode(&self.own));
+            let _ = self.handle.publish_note(encode(&(&self.own, self.own.rules)));
         }
         let Some(status) = self.handle.status() else { return };
         let notes = self.recent_notes();
@@ -183,7 +195,7 @@ impl<S: Service> Maintenance<S> {
         if is_leader && self.is_tick_due(now) {
             submit_unless_pending(&self.handle, &mut self.tick, &Action::Tick);
         }
-        if header.running() != Some(&self.program) {
+        if header.running() != Some(&self.program) || header.rules < RULES {
             self.advance_upgrade(&header, is_leader, members);
         }
         self.snapshot_after_enable(now);
@@ -201,6 +213,7 @@ impl<S: Service> Maintenance<S> {
             is_leader,
             trial_result: self.shared.trial_result_for(header),
             members,
+            seed: new_seed(),
         };
         if let Some(step) = situation.next_step() {
             let action = Action::Upgrade { after: header.steps, step };
@@ -231,7 +244,9 @@ impl<S: Service> Maintenance<S> {
     fn recent_notes(&self) -> BTreeMap<ReplicaID, Note> {
         let recent = self.handle.notes().into_iter().filter(|(_, it)| it.age <= MAX_NOTE_AGE);
         let decoded = recent.filter_map(|(id, it)| {
-            let mut note: Note = postcard::from_bytes(&it.bytes).ok()?;
+            let (mut note, rest) = postcard::take_from_bytes::<Note>(&it.bytes).ok()?;
+            note.rules = postcard::from_bytes(rest).unwrap_or(1);
+            note.is_confirmed = it.is_confirmed;
             note.wall_clock = note.wall_clock.saturating_add(it.age.as_micros() as u64);
             Some((id, note))
         });
@@ -248,10 +263,12 @@ impl<S: Service> Maintenance<S> {
         for id in ids {
             let known_since = *self.known_since.entry(id).or_insert(now);
             members.push(match notes.get(&id) {
-                Some(Note { incarnation, program, .. }) => {
-                    let has_our_program = *program == self.own.program;
-                    Member::Heard { incarnation: *incarnation, has_our_program }
-                }
+                Some(note) if note.is_confirmed => Member::Heard {
+                    incarnation: note.incarnation,
+                    has_our_program: note.program == self.own.program,
+                    has_our_rules: note.rules >= RULES,
+                },
+                Some(_) => Member::Awaited,
                 None if now - known_since < MAX_NOTE_AGE => Member::Awaited,
                 None => Member::Silent,
             });
@@ -314,11 +331,12 @@ impl<S: Service> Maintenance<S> {
                 .push(format!("refuses calls of `{method}`, because {voter} lacks that method"));
         }
         let is_waiting = header.enabled.as_deref() != Some(&self.program);
+        let has_old_rules = header.rules < RULES;
         for (id, address) in self.handle.members() {
             let Some(note) = notes.get(&id) else {
                 let is_silent =
                     self.known_since.get(&id).is_some_and(|it| system::now() - *it > MAX_NOTE_AGE);
-                if is_waiting && is_silent {
+                if (is_waiting || has_old_rules) && is_silent {
                     warnings.push(format!(
                         "is at version {version}, and cannot use all of its release until \
                          {address} is back or has been removed"
@@ -330,6 +348,11 @@ impl<S: Service> Maintenance<S> {
                 warnings.push(format!(
                     "is at version {version}, and cannot use all of its release until {address} \
                      has the same methods and migrations"
+                ));
+            }
+            if has_old_rules && note.rules < RULES {
+                warnings.push(format!(
+                    "follows the rules of an earlier Little Raft until {address} is upgraded"
                 ));
             }
             if let Some((own, other)) = self.own.engine.as_ref().zip(note.engine.as_ref())

@@ -7,7 +7,7 @@
 //! length of the records: u64 | the records, in postcard | the snapshot of the user's state
 //! ```
 
-use crate::header::{Header, encode};
+use crate::header::{Header, RULES, encode};
 use crate::keys::Keys;
 use crate::state::Records;
 use little_raft_cluster::store::{Bytes, outdated};
@@ -19,10 +19,21 @@ const HEADER: u8 = b'h';
 const KEY: u8 = b'k';
 const POSITION: u8 = b'p';
 
-/// The header's record begins with this line, which gives the format version of all the records.
-/// That record's key sorts first, so we check the version before we try to decode any of the
-/// others.
-const FORMAT: &[u8] = b"little_raft_methods 1\n";
+/// The header's record begins with this line, which gives the format version of all the records. We
+/// use the number of the rules, so a release refuses a state whose rules it lacks. That record's key
+/// sorts first, so we check the version before we try to decode any of the others.
+fn first_line(rules: u32) -> Vec<u8> {
+    format!("little_raft_methods {rules}\n").into()
+}
+
+fn decode_header(record: &[u8]) -> StoreResult<Header> {
+    let after_line = |rules| Some((rules, record.strip_prefix(&first_line(rules)[..])?));
+    let unknown = || outdated("a later release of little_raft_methods wrote it");
+    let (rules, bytes) = (1..=RULES).find_map(after_line).ok_or_else(unknown)?;
+    let (header, rest) = postcard::take_from_bytes(bytes).map_err(corrupt)?;
+    let seed = if rules > 1 { postcard::from_bytes(rest).map_err(corrupt)? } else { None };
+    Ok(Header { rules, seed, ..header })
+}
 
 /// All that we add to the user's state.
 #[derive(Clone)]
@@ -38,11 +49,7 @@ impl Own {
         let mut position = None;
         for (key, value) in records {
             match key.split_first() {
-                Some((&HEADER, _)) => {
-                    let unknown = || outdated("a later release of little_raft_methods wrote it");
-                    let header = value.strip_prefix(FORMAT).ok_or_else(unknown)?;
-                    own.header = postcard::from_bytes(header).map_err(corrupt)?;
-                }
+                Some((&HEADER, _)) => own.header = decode_header(value)?,
                 Some((&KEY, name)) => {
                     let first = postcard::from_bytes(value).map_err(corrupt)?;
                     own.keys.insert(Bytes::copy_from_slice(name), first);
@@ -67,7 +74,9 @@ impl Own {
     }
 
     fn header_record(&self) -> (Vec<u8>, Vec<u8>) {
-        (vec![HEADER], [FORMAT, &encode(&self.header)].concat())
+        let Header { rules, seed, .. } = self.header;
+        let seed = if rules > 1 { encode(&seed) } else { Vec::new() };
+        (vec![HEADER], [first_line(rules), encode(&self.header), seed].concat())
     }
 
     /// Writes the beginning of a snapshot.
@@ -106,7 +115,7 @@ mod tests {
 
     #[test]
     fn records_of_a_later_format_make_a_node_outdated() {
-        let header = b"little_raft_methods 2\n".to_vec();
+        let header = first_line(RULES + 1);
         let records = Records::from([(vec![HEADER], header), (vec![KEY], Vec::new())]);
         let error = Own::from_records(&records).err().unwrap();
         assert!(matches!(error.downcast_ref(), Some(Error::Outdated(_))), "{error}");

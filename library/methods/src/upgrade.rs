@@ -4,6 +4,10 @@
 //! log. That raises the cluster version, allows its new methods and timers, and ends the timers that
 //! it has retired.
 //!
+//! Our own [rules](RULES) change in the same way, with a step that comes first. Until then, the log
+//! and the snapshots have nothing that the previous release of Little Raft cannot read, so each node
+//! can be rolled back.
+//!
 //! If the new program needs a migration, we cannot simply log `Enable`. The migration may not fit
 //! the data, and then no release could get past that entry: the new release fails at it, and the
 //! old release lacks the version. So one node, the *runner*, tries the migration first:
@@ -25,7 +29,8 @@
 //! failed migration.
 
 use crate::command::Step;
-use crate::header::{Header, Program};
+use crate::context::Seed;
+use crate::header::{Header, Program, RULES};
 use crate::migration::MigrationResult;
 
 /// What one node knows.
@@ -39,6 +44,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) trial_result: Option<MigrationResult>,
     /// All members, including us.
     pub(crate) members: Vec<Member>,
+    /// A new seed, in case the step needs one.
+    pub(crate) seed: Seed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,8 +53,9 @@ pub(crate) enum Member {
     Heard {
         incarnation: u64,
         has_our_program: bool,
+        has_our_rules: bool,
     },
-    /// We have no note from this member, but have only just begun to listen.
+    /// We have only just begun to listen to this member, or its note is not confirmed yet.
     Awaited,
     Silent,
 }
@@ -67,7 +75,11 @@ impl Situation<'_> {
                 Some(Step::Fail("the node that tried the migration has stopped".into()))
             }
             Some(_) => None,
-            None if !self.is_leader || !self.is_upgrade_due() => None,
+            None if !self.is_leader => None,
+            None if header.rules < RULES && self.do_all_have_our_rules() => {
+                Some(Step::RaiseRules { rules: RULES, seed: self.seed })
+            }
+            None if !self.is_upgrade_due() => None,
             None if program.version == header.version || !self.has_migration => Some(enable()),
             None if header.migration_error.is_some() => None,
             None => Some(Step::Prepare { runner: self.incarnation }),
@@ -80,14 +92,19 @@ impl Situation<'_> {
             && self.do_all_agree()
     }
 
-    /// A new group serves nothing until a program is enabled, so it does not wait for an initial
-    /// member that has gone down.
     fn do_all_agree(&self) -> bool {
-        self.members.iter().all(|member| match member {
-            Member::Heard { has_our_program, .. } => *has_our_program,
-            Member::Awaited => false,
-            Member::Silent => self.header.enabled.is_none(),
-        })
+        self.awaited().all(|member| matches!(member, Member::Heard { has_our_program: true, .. }))
+    }
+
+    fn do_all_have_our_rules(&self) -> bool {
+        self.awaited().all(|member| matches!(member, Member::Heard { has_our_rules: true, .. }))
+    }
+
+    /// The members that an upgrade waits for. A new group serves nothing until a program is
+    /// enabled, so it does not wait for an initial member that has gone down.
+    fn awaited(&self) -> impl Iterator<Item = &Member> {
+        let is_new = self.header.enabled.is_none();
+        self.members.iter().filter(move |member| !is_new || **member != Member::Silent)
     }
 
     fn is_gone(&self, runner: u64) -> bool {
@@ -109,8 +126,14 @@ mod tests {
 
     const US: u64 = 1;
     const PEER: u64 = 2;
-    const NEW: Member = Member::Heard { incarnation: PEER, has_our_program: true };
-    const OLD: Member = Member::Heard { incarnation: PEER, has_our_program: false };
+    const NEW: Member = heard(PEER, true);
+    const OLD: Member = heard(PEER, false);
+    const SEED: Seed = Seed { key: [7; 32], calls: 0 };
+    const RAISE: Step = Step::RaiseRules { rules: RULES, seed: SEED };
+
+    const fn heard(incarnation: u64, has_our_program: bool) -> Member {
+        Member::Heard { incarnation, has_our_program, has_our_rules: true }
+    }
 
     static PROGRAM: LazyLock<Program> = LazyLock::new(|| program(2));
 
@@ -126,7 +149,7 @@ mod tests {
 
     fn serving(runner: Option<u64>) -> Header {
         let trial = runner.map(|runner| Trial { runner, time: 0, term: 0 });
-        Header { enabled: Some(Arc::new(program(1))), trial, ..Header::new(1) }
+        Header { enabled: Some(Arc::new(program(1))), trial, rules: RULES, ..Header::new(1) }
     }
 
     fn leader(header: &Header, peer: Member) -> Situation<'_> {
@@ -137,7 +160,8 @@ mod tests {
             incarnation: US,
             is_leader: true,
             trial_result: None,
-            members: vec![Member::Heard { incarnation: US, has_our_program: true }, peer],
+            members: vec![heard(US, true), peer],
+            seed: SEED,
         }
     }
 
@@ -157,7 +181,22 @@ mod tests {
     fn a_new_group_does_not_wait_for_an_initial_member_that_is_down() {
         let header = Header::new(2);
         assert_eq!(leader(&header, Awaited).next_step(), None);
+        assert_eq!(leader(&header, Silent).next_step(), Some(RAISE));
+        let header = Header { rules: RULES, ..header };
         assert_eq!(leader(&header, Silent).next_step(), Some(Step::Enable(program(2))));
+    }
+
+    #[test]
+    fn new_rules_wait_until_all_members_have_them_whatever_their_programs() {
+        let header = Header { rules: 1, ..serving(None) };
+        let lacking =
+            Member::Heard { incarnation: PEER, has_our_program: false, has_our_rules: false };
+        for peer in [lacking, Awaited, Silent] {
+            assert_eq!(leader(&header, peer).next_step(), None);
+        }
+        for peer in [OLD, NEW] {
+            assert_eq!(leader(&header, peer).next_step(), Some(RAISE));
+        }
     }
 
     #[test]
@@ -187,7 +226,7 @@ mod tests {
         for peer in [NEW, Awaited] {
             assert_eq!(leader(&header, peer).next_step(), None);
         }
-        for peer in [Silent, Member::Heard { incarnation: 3, has_our_program: true }] {
+        for peer in [Silent, heard(3, true)] {
             assert!(matches!(leader(&header, peer).next_step(), Some(Step::Fail(_))));
         }
         let failed = Header { migration_error: Some("no".into()), ..serving(None) };

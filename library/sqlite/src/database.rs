@@ -17,7 +17,7 @@ use crate::native;
 use crate::redo::{self, Step, Written};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use little_raft_methods::macros::peek_at_time;
+use little_raft_methods::macros::{peek_at_time, seed};
 use little_raft_methods::{OrStop, StoreResult, yield_to_writes};
 use rusqlite::{ErrorCode, Params, Row, Rows, Statement};
 use std::cell::{Ref, RefCell};
@@ -424,7 +424,7 @@ impl Database {
 
     pub(crate) fn inputs_now(&self) -> Inputs {
         let time = peek_at_time().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Inputs { time: time.as_micros() as u64, draws: self.draws }
+        Inputs { time: time.as_micros() as u64, draws: self.draws, seed: seed() }
     }
 
     /// Brings back the calls since the last checkpoint, if SQLite has rolled them back. Any code

@@ -3,6 +3,9 @@
 //! Random numbers come from [`Inputs`], which are the same on every node. Of the math functions,
 //! which rusqlite's build leaves out, we add those whose results IEEE 754 fixes to the last bit.
 
+use chacha20::ChaCha20;
+use chacha20::cipher::{KeyIvInit, StreamCipher};
+use little_raft_methods::macros::Seed;
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, ffi};
@@ -23,12 +26,31 @@ pub(crate) struct Inputs {
     pub(crate) time: u64,
     /// How many random numbers the database has generated in its lifetime.
     pub(crate) draws: u64,
+    /// Entries that follow the rules of 0.3 have no seed, and neither has a test without a node.
+    pub(crate) seed: Option<Seed>,
 }
 
 impl Inputs {
+    /// Fills a buffer of zeros with random bytes. With a seed, they are ChaCha20's key stream (RFC
+    /// 8439), with a nonce that no other draw has.
+    fn fill(&mut self, zeros: &mut [u8]) {
+        let Some(seed) = self.seed else {
+            for chunk in zeros.chunks_mut(size_of::<u64>()) {
+                chunk.copy_from_slice(&self.draw_by_time().to_le_bytes()[..chunk.len()]);
+            }
+            return;
+        };
+        self.draws = self.draws.wrapping_add(1);
+        let mut nonce = [0; 12];
+        let (draw, call) = nonce.split_at_mut(size_of::<u64>());
+        draw.copy_from_slice(&self.draws.to_le_bytes());
+        call.copy_from_slice(&seed.calls.to_le_bytes());
+        ChaCha20::new(&seed.key.into(), &nonce.into()).apply_keystream(zeros);
+    }
+
     /// The next number of a SplitMix64 generator that is seeded with the time. Nodes with different
     /// releases must generate the same numbers, which the generators of `rand` do not promise.
-    fn draw(&mut self) -> u64 {
+    fn draw_by_time(&mut self) -> u64 {
         const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
         self.draws = self.draws.wrapping_add(1);
         scramble(scramble(self.time).wrapping_add(self.draws.wrapping_mul(GOLDEN_RATIO)))
@@ -54,7 +76,9 @@ impl Functions {
         let shared = functions.clone();
         // Like the built-in function, this never returns `i64::MIN`, at which `abs` would fail.
         connection.create_scalar_function("random", 0, VOLATILE, move |_| {
-            Ok(shared.inputs().draw().cast_signed().max(-i64::MAX))
+            let mut bytes = [0; size_of::<i64>()];
+            shared.inputs().fill(&mut bytes);
+            Ok(i64::from_le_bytes(bytes).max(-i64::MAX))
         })?;
         let shared = functions.clone();
         connection.create_scalar_function("randomblob", 1, VOLATILE, move |context| {
@@ -75,9 +99,7 @@ fn random_blob(inputs: &mut Inputs, length: f64) -> rusqlite::Result<Vec<u8>> {
         return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_TOOBIG), None));
     }
     let mut blob = vec![0; length.max(1.0) as usize];
-    for chunk in blob.chunks_mut(size_of::<u64>()) {
-        chunk.copy_from_slice(&inputs.draw().to_le_bytes()[..chunk.len()]);
-    }
+    inputs.fill(&mut blob);
     Ok(blob)
 }
 
@@ -128,5 +150,26 @@ fn real(context: &Context<'_>, position: usize) -> Option<f64> {
         Value::Integer(integer) => Some(integer as f64),
         Value::Real(real) => Some(real),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nodes of different releases must draw the same numbers, so these are a format.
+    #[test]
+    fn a_seed_gives_the_key_stream_of_rfc_8439() {
+        let seed = Seed { key: [0; 32], calls: 0 };
+        let mut inputs = Inputs { time: 1, draws: u64::MAX, seed: Some(seed) };
+        let start_of_first_vector = [0x76, 0xb8, 0xe0, 0xad, 0xa0, 0xf1, 0x3d, 0x90];
+        assert_eq!(random_blob(&mut inputs, 8.0).unwrap(), start_of_first_vector);
+    }
+
+    #[test]
+    fn without_a_seed_the_numbers_are_those_of_release_0_3() {
+        let mut inputs = Inputs { time: 0, draws: 0, seed: None };
+        let first_of_splitmix64 = 0xe220_a839_7b1d_cdaf_u64;
+        assert_eq!(random_blob(&mut inputs, 8.0).unwrap(), first_of_splitmix64.to_le_bytes());
     }
 }

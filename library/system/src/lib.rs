@@ -23,7 +23,7 @@ pub fn unix_time() -> Duration {
     simulator().map_or_else(real, |simulator| simulator.unix_time())
 }
 
-/// A number that is good enough to serve as a unique ID.
+/// A number that nobody can predict, so it can serve as a unique ID, or as a part of a key.
 pub fn random() -> u64 {
     simulator().map_or_else(rand::random, |simulator| simulator.random())
 }

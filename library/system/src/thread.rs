@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Builder};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub use std::thread::panicking;
 
@@ -78,19 +78,6 @@ pub fn sleep(duration: Duration) {
 }
 
 impl JoinHandle {
-    /// Like [`join`](Self::join), but gives up at the deadline, and then returns false.
-    pub fn join_until(self, deadline: Instant) -> bool {
-        const POLL_INTERVAL: Duration = Duration::from_millis(2);
-        let has_ended = || match &self {
-            JoinHandle(Thread::Real(thread)) => thread.is_finished(),
-            JoinHandle(Thread::Simulated(running)) => running.strong_count() == 0,
-        };
-        while !has_ended() && crate::now() < deadline {
-            sleep(POLL_INTERVAL);
-        }
-        has_ended()
-    }
-
     /// Blocks until the thread has returned or panicked.
     pub fn join(self) {
         match self {

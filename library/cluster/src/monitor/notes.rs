@@ -1,5 +1,9 @@
 //! Each replica can publish a few bytes, and its peers see the latest ones. They bypass the log, so
 //! they cost no fsync and need no quorum.
+//!
+//! Notes are how a product learns that all members run a new release, so they must not speak for a
+//! process that has ended. We drop a note as soon as its member has restarted. While the member is
+//! merely down, we cannot know that, so each note says whether it is [confirmed](Note::is_confirmed).
 
 use crate::api::health::Note;
 use crate::protocol::message::{NoteUpdate, NoteVersion};
@@ -7,6 +11,7 @@ use bytes::Bytes;
 use little_raft::ReplicaID;
 use little_raft_system as system;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 /// A note goes to every member again and again, so it has to be small. The value is arbitrary.
@@ -15,16 +20,30 @@ pub(crate) const MAX_NOTE_BYTES: usize = 4096;
 pub(crate) struct Notes {
     own_id: ReplicaID,
     next_version: NoteVersion,
-    /// The latest note of each member, including ours, with the time at which we got it.
-    latest: BTreeMap<ReplicaID, (NoteUpdate, Instant)>,
+    /// The latest note of each member, including ours.
+    latest: BTreeMap<ReplicaID, Latest>,
+    /// The number of the latest incarnation that we have heard from, for each peer.
+    incarnations: BTreeMap<ReplicaID, usize>,
     /// When we send our own note next. `None` if we have none.
     send_at: Option<Instant>,
 }
 
+struct Latest {
+    update: NoteUpdate,
+    got_at: Instant,
+    /// When we first and last heard from the note's process, which has run for all that time.
+    heard: RangeInclusive<Instant>,
+}
+
 impl Notes {
     pub(crate) fn new(own_id: ReplicaID) -> Notes {
-        let next_version = NoteVersion { incarnation: system::random(), number: 0 };
-        Notes { own_id, next_version, latest: BTreeMap::new(), send_at: None }
+        Notes {
+            own_id,
+            next_version: NoteVersion { incarnation: system::random(), number: 0 },
+            latest: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
+            send_at: None,
+        }
     }
 
     pub(crate) fn set_own_id(&mut self, id: ReplicaID) {
@@ -36,7 +55,7 @@ impl Notes {
     pub(crate) fn publish(&mut self, bytes: Bytes, now: Instant) {
         let update = NoteUpdate { version: self.next_version, age: Duration::ZERO, bytes };
         self.next_version.number += 1;
-        self.latest.insert(self.own_id, (update, now));
+        self.record(self.own_id, update, now);
         self.send_at = Some(now);
     }
 
@@ -44,17 +63,39 @@ impl Notes {
     pub(crate) fn take_due(&mut self, now: Instant, interval: Duration) -> Option<NoteUpdate> {
         self.send_at.take_if(|at| now >= *at)?;
         self.send_at = Some(now + interval);
-        let (update, published_at) = self.latest.get(&self.own_id)?;
-        Some(NoteUpdate { age: now - *published_at, ..update.clone() })
+        let Latest { update, got_at, .. } = self.latest.get(&self.own_id)?;
+        Some(NoteUpdate { age: now - *got_at, ..update.clone() })
     }
 
-    pub(crate) fn on_update(&mut self, from: ReplicaID, update: NoteUpdate, now: Instant) {
-        let NoteVersion { incarnation, number } = update.version;
-        let is_known = self.latest.get(&from).is_some_and(|(known, _)| {
-            known.version.incarnation == incarnation && known.version.number >= number
-        });
-        if !is_known && from != self.own_id && update.bytes.len() <= MAX_NOTE_BYTES {
-            self.latest.insert(from, (update, now));
+    /// Takes note of the incarnation that a peer's packet comes from.
+    pub(crate) fn on_incarnation(&mut self, from: ReplicaID, number: usize) {
+        if self.incarnations.get(&from).is_none_or(|known| *known < number) {
+            self.incarnations.insert(from, number);
+            self.latest.remove(&from);
+        }
+    }
+
+    /// A replica only names its `incarnation` once it takes part in replication.
+    pub(crate) fn on_update(
+        &mut self, from: ReplicaID, incarnation: Option<usize>, update: NoteUpdate, now: Instant,
+    ) {
+        let known = self.incarnations.get(&from);
+        let is_late = incarnation.zip(known).is_some_and(|(number, known)| number < *known);
+        if !is_late && from != self.own_id && update.bytes.len() <= MAX_NOTE_BYTES {
+            self.record(from, update, now);
+        }
+    }
+
+    fn record(&mut self, from: ReplicaID, update: NoteUpdate, now: Instant) {
+        match self.latest.get_mut(&from) {
+            Some(known) if known.update.version.incarnation == update.version.incarnation => {
+                known.heard = *known.heard.start()..=now;
+                if known.update.version.number < update.version.number {
+                    known.update = update;
+                    known.got_at = now;
+                }
+            }
+            _ => drop(self.latest.insert(from, Latest { update, got_at: now, heard: now..=now })),
         }
     }
 
@@ -63,10 +104,51 @@ impl Notes {
         &mut self, members: &BTreeSet<ReplicaID>, now: Instant,
     ) -> BTreeMap<ReplicaID, Note> {
         self.latest.retain(|id, _| members.contains(id) || *id == self.own_id);
-        let note = |(update, got_at): &(NoteUpdate, Instant)| Note {
-            bytes: update.bytes.to_vec(),
-            age: update.age.saturating_add(now - *got_at),
+        self.incarnations.retain(|id, _| members.contains(id));
+        let newest = self.latest.values().map(|latest| latest.heard.start()).max();
+        let note = |id: ReplicaID, latest: &Latest| Note {
+            bytes: latest.update.bytes.to_vec(),
+            age: latest.update.age.saturating_add(now - latest.got_at),
+            is_confirmed: id == self.own_id || Some(latest.heard.end()) >= newest,
         };
-        self.latest.iter().map(|(id, latest)| (*id, note(latest))).collect()
+        self.latest.iter().map(|(id, latest)| (*id, note(*id, latest))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn update(process: u64) -> NoteUpdate {
+        let version = NoteVersion { incarnation: process, number: 0 };
+        NoteUpdate { version, age: Duration::ZERO, bytes: Bytes::new() }
+    }
+
+    fn confirmed(notes: &mut Notes, now: Instant) -> Vec<ReplicaID> {
+        let all = notes.of(&BTreeSet::from([1, 2, 3]), now);
+        all.into_iter().filter(|(_, note)| note.is_confirmed).map(|(id, _)| id).collect()
+    }
+
+    #[test]
+    fn a_member_that_may_have_stopped_before_another_one_started_is_not_confirmed() {
+        let start = Instant::now();
+        let mut notes = Notes::new(1);
+        notes.publish(Bytes::new(), start);
+        notes.on_update(2, None, update(20), start);
+        notes.on_update(3, None, update(30), start + SECOND);
+        assert_eq!(confirmed(&mut notes, start + SECOND), [1, 3]);
+        notes.on_update(2, None, update(20), start + 2 * SECOND);
+        assert_eq!(confirmed(&mut notes, start + 2 * SECOND), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_note_that_arrives_after_its_member_has_restarted_is_ignored() {
+        let now = Instant::now();
+        let mut notes = Notes::new(1);
+        notes.on_incarnation(2, 8);
+        notes.on_update(2, Some(7), update(20), now);
+        assert_eq!(confirmed(&mut notes, now), []);
     }
 }

@@ -18,9 +18,9 @@ mod tests;
 
 use crate::command::{Action, Command, Outcome, Stamp, Step};
 use crate::console::Console;
-use crate::context::{Context, as_query, describe_panic, failed_in};
+use crate::context::{Context, as_query, describe_panic, failed_in, new_seed};
 use crate::error::CallError;
-use crate::header::{Header, Program, Trial, check_version};
+use crate::header::{Header, Program, RULES, Trial, check_version};
 use crate::keys::{Ending, Key};
 use crate::migration::{MigrationFailure, migrate_and_blame, migrate_on_trial};
 use crate::records::Own;
@@ -129,7 +129,7 @@ impl<S: Service> ServiceStore<S> {
     pub fn inspect(&self, look: impl FnOnce(&S)) {
         self.show(|state, header| {
             if header.enabled.is_some() {
-                let _ = header.context().run(|| look(state));
+                let _ = header.local_context().run(|| look(state));
             }
         });
     }
@@ -143,7 +143,7 @@ impl<S: Service> ServiceStore<S> {
         }
         let deadline = system::now() + MAX_DRY_RUN;
         let is_late = move || system::now() > deadline;
-        let run = || own.header.context().run(|| (console.dry_run)(state, statement));
+        let run = || own.header.local_context().run(|| (console.dry_run)(state, statement));
         let (result, _) = as_query(is_late, run);
         let reason = match result {
             Err(failure) => {
@@ -179,6 +179,7 @@ impl<S: Service> ServiceStore<S> {
     pub(crate) fn migrate(&mut self) -> StoreResult<u32> {
         let inner = self.inner.get_mut();
         let before = inner.own.header.version;
+        inner.own.header.seed = Some(new_seed());
         inner.migrate_to(S::VERSION)?.map_err(|failure| failure.text)?;
         Ok(before)
     }
@@ -384,7 +385,13 @@ impl<S: Service> Inner<S> {
     fn apply(&mut self, action: Action<'_>, term: Term) -> StoreResult<Outcome> {
         let header = &mut self.own.header;
         header.term = term;
-        if let Action::Stamp(stamp) = action {
+        // A migration must draw the same numbers as its trial.
+        if let Action::SeededStamp(_, seed) = action
+            && header.trial.is_none()
+        {
+            header.seed = Some(seed);
+        }
+        if let Action::Stamp(stamp) | Action::SeededStamp(stamp, _) = action {
             let stamp = stamp.filter(|stamp| stamp.era == header.era);
             header.stamped_in = stamp.map(|_| term);
             header.time = header.time.max(stamp.map_or(0, |stamp| stamp.time));
@@ -396,7 +403,7 @@ impl<S: Service> Inner<S> {
             // An operator is waiting for the `Reset`, which does not need the cluster time.
             Action::Upgrade { after, step: Step::Reset } => self.upgrade(after, Step::Reset)?,
             _ if !knows_time => return Ok(Outcome::TooEarly),
-            Action::Stamp(_) | Action::Tick => Outcome::Applied,
+            Action::Stamp(_) | Action::SeededStamp(..) | Action::Tick => Outcome::Applied,
             Action::Call { method, arguments, key } => self.call_once(method, arguments, key)?,
             Action::Statement(statement) => self.run_statement(statement)?,
             Action::ResetTime(to) => self.reset_time(to),
@@ -447,7 +454,7 @@ impl<S: Service> Inner<S> {
 
     /// Runs a method. Returns `None` if it has panicked.
     fn call(&mut self, method: &str, arguments: &[u8]) -> StoreResult<Option<Box<dyn Reply>>> {
-        let called = self.own.header.context().run(|| self.state.apply(method, arguments));
+        let called = self.own.header.context_of_call().run(|| self.state.apply(method, arguments));
         let reply = match called.map_err(|failure| failed_in(method, failure))? {
             Ok(Ok(reply)) => Some(reply),
             Ok(Err(NoResult::Arguments(reason))) => {
@@ -473,7 +480,8 @@ impl<S: Service> Inner<S> {
             return Ok(Outcome::TooEarly);
         }
         self.changes += 1;
-        let ran = self.own.header.context().run(|| (console.execute)(&mut self.state, statement));
+        let context = self.own.header.context_of_call();
+        let ran = context.run(|| (console.execute)(&mut self.state, statement));
         Ok(match ran.map_err(|failure| failed_in("sql", failure))? {
             Ok(Ok(table)) => Outcome::Returned(Box::new(table)),
             Ok(Err(error)) => Outcome::Failed(CallError::Invalid(error)),
@@ -518,6 +526,16 @@ impl<S: Service> Inner<S> {
             Step::Reset => {
                 header.trial = None;
                 header.migration_error = None;
+            }
+            Step::RaiseRules { rules, .. } if rules > RULES => {
+                return Err(outdated("the cluster follows the rules of a later Little Raft"));
+            }
+            Step::RaiseRules { rules, seed } => {
+                header.rules = rules;
+                header.seed = Some(seed);
+                log::info!(
+                    "the cluster follows version {rules} of Little Raft's rules from now on"
+                );
             }
         }
         self.changes += 1;
@@ -585,7 +603,7 @@ impl<S: Service> Inner<S> {
     fn run_migration<R>(&mut self, run: impl FnOnce(&mut S) -> StoreResult<R>) -> StoreResult<R> {
         let header = &self.own.header;
         let context = match header.trial {
-            Some(Trial { time, term, .. }) => Context { time, term, version: header.version },
+            Some(Trial { time, term, .. }) => Context { time, term, ..header.context() },
             None => header.context(),
         };
         *self.shared.migrating_since.lock() = Some(system::now());

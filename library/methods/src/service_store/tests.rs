@@ -531,3 +531,21 @@ fn a_key_keeps_its_remaining_lifetime_when_the_time_is_set_back() {
     }
     assert_eq!(log.header().restored(0).monotonic_time(), 1009 * SECOND);
 }
+
+#[test]
+fn a_state_has_the_format_of_0_3_until_the_rules_are_raised_and_keeps_them_from_then_on() {
+    let has_format = |log: &Log<Diary>, version: u32| {
+        let line = format!("little_raft_methods {version}\n");
+        log.snapshot().windows(line.len()).any(|bytes| bytes == line.as_bytes())
+    };
+    let mut log = Log::<Diary>::new();
+    assert!(has_format(&log, 1));
+    log.step(Step::RaiseRules { rules: RULES, seed: new_seed() }).unwrap();
+    assert!(has_format(&log, RULES));
+
+    let mut other = Log::<Diary>::new();
+    other.store.restore(&mut &log.snapshot()[..]).unwrap();
+    assert_eq!(other.header(), log.header());
+    let error = log.step(Step::RaiseRules { rules: RULES + 1, seed: new_seed() }).err().unwrap();
+    assert!(matches!(error.downcast_ref(), Some(Error::Outdated(_))), "{error}");
+}

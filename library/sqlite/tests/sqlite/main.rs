@@ -12,6 +12,7 @@ mod formats;
 mod ledger;
 mod migrations;
 mod operator;
+mod random;
 mod releases;
 mod replicas;
 mod space;

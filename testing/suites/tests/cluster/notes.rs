@@ -44,3 +44,20 @@ fn a_new_member_learns_how_old_a_note_is_and_a_removed_ones_note_goes() {
     cluster.remove_member(1).unwrap();
     wait_until_eq(|| note_of(1, cluster.replica(3)), None);
 }
+
+#[test]
+fn a_note_does_not_outlive_its_process() {
+    let mut cluster = TestCluster::of(Sum::default(), 3);
+    cluster.wait_until_converged(|_| ()).unwrap();
+    for author in 1..=3 {
+        let readers = Vec::from_iter((1..=3).filter(|id| *id != author));
+        cluster.replica(author).publish_note("new release").unwrap();
+        for reader in &readers {
+            wait_until("the note", || note_of(author, cluster.replica(*reader)).is_some());
+        }
+        cluster.restart(author);
+        for reader in &readers {
+            wait_until_eq(|| note_of(author, cluster.replica(*reader)), None);
+        }
+    }
+}

@@ -98,6 +98,9 @@ impl Driver {
             if let Some(stats) = stats {
                 self.monitor.peers.insert(source.id, stats, now);
             }
+            if let Some(number) = source.incarnation() {
+                self.shared.notes.lock().on_incarnation(source.id, number);
+            }
             Action::Handles(&message).observe();
             if let Some(message) = self.route(&source, message, full_at, &mut output) {
                 for_core.push(message);
@@ -163,7 +166,12 @@ impl Driver {
 
             // Monitoring
             PeerMessage::Note(update) => {
-                self.shared.notes.lock().on_update(from, update, system::now());
+                self.shared.notes.lock().on_update(
+                    from,
+                    source.incarnation(),
+                    update,
+                    system::now(),
+                );
             }
             PeerMessage::GroupHealth { term, group_health } => {
                 if self.leadership == Some(Leadership { term, leader: from }) {
