@@ -11,6 +11,8 @@ from .subjects import INITIAL_MEMBERS, Violation
 # machine is very busy.
 PATIENCE = 90
 
+SECRET = os.urandom(32).hex()
+
 
 class Stuck(Exception):
     """Something did not happen in time. We cannot tell a bug from a slow machine here."""
@@ -37,7 +39,7 @@ class Cluster:
     def start(self, node):
         arguments, variables = self.subject.command(node, self.members)
         command = self.machines[node].command(self.subject.program, *arguments)
-        environment = {**os.environ, "RUST_LOG": "info", **variables}
+        environment = {**os.environ, "RUST_LOG": "info", "RAFT_SECRET": SECRET, **variables}
         with open(self.subject.output / f"node-{node}.log", "a") as log:
             process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
         self.processes[node] = process

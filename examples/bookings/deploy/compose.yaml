@@ -1,3 +1,7 @@
+# The replicas only let in those who know their secret. Make one, and keep it out of git:
+#
+#   (umask 077; echo "RAFT_SECRET=$(openssl rand -hex 32)" >> .env)
+#
 # Once the replicas run, create the cluster:
 #
 #   docker compose exec bookings-0 bookings bootstrap
@@ -10,6 +14,7 @@ x-replica: &replica
     RAFT_CLUSTER: bookings
     RAFT_SEEDS: bookings-0:7000,bookings-1:7000,bookings-2:7000
     RAFT_LISTEN: 0.0.0.0:7000
+    RAFT_SECRET: "${RAFT_SECRET:?make one, as the top of this file says}"
     RAFT_DATA: /data/node
     RAFT_AUTO_JOIN: "true"
   healthcheck:

@@ -1,4 +1,5 @@
-# The replicas are not ready until you have run `bookings bootstrap`, once. See ../README.md.
+# The replicas need the Secret `bookings`, and are not ready until you have run `bookings bootstrap`,
+# once. See ../README.md.
 apiVersion: v1
 kind: Service
 metadata: { name: bookings }
@@ -45,6 +46,7 @@ spec:
             - { name: RAFT_ADDRESS, value: "$(POD).bookings:7000" }
             - { name: RAFT_SEEDS, value: "bookings-0.bookings:7000,bookings-1.bookings:7000,bookings-2.bookings:7000" }
             - { name: RAFT_LISTEN, value: "0.0.0.0:7000" }
+            - { name: RAFT_SECRET, valueFrom: { secretKeyRef: { name: bookings, key: raft } } }
             - { name: RAFT_METRICS, value: "0.0.0.0:9000" }
             - { name: RAFT_DATA, value: /data/node }
             - { name: RAFT_AUTO_JOIN, value: "true" }
