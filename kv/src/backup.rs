@@ -6,11 +6,11 @@ use crate::proto::etcdserverpb::{KeyValue, LeaseGrantRequest};
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Import, outcome};
 use crate::store::{DurableStore, Retention, own_command};
+use little_raft_cluster::backup::scratch::ScratchDir;
 use prost::Message;
 use std::io;
 use std::mem::take;
 use std::path::{Path, PathBuf};
-use tempfile::TempDir;
 
 /// [`BackupBuilder`] closes a batch of keys at this many bytes, which bounds its memory.
 const IMPORT_BYTES: usize = 1 << 20;
@@ -35,7 +35,7 @@ pub struct BackupBuilder {
     /// The next batch of keys, and its size.
     keys: Vec<KeyValue>,
     bytes: usize,
-    _dir: TempDir,
+    _dir: ScratchDir,
 }
 
 impl BackupBuilder {
@@ -44,7 +44,7 @@ impl BackupBuilder {
     /// # Errors
     /// Fails if the directory that will contain `file` is not writable.
     pub fn new(file: &Path, revision: i64) -> io::Result<BackupBuilder> {
-        let dir = TempDir::with_prefix_in("kv-import-", parent_of(file))?;
+        let dir = ScratchDir::new(parent_of(file), "kv-import-")?;
         let store = DurableStore::open(dir.path()).map_err(io::Error::other)?;
         let file = file.to_path_buf();
         Ok(BackupBuilder { store, file, revision, keys: Vec::new(), bytes: 0, _dir: dir })

@@ -4,11 +4,12 @@ use crate::config::is_same_address;
 use crate::directory::{Directory, GROUP, parent_of};
 use crate::restore;
 use crate::store::{DurableStore, FILE, Store};
+use little_raft_cluster::backup::scratch::ScratchDir;
 use little_raft_cluster::backup::{self, Inspection, Recovery};
+use std::env::temp_dir;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use tempfile::TempDir;
 
 /// What a store holds.
 #[derive(Clone, Copy, Debug)]
@@ -43,10 +44,10 @@ pub struct NodeData {
 /// # Errors
 /// Fails if `path` is corrupt, is not a backup, or cannot be read.
 pub fn inspect_backup(path: &Path) -> io::Result<Contents> {
-    let scratch = TempDir::with_prefix("kv-inspect-")?;
+    let scratch = ScratchDir::new(temp_dir(), "kv-inspect-")?;
     // A restore reads the backup twice, and `path` may be a pipe.
     let copy = scratch.path().join("backup");
-    io::copy(&mut File::open(path)?, &mut File::create(&copy)?)?;
+    backup::copy(File::open(path)?, &copy)?;
     Ok(Contents::of(restore::load(&copy, &scratch.path().join("store"))?.store()))
 }
 
@@ -65,7 +66,7 @@ pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
     if replica.fatal_command.is_some() {
         recovery = recovery.before_fatal_command();
     }
-    let scratch = TempDir::with_prefix("kv-inspect-")?;
+    let scratch = ScratchDir::new(temp_dir(), "kv-inspect-")?;
     let recovered = rebuild(&[dir.into()], recovery, scratch.path())?;
     let store = recovered.store();
     store.export(&mut io::sink()).map_err(io::Error::other)?;
@@ -84,7 +85,7 @@ pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
 /// Fails if a directory is corrupt or in use, if they do not satisfy `recovery`, or if `file`
 /// cannot be written.
 pub fn recover(dirs: &[PathBuf], recovery: Recovery, file: &Path) -> io::Result<Contents> {
-    let scratch = TempDir::with_prefix_in("kv-recover-", parent_of(file))?;
+    let scratch = ScratchDir::new(parent_of(file), "kv-recover-")?;
     let recovered = rebuild(dirs, recovery, scratch.path())?;
     backup::write(file, &recovered)?;
     Ok(Contents::of(recovered.store()))

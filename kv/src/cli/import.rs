@@ -145,6 +145,7 @@ pub(crate) async fn import(
     let revision = counted.header.unwrap_or_default().revision;
     let progress = spinner("{wide_bar} {pos} of {len} keys, {eta} left");
     progress.set_length(counted.count as u64);
+    little_raft_admin::delete_scratch_on_signal()?;
     let mut backup = BackupBuilder::new(&import.file, revision)?;
 
     let listing = etcd.call(Repeat::Yes, Empty {}, LeaseClient::new, LeaseClient::lease_leases);

@@ -4,7 +4,9 @@ use crate::cli::failure::Failure;
 use crate::cli::output::Output;
 use clap::Args;
 use kv::offline::{self, Contents, NodeData};
+use little_raft_admin::{delete_scratch_on_signal, escape_lines};
 use little_raft_cluster::backup::Recovery;
+use little_raft_cluster::backup::scratch::ScratchDir;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
@@ -15,6 +17,7 @@ pub(crate) struct Inspect {
 }
 
 pub(crate) fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> {
+    delete_scratch_on_signal()?;
     let path = &inspect.path;
     let unusable = |error| Failure::other(format!("{} is not usable: {error}", path.display()));
     if path.is_dir() {
@@ -28,7 +31,7 @@ pub(crate) fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> 
         && let file = std::fs::File::open(path).map_err(unusable)?
         && kv::snapshot::is_snapshot(&file)
     {
-        let scratch = tempfile::TempDir::with_prefix("kv-inspect-")?;
+        let scratch = ScratchDir::new(std::env::temp_dir(), "kv-inspect-")?;
         let backup = scratch.path().join("backup");
         let revision = kv::snapshot::convert(file, &backup).map_err(unusable)?;
         let text = || format!("an intact snapshot in etcd's format, as of revision {revision}");
@@ -59,7 +62,7 @@ fn describe_node(node: &NodeData) -> String {
     lines.extend(replica.fenced.map(|reason| format!("it has stopped for good: {reason:?}")));
     lines.extend(replica.has_diverged.then(|| "its data has diverged".into()));
     lines.extend(replica.fatal_command.as_ref().map(|command| format!("it has died in {command}")));
-    lines.join("\n")
+    escape_lines(lines)
 }
 
 fn node_json(node: &NodeData) -> Value {
@@ -92,6 +95,7 @@ pub(crate) struct Recover {
 }
 
 pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
+    delete_scratch_on_signal()?;
     let mut recovery =
         if recover.quorum { Recovery::from_quorum() } else { Recovery::accepting_loss() };
     if recover.before_fatal_command {

@@ -54,7 +54,7 @@ use redb::{
 };
 use std::fs::File;
 use std::ops::Bound;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -265,7 +265,7 @@ impl Disk {
             // redb refuses to open a file whose creation was interrupted, so we create it under
             // another name and rename it.
             let new = dir.join("store.new");
-            File::create(&new)?;
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
             Database::create(&new)?.close()?;
             std::fs::rename(new, &path)?;
             little_raft_cluster::store::sync_dir(dir)?;

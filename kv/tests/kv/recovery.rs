@@ -7,9 +7,13 @@ use crate::common::{Cluster, TIMEOUT, eventually, send, try_send};
 use crate::formats::{apply, calls, put};
 use kv::store::DurableStore;
 use little_raft_cluster::Store as _;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
-use std::process::Stdio;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use test_support::free_address;
 
 /// Starts a single-node cluster from a backup.
@@ -382,4 +386,38 @@ async fn a_node_at_its_quota_logs_that_once_and_has_a_warning_in_its_metrics() {
     send(node, "DELETE", "/kv/large", &[], "").await.ok();
     eventually("the end of the warning", async || !has_warning().await).await;
     assert_eq!(cluster.logs().matches("refuses puts").count(), 1);
+}
+
+/// Starts `kv inspect` on a pipe, which has these first bytes and stays open.
+fn inspect_pipe(temporary: &Path, beginning: &[u8]) -> Child {
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"umask 0; exec "$0" inspect /dev/stdin"#, env!("CARGO_BIN_EXE_kv")]);
+    let mut child = command.env("TMPDIR", temporary).stdin(Stdio::piped()).spawn().unwrap();
+    child.stdin.as_mut().unwrap().write_all(beginning).unwrap();
+    child
+}
+
+#[test]
+fn a_scratch_copy_is_private_and_gone_after_a_signal() {
+    let temporary = tempfile::tempdir().unwrap();
+    let mut child = inspect_pipe(temporary.path(), b"little_raft_cluster backup 1\n");
+    let first_in = |dir: &Path| Some(dir.read_dir().unwrap().next()?.unwrap().path());
+    let copy = || first_in(&first_in(temporary.path())?);
+    test_support::wait_until("the copy", || copy().is_some());
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    let copy = copy().unwrap();
+    assert_eq!([mode(copy.parent().unwrap()), mode(&copy)], [0o700, 0o600]);
+
+    let _pipe = child.stdin.take();
+    kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    assert_eq!(child.wait().unwrap().signal(), Some(Signal::TERM.as_raw()));
+    assert_eq!(first_in(temporary.path()), None);
+}
+
+#[test]
+fn a_wrong_file_is_refused_by_its_first_bytes() {
+    let temporary = tempfile::tempdir().unwrap();
+    let mut child = inspect_pipe(temporary.path(), &[b'x'; 100]);
+    test_support::wait_until("the refusal", || child.try_wait().unwrap().is_some());
+    assert_eq!(child.wait().unwrap().code(), Some(5));
 }

@@ -9,6 +9,8 @@
 //!
 //! Its permissions are our only access control.
 
+use little_raft_cluster::backup::scratch::ScratchDir;
+use little_raft_cluster::store::create_dir;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
@@ -16,7 +18,6 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use tempfile::TempDir;
 
 const ONLY_OWNER: u32 = 0o700;
 
@@ -64,9 +65,9 @@ impl AdminDir {
     }
 
     /// A temporary directory on the data's disk, which has more room than the system's.
-    pub(crate) fn scratch(&self) -> io::Result<TempDir> {
-        fs::create_dir_all(self.path.join("scratch"))?;
-        TempDir::new_in(self.path.join("scratch"))
+    pub(crate) fn scratch(&self) -> io::Result<ScratchDir> {
+        create_dir(&self.path.join("scratch"))?;
+        ScratchDir::new(self.path.join("scratch"), "")
     }
 
     /// A temporary file on the data's disk, which is gone once it is closed.

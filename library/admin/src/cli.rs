@@ -4,6 +4,8 @@ use crate::display::Report;
 use crate::offline::{self, is_dash};
 use crate::online::Client;
 use crate::protocol::Action;
+use crate::signals::delete_scratch_on_signal;
+use crate::text::escape_lines;
 use clap::{CommandFactory, Parser, Subcommand};
 use little_raft_cluster::backup::Recovery;
 use little_raft_cluster::{Store, StoreResult};
@@ -114,15 +116,20 @@ pub fn command() -> clap::Command {
 /// [`State`](little_raft_cluster::State), any value will do. `recover` changes that store, so return
 /// a copy if its replica should be able to run again. `restore` passes an empty, temporary
 /// directory, and tests the backup on the new store that you create there.
+///
+/// If Ctrl-C or SIGTERM ends the command, we first delete our temporary copies of the data.
 pub fn run<S: Store>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
     open: impl FnMut(&Path) -> StoreResult<S>,
 ) -> ExitCode {
+    if let Err(error) = delete_scratch_on_signal() {
+        log::warn!("Ctrl-C may leave temporary files behind: {error}");
+    }
     run_to(arguments, open, &mut io::stdout(), &mut io::stderr())
 }
 
 /// Like [`run`], but writes results to `out` and errors to `errors`. With `--json`, an error is a
-/// result of the form `{"error": "..."}`.
+/// result of the form `{"error": "..."}`. This function leaves signals alone.
 pub fn run_to<S: Store>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
     open: impl FnMut(&Path) -> StoreResult<S>, out: &mut dyn Write, errors: &mut dyn Write,
@@ -138,7 +145,7 @@ pub fn run_to<S: Store>(
     match (result, arguments.json) {
         (Ok(report), false) => print(out, report.text, (!report.is_success).into()),
         (Ok(report), true) => print(out, report.json, (!report.is_success).into()),
-        (Err(error), false) => print(errors, format!("error: {error}"), 1),
+        (Err(error), false) => print(errors, escape_lines(format!("error: {error}").lines()), 1),
         (Err(error), true) => print(out, json!({ "error": error.to_string() }), 1),
     }
 }

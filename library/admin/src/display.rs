@@ -1,5 +1,6 @@
 //! What a command prints.
 
+use crate::text::{escape, escape_lines};
 use humantime::format_rfc3339_seconds;
 use indicatif::{DecimalBytes, ProgressBar, ProgressStyle};
 use little_raft_cluster::backup::{BackupInfo, Inspection};
@@ -75,7 +76,7 @@ fn describe_progress(progress: &SnapshotProgress) -> String {
 pub(crate) fn headline(group: &str, health: &Health) -> String {
     let Health { address, phase, reason, .. } = health;
     let colon = if reason.is_empty() { "" } else { ": " };
-    format!("{group} at {address} is {phase}{colon}{reason}")
+    escape(&format!("{group} at {address} is {phase}{colon}{reason}"))
 }
 
 pub(crate) fn describe_health(group: &str, health: &Health) -> String {
@@ -99,7 +100,7 @@ pub(crate) fn describe_health(group: &str, health: &Health) -> String {
     lines.extend(health.details.iter().map(|detail| format!("  {detail}")));
     lines.extend(health.progress.iter().map(|it| format!("  it is {}", describe_progress(it))));
     lines.extend(health.warnings.iter().map(|warning| format!("  warning: it {warning}")));
-    lines.join("\n")
+    escape_lines(lines)
 }
 
 fn describe_promotion(member: &MemberHealth) -> Option<String> {
@@ -155,7 +156,7 @@ pub(crate) fn describe_inspection(group: &str, found: &Inspection) -> String {
     lines.extend(
         found.fatal_command.as_ref().map(|command| format!("  it died while it applied {command}")),
     );
-    lines.join("\n")
+    escape_lines(lines)
 }
 
 pub(crate) fn describe_backup(path: &Path, info: BackupInfo, bytes: u64) -> Report {
@@ -169,5 +170,5 @@ pub(crate) fn describe_backup(path: &Path, info: BackupInfo, bytes: u64) -> Repo
     ];
     lines.extend(info.version.map(|version| format!("  version: {version}")));
     let json = json!({ "taken_at": date, "bytes": bytes, "version": info.version });
-    Report { text: lines.join("\n"), json, is_success: true }
+    Report { text: escape_lines(lines), json, is_success: true }
 }

@@ -3,7 +3,7 @@
 
 // `admin_dir` and `protocol` are what the two sides share. `server`, `metrics` and `metrics_port`
 // run in the program. `cli` parses a command, `online` and `offline` carry it out, and `display` prints the
-// result.
+// result, with `text`. `signals` cleans up after a command that is interrupted.
 
 mod admin_dir;
 mod cli;
@@ -16,9 +16,15 @@ mod offline;
 mod online;
 mod protocol;
 mod server;
+mod signals;
+mod text;
 
 pub use cli::{command, run, run_to};
 #[cfg(feature = "prometheus")]
 pub use metrics::metrics_of;
 pub use online::ask;
 pub use server::Admin;
+
+// Not part of the public API. The commands of kv and `little_raft_methods` use these.
+#[doc(hidden)]
+pub use {signals::delete_scratch_on_signal, text::escape, text::escape_lines};

@@ -92,7 +92,8 @@ fn accept(listener: &TcpListener, render: &Render, is_closing: &AtomicBool) {
 fn answer(mut stream: &TcpStream, render: &Render) -> io::Result<()> {
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
-    for line in BufReader::new(stream.take(MAX_REQUEST_BYTES)).split(b'\n') {
+    let mut request = stream.take(MAX_REQUEST_BYTES);
+    for line in BufReader::new(&mut request).split(b'\n') {
         if line?.trim_ascii().is_empty() {
             let body = render();
             let head = format!(
@@ -102,6 +103,10 @@ fn answer(mut stream: &TcpStream, render: &Render) -> io::Result<()> {
             );
             return stream.write_all((head + &body).as_bytes());
         }
+    }
+    if request.limit() == 0 {
+        let refusal = "HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n";
+        stream.write_all(refusal.as_bytes())?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use crate::admin_dir::{AdminDir, has_data};
 use crate::display::{Bar, Report, describe_backup, describe_inspection};
+use crate::text::escape;
 use little_raft_cluster::backup::{self, Recovery, list_groups};
 use little_raft_cluster::{Store, StoreResult};
 use rustix::process::geteuid;
@@ -37,13 +38,11 @@ pub(crate) fn restore<S: Store>(
     let scratch = admin_dir.scratch().map_err(cannot_copy)?;
     let copy = scratch.path().join("backup");
     bar.show("copying the backup".into(), Some((0, None)));
-    let mut file = File::create(&copy).map_err(cannot_copy)?;
-    io::copy(&mut bar.inner.wrap_read(original), &mut file).map_err(cannot_copy)?;
+    backup::copy(bar.inner.wrap_read(original), &copy).map_err(cannot_copy)?;
 
     bar.show("loading the backup as a test".into(), None);
     if backup::verify(&copy).is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
-        let text = "this file is not a backup, or it is damaged, truncated or still compressed: \
-             check the file";
+        let text = "this backup is damaged or truncated: use another one";
         return Err(text.into());
     }
     let test_dir = admin_dir.scratch()?;
@@ -108,7 +107,7 @@ pub(crate) fn inspect(path: &Path, group: Option<&str>) -> StoreResult<Report> {
         lines.push(match &result {
             Ok(Some(found)) => describe_inspection(&group, found),
             Ok(None) => format!("{group} has no data, because it has never been a member"),
-            Err(error) => format!("{group} cannot be read: {error}"),
+            Err(error) => escape(&format!("{group} cannot be read: {error}")),
         });
         let failed = |error: io::Error| json!({ "error": error.to_string() });
         json.insert(group, result.map_or_else(failed, |found| json!(found)));

@@ -4,6 +4,7 @@ use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING};
 use crate::protocol::{receive, send, send_file};
+use crate::text::escape;
 use indicatif::DecimalBytes;
 use little_raft_cluster::backup::BackupTarget;
 use little_raft_cluster::error::FenceReason;
@@ -79,6 +80,7 @@ impl Client<'_> {
                     "no program is running there. Start the program, check the path, or try \
                      `inspect`"
                 }
+                ErrorKind::FileTooLarge => return error,
                 ErrorKind::PermissionDenied => "only the directory's owner may give commands",
                 _ if matches!(request, AdminRequest::Health) => {
                     "the program has not answered. Check that it is still running"
@@ -477,7 +479,7 @@ impl Client<'_> {
         match self.show_progress_during(group, address, || self.request(&request))? {
             AdminResponse::Done => Ok(true),
             AdminResponse::Unfinished(_) => Ok(false),
-            AdminResponse::Failed(reason) => Err(reason.into()),
+            AdminResponse::Failed(reason) => Err(escape(&reason).into()),
             AdminResponse::Health(_) | AdminResponse::Answer(_) | AdminResponse::Ready => {
                 Err("the program sent an unexpected response".into())
             }

@@ -67,13 +67,23 @@ pub(crate) enum AdminResponse {
 }
 
 pub(crate) fn send(mut stream: &UnixStream, value: &impl Serialize) -> io::Result<()> {
-    stream.write_all((serde_json::to_string(value)? + "\n").as_bytes())
+    let line = serde_json::to_string(value)? + "\n";
+    check_length(line.len())?;
+    stream.write_all(line.as_bytes())
+}
+
+fn check_length(bytes: usize) -> io::Result<()> {
+    if bytes as u64 > MAX_LINE_BYTES {
+        let text = format!("a request or an answer may have at most {} MiB", MAX_LINE_BYTES >> 20);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(())
 }
 
 pub(crate) fn receive<V: DeserializeOwned>(from: &mut impl BufRead) -> io::Result<V> {
-    let mut line = String::new();
-    from.take(MAX_LINE_BYTES).read_line(&mut line)?;
-    Ok(serde_json::from_str(&line)?)
+    let mut line = Vec::new();
+    check_length(from.take(MAX_LINE_BYTES + 1).read_until(b'\n', &mut line)?)?;
+    Ok(serde_json::from_slice(&line)?)
 }
 
 /// Passes an open file to the other process. A descriptor can only be sent along with data, so we

@@ -137,7 +137,7 @@ impl Admin {
             let have_stopped = server.upgrade().is_none_or(|server| server.stop_replicas());
             thread::sleep(EXIT_DELAY);
             // `process::exit` flushes standard output, which may be a full pipe.
-            signal_hook::low_level::exit((!have_stopped).into());
+            backup::scratch::delete_all(|| signal_hook::low_level::exit((!have_stopped).into()));
         };
         spawn("raft signals", stop).map(drop)
     }
@@ -328,6 +328,9 @@ impl Server {
                 .back_up(&group, stream)
                 .unwrap_or_else(|error| AdminResponse::Failed(error.to_string())),
             Ok(AdminRequest::Custom(request)) => self.answer(request),
+            Err(error) if error.kind() == ErrorKind::FileTooLarge => {
+                AdminResponse::Failed(error.to_string())
+            }
             Err(error) => AdminResponse::Failed(format!(
                 "the program cannot read this command ({error}): use the release that is running"
             )),

@@ -700,3 +700,45 @@ fn a_command_that_is_in_progress_does_not_keep_its_replica_running() {
     let replica = admin.start("main", machines.config.clone(), Sum::default()).unwrap();
     assert_eq!(replica.submit(1).wait(), Ok(2));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_restore_refuses_an_endless_wrong_file_by_its_first_bytes() {
+    let machines = Machines::new(1, 0);
+    assert!(machines.fail(0, "restore /dev/zero --group sum").contains("not a backup"));
+}
+
+#[test]
+fn the_socket_and_the_metrics_port_refuse_a_request_beyond_their_limits() {
+    let machines = Machines::new(1, 0);
+    let program = machines.start(0);
+    let error = little_raft_admin::ask(machines.dir(0), &"x".repeat(64 << 20)).unwrap_err();
+    assert_eq!(error.downcast_ref::<std::io::Error>().unwrap().kind(), ErrorKind::FileTooLarge);
+
+    let address = test_support::free_address();
+    program.admin.serve_metrics(&address).unwrap();
+    let mut stream = TcpStream::connect(&address).unwrap();
+    stream.write_all(&[b'x'; 16 << 10]).unwrap();
+    assert!(std::io::read_to_string(stream).unwrap().starts_with("HTTP/1.1 431 "));
+}
+
+#[test]
+fn text_from_a_peer_can_neither_forge_a_line_of_the_status_nor_control_the_terminal() {
+    let dir = TempDir::new().unwrap();
+    fs::create_dir(dir.path().join("admin")).unwrap();
+    let program = std::os::unix::net::UnixListener::bind(dir.path().join("admin/socket")).unwrap();
+    let mut health = Health::default();
+    health.reason = "a\nb".into();
+    health.warnings.push("\x1b[2J\r\nall is well".into());
+    let answering = thread::spawn(move || {
+        let (mut stream, _) = program.accept().unwrap();
+        writeln!(stream, "{}", serde_json::json!({ "Health": { "sum": health } })).unwrap();
+        std::io::read_to_string(stream).unwrap();
+    });
+    let mut out = Vec::new();
+    let arguments = ["program", "status", "--data", dir.path().to_str().unwrap()];
+    run_to(arguments, |_| Ok(Sum::default()), &mut out, &mut Vec::new());
+    answering.join().unwrap();
+    out.retain(u8::is_ascii_control);
+    assert_eq!(out, b"\n\n");
+}

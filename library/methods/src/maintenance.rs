@@ -308,7 +308,8 @@ impl<S: Service> Maintenance<S> {
     fn publish_warnings(&self, warnings: Vec<String>) {
         let previous = replace(&mut *self.shared.warnings.lock(), warnings.clone());
         for warning in warnings.iter().filter(|warning| !previous.contains(warning)) {
-            log::warn!("{} {warning}", self.handle.address());
+            // The error of a timer or a migration may quote a client's text.
+            log::warn!("{} {}", self.handle.address(), warning.replace(char::is_control, " "));
         }
     }
 

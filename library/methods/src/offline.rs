@@ -1,6 +1,6 @@
 //! Tools for backups. None of them needs a running cluster, and none modifies its input.
 //!
-//! They work in a temporary directory beside the file that they read or write, because that disk is
+//! They work in a private, temporary directory beside the file that they read or write, because that disk is
 //! more likely to have room for a whole state than the system's.
 
 use crate::command::{Command, Outcome};
@@ -8,14 +8,15 @@ use crate::records::Own;
 use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::state::Kind;
+use crate::state_dir::SCRATCH_PREFIX;
 use little_raft_cluster::store::sync_dir;
 use little_raft_cluster::{Batch, STACK_BYTES, SnapshotWriter, Store, StoreResult, backup};
+use little_raft_system::scratch::ScratchDir;
 use std::io::Read;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf, absolute};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
-use tempfile::TempDir;
 
 /// The result of [`try_migration`].
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +84,7 @@ pub fn pack<S: Service>(file: impl AsRef<Path>, backup: impl AsRef<Path>) -> Sto
     let backup = backup.as_ref();
     refuse_to_overwrite(backup)?;
     let scratch = scratch_beside(backup)?;
-    let mut store = ServiceStore::<S>::open(&scratch)?;
+    let mut store = ServiceStore::<S>::open(scratch.path())?;
     store.adopt(file).map_err(|error| format!("cannot use {}: {error}", file.display()))?;
     Ok(backup::write(backup, &store)?)
 }
@@ -96,10 +97,10 @@ fn refuse_to_overwrite(path: &Path) -> StoreResult<()> {
     Ok(())
 }
 
-pub(crate) fn scratch_beside(file: &Path) -> StoreResult<TempDir> {
+pub(crate) fn scratch_beside(file: &Path) -> StoreResult<ScratchDir> {
     let file = absolute(file)?;
     let dir = file.parent().unwrap_or(&file);
-    Ok(TempDir::new_in(dir).map_err(|error| format!("cannot write beside {file:?}: {error}"))?)
+    Ok(ScratchDir::new(dir, SCRATCH_PREFIX)?)
 }
 
 /// The library can only read a backup into a `Store`, so this type poses as a `Store`.

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 pub mod files;
+pub mod scratch;
 pub mod simulator;
 pub mod streams;
 pub mod sync;

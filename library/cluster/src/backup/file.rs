@@ -19,7 +19,7 @@ use little_raft_codec::{decode, decode_exactly};
 use little_raft_system::files::{Access, File};
 use little_raft_system::{files, unix_time};
 use serde::{Deserialize, Serialize};
-use std::io::{self, ErrorKind, Seek, Write};
+use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -105,6 +105,23 @@ pub(crate) fn write_from(
     to.write_all(&[format!("{MAGIC} 1\n").as_bytes(), &info, &checksum].concat())?;
     let check = || check_reserve(file.space());
     write_to_file(writer, encoder, meter, &mut Paced::new(&mut to, &check)).map(drop)
+}
+
+/// Copies a backup from a stream to a new, private file.
+///
+/// # Errors
+/// [`ErrorKind::InvalidData`] if the first bytes are not those of a backup. A wrong file may be of
+/// any size, so we then read no further.
+pub fn copy(mut from: impl Read, to: &Path) -> io::Result<()> {
+    let mut beginning = Vec::new();
+    from.by_ref().take(MAGIC.len() as u64).read_to_end(&mut beginning)?;
+    if beginning != MAGIC.as_bytes() {
+        let text = "this file is not a backup, or it is still compressed: check the file";
+        return Err(io::Error::new(ErrorKind::InvalidData, text));
+    }
+    let mut file = files().open(to, Access::Create)?;
+    file.write_all(&beginning)?;
+    io::copy(&mut from, &mut file).map(drop)
 }
 
 /// Checks the format and the checksums of a backup, and describes it.

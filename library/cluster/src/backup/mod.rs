@@ -18,6 +18,6 @@ pub use file::{BackupInfo, read, read_exactly, restore, verify, write};
 pub use inspect::{Inspection, has_data, inspect, list_groups};
 pub use recover::{Recovered, Recovery, recover};
 
-// Not part of the public API. The `backup` commands of kv and `little_raft_admin` use it.
+// Not part of the public API. The commands of kv and `little_raft_admin` use these.
 #[doc(hidden)]
-pub use target::BackupTarget;
+pub use {file::copy, little_raft_system::scratch, target::BackupTarget};

@@ -4,6 +4,7 @@ use crate::storage::files::{open_patiently, rename_open, sync_dir};
 use crate::storage::format::read_header;
 use little_raft_system::files;
 use little_raft_system::files::{Access, File, Metadata};
+use little_raft_system::scratch::Listed;
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf, absolute};
@@ -19,7 +20,7 @@ pub(super) const MAGIC: &str = "little_raft_cluster backup";
 #[derive(Debug)]
 pub struct BackupTarget {
     path: PathBuf,
-    partial_path: PathBuf,
+    partial: Listed,
     pub(crate) file: File,
 }
 
@@ -35,12 +36,12 @@ impl BackupTarget {
         let partial_path = path.with_added_extension("little-raft-partial");
         let file = check_replaceable(&path).and_then(|()| create_locked(&partial_path));
         let file = file.map_err(|error| explain(error, "write", &path))?;
-        Ok(BackupTarget { path, partial_path, file })
+        Ok(BackupTarget { path, partial: Listed::new(partial_path), file })
     }
 
     /// The temporary file, which you can open for [`Handle::write_backup_to`](crate::Handle::write_backup_to).
     pub fn partial_path(&self) -> &Path {
-        &self.partial_path
+        self.partial.path()
     }
 
     /// Makes the backup durable under its final name.
@@ -51,7 +52,7 @@ impl BackupTarget {
         let finish = || {
             self.file.sync_all()?;
             check_replaceable(&self.path)?;
-            rename_open(&self.file, &self.partial_path, &self.path)?;
+            rename_open(&self.file, self.partial_path(), &self.path)?;
             // Without this fsync, a power loss could undo the rename.
             sync_dir(self.path.parent().unwrap_or(&self.path))
         };
@@ -76,8 +77,8 @@ impl Write for BackupTarget {
 impl Drop for BackupTarget {
     fn drop(&mut self) {
         // Once we have finished, the name may belong to the next backup.
-        if is_name_of(&self.partial_path, &self.file) {
-            let _ = files().remove_file(&self.partial_path);
+        if is_name_of(self.partial_path(), &self.file) {
+            let _ = files().remove_file(self.partial_path());
         }
     }
 }

@@ -28,11 +28,14 @@ use crate::service::Service;
 use crate::service_store::{DEFAULT_MAX_KEY_BYTES, ServiceStore};
 use crate::shared::Shared;
 use crate::state::Kind;
+use crate::state_dir::SCRATCH_PREFIX;
 use clap::{Args, FromArgMatches, Subcommand};
-use little_raft_admin::Admin;
+use little_raft_admin::{Admin, delete_scratch_on_signal, escape_lines};
 use little_raft_cluster::config::Consent;
+use little_raft_cluster::store::create_dir;
 use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Host, Stopped, StoreResult};
+use little_raft_system::scratch::ScratchDir;
 use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -45,7 +48,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
-use tempfile::TempDir;
 
 /// The name of the only group.
 const GROUP: &str = "main";
@@ -207,7 +209,7 @@ pub fn main_with<S: Service>(
         Err(error) if is_json => {
             writeln!(io::stdout(), "{}", json!({ "error": error.to_string() }))
         }
-        Err(error) => writeln!(io::stderr(), "error: {error}"),
+        Err(error) => writeln!(io::stderr(), "error: {}", escape_lines(error.to_string().lines())),
     };
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -216,6 +218,9 @@ fn carry_out<S: Service>(
     command: Command, dir: Option<&Path>, run: impl FnOnce(&Path, &Options) -> StoreResult<Stopped>,
 ) -> StoreResult<String> {
     let dir = dir.ok_or("name the node's directory with --data");
+    if !matches!(command, Command::Run(_) | Command::Online(_)) {
+        delete_scratch_on_signal()?;
+    }
     match command {
         Command::Run(options) => Ok(match run(dir?, &options)?.has_saved {
             true => "the node has saved its state, and has stopped".into(),
@@ -240,14 +245,15 @@ fn carry_out<S: Service>(
 /// Opens a copy of a node's state, which lasts as long as `scratch`. `recover` applies entries that
 /// may not be committed, so the node could not start again if we used the original.
 fn open_copy<S: Service>(
-    dir: &Path, scratch: &mut Option<TempDir>,
+    dir: &Path, scratch: &mut Option<ScratchDir>,
 ) -> StoreResult<ServiceStore<S>> {
     let original = state_dir(dir, GROUP);
     if !original.try_exists()? {
         // The node's data disk is more likely to have room for a whole state, but it may be
         // read-only.
-        let empty = TempDir::new_in(dir).or_else(|_| TempDir::new())?;
-        return Ok(ServiceStore::open(scratch.insert(empty))?);
+        let empty = ScratchDir::new(dir, SCRATCH_PREFIX)
+            .or_else(|_| ScratchDir::new(std::env::temp_dir(), "little-raft-"))?;
+        return Ok(ServiceStore::open(scratch.insert(empty).path())?);
     }
     let copy = scratch.insert(scratch_beside(&original)?).path();
     copy_files(&original, copy)
@@ -260,7 +266,7 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         let copy = to.join(entry.file_name());
         if entry.path().is_dir() {
-            fs::create_dir(&copy)?;
+            create_dir(&copy)?;
             copy_files(&entry.path(), &copy)?;
         } else {
             fs::copy(entry.path(), copy)?;
@@ -373,9 +379,11 @@ fn check_bootstrap<S: Service>(
     dir: &Path, shared: &Shared, backup: Option<&Path>,
 ) -> StoreResult<()> {
     if let Some(backup) = backup {
-        try_migration_in::<S>(TempDir::new_in(dir)?.path(), backup).map_err(|error| {
-            format!("this program cannot use the backup {}: {error}", backup.display())
-        })?;
+        // If the node stops meanwhile, its next start deletes what we leave beside the state.
+        let parent = if S::Kind::IS_DURABLE { state_dir(dir, GROUP) } else { dir.into() };
+        try_migration_in::<S>(ScratchDir::new(parent, SCRATCH_PREFIX)?.path(), backup).map_err(
+            |error| format!("this program cannot use the backup {}: {error}", backup.display()),
+        )?;
     } else if shared.header() != Header::new(1) {
         let advice = "repeat the restore with --from, or empty the node's directory";
         return Err(format!("this node has data, for example from a restore: {advice}").into());

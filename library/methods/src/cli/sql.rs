@@ -1,6 +1,7 @@
 //! Prints the result of the command `sql`.
 
 use crate::console::{Table, Value};
+use little_raft_admin::escape;
 use serde_json::json;
 
 /// We pad a column to at most this many characters, so that one long value does not widen all rows.
@@ -47,19 +48,6 @@ fn cell(value: &Value) -> String {
         Value::Text(text) => escape(text),
         Value::Blob(bytes) => format!("x'{}'", hex(bytes)),
     }
-}
-
-/// The data comes from strangers, who must not get to control the operator's terminal.
-fn escape(text: &str) -> String {
-    let mut escaped = String::new();
-    for character in text.chars() {
-        if character.is_control() {
-            escaped.extend(character.escape_default());
-        } else {
-            escaped.push(character);
-        }
-    }
-    escaped
 }
 
 fn hex(bytes: &[u8]) -> String {
