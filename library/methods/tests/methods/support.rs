@@ -50,9 +50,9 @@ impl Cluster {
         Replicated::start_with(self.config.clone(), store, start).unwrap()
     }
 
-    /// Starts one more node, which asks to become a voter.
+    /// Starts one more node, which asks to become a voter. `config` must have had `joining()` since
+    /// the members started.
     pub fn join<S: Service>(&mut self) -> Replicated<S> {
-        self.config = self.config.clone().joining();
         self.config.seeds.push(free_address());
         self.start(self.config.seeds.len() - 1)
     }

@@ -69,6 +69,7 @@ fn a_new_rule_does_not_change_the_calls_from_before_a_clean_stop() {
 #[test]
 fn the_release_after_next_can_delete_an_old_rule() {
     let mut cluster = Cluster::new(2);
+    cluster.config = cluster.config.joining();
     // This way, the library takes no snapshot of its own.
     cluster.config.consistency_check_interval = None;
     let [first, old] = cluster.start_all::<two::Seats, 2>();

@@ -113,6 +113,7 @@ fn add_once(node: &Replicated<v1::Notes>, text: &str, lifetime: Duration) -> Opt
 #[test]
 fn keys_take_no_memory_and_survive_a_restart_a_join_and_a_restore() {
     let mut cluster = Cluster::new(1);
+    cluster.config = cluster.config.joining();
     let node = cluster.start_with(0, |store| store.with_max_key_bytes(1));
     let add_all = |node: &_| ["a", "b"].map(|text| add_once(node, text, Duration::MAX).unwrap());
     assert_eq!(add_all(&node), [1, 2]);
