@@ -193,6 +193,9 @@ class Cluster(ABC):
             raise NotYet(f"{method} {path}: {response.status} {text}")
         return text
 
+    def log_since_start(self, node: int) -> str:
+        return self._log(node).read_text(errors="replace").rpartition("== starting ")[2]
+
     def last_log_lines(self) -> str:
         lines = []
         for node in sorted(self.builds):

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import build
 import fixtures
+import stories_of_0_3
 from cluster import Build, Cluster
 from database import Kv
 from failure import Failure
@@ -84,7 +85,10 @@ def checks() -> list[Trial]:
         old = Build(build.old_programs(release))
         new = Build(build.new_programs(release))
         for product in PRODUCTS:
-            for story in stories_for(product):
+            stories = stories_for(product)
+            if minor(release.version) == "0.3":
+                stories += stories_of_0_3.stories_for(product)
+            for story in stories:
                 title = f"{release.version} story {story.__name__}"
                 trials.append(Trial(product, title, partial(_play, story, old, new)))
             trials += _fixture_trials(release.version, product, new)
