@@ -4,6 +4,7 @@
 //! node when it starts and not at some later request.
 
 use crate::store::RELEASE;
+use crate::{printable, yaml};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::Spanned;
@@ -19,6 +20,11 @@ pub const ETCD_VERSION: &str = "3.7.1";
 pub(crate) const SUBDIRECTORY: &str = "kv";
 /// A sanity limit. Every voter adds work to each write, and few clusters need more than five.
 const MAX_INITIAL_MEMBERS: usize = 9;
+/// The longest name that a file can have.
+pub(crate) const MAX_NAME_BYTES: usize = 255;
+/// The library's limits.
+const MAX_CLUSTER_NAME_BYTES: usize = 64;
+const MAX_ADDRESS_BYTES: usize = 260;
 /// The smallest `memory_bytes`. Incoming requests get an eighth of the budget, and a single one is
 /// charged at most half of that (see `budget.rs`). At this size, that is just enough to account for
 /// a request of [`MAX_TRANSACTION`] bytes in full.
@@ -49,6 +55,14 @@ pub struct Config {
     /// development only, so it comes from the command line and cannot be set in the file.
     #[serde(skip)]
     pub bootstraps: bool,
+    /// Whether a node that cannot authenticate clients serves other machines all the same. This comes
+    /// from the command line too.
+    #[serde(skip)]
+    pub allows_anonymous_clients: bool,
+    /// etcd's `--initial-cluster-token`. Nodes only create an empty cluster together if they have the
+    /// same one.
+    #[serde(skip)]
+    pub cluster_token: Option<String>,
     /// The newest version of the commands that the node claims to understand. Only tests change it.
     #[serde(skip)]
     pub release: u32,
@@ -56,7 +70,7 @@ pub struct Config {
     pub data_directory: PathBuf,
     /// Whether this is a translation of etcd's flags. Those have no IDs, so each new member gets the
     /// one that [`id_at`] derives from its address. And a node may be renamed, so its subdirectory is
-    /// always `kv`.
+    /// always `kv`. Without `tls`, the peer URLs have said `http://`, so the network is trusted.
     #[serde(skip)]
     pub replaces_etcd: bool,
     /// Turns off the JSON API, REST and the status page. Health checks and metrics stay.
@@ -88,7 +102,7 @@ pub struct Config {
     pub etcd_version: String,
     /// Limits on requests, memory and the size of the store.
     pub limits: Limits,
-    /// The certificates. Without them, nothing is encrypted.
+    /// The certificates. Without them, nodes beyond loopback need a shared secret in `RAFT_SECRET`.
     pub tls: Option<Tls>,
     /// Separate certificates for the client port. They work with or without `tls`.
     pub client_tls: Option<ClientTls>,
@@ -362,6 +376,8 @@ impl Config {
             nodes,
             replicas: None,
             bootstraps: false,
+            allows_anonymous_clients: false,
+            cluster_token: None,
             release: RELEASE,
             data_directory: data_directory.to_path_buf(),
             replaces_etcd: false,
@@ -387,7 +403,7 @@ impl Config {
     /// Fails if the file cannot be read, or is not a valid configuration.
     pub fn load(file: &Path) -> Result<Config, ConfigError> {
         let with_file = |error| ConfigError { file: Some(file.to_path_buf()), ..error };
-        let text = std::fs::read_to_string(file).map_err(|error| {
+        let text = yaml::read(file).map_err(|error| {
             let reason = format!("cannot be read: {error}; check the path given with --config");
             with_file(ConfigError { line: None, file: None, reason })
         })?;
@@ -414,11 +430,11 @@ impl Config {
     pub fn parse(text: &str) -> Result<Config, ConfigError> {
         let unreadable = |error: serde_saphyr::Error| {
             let line = error.location().map(|location| location.line());
-            let reason = without_location(error.without_snippet().to_string());
+            let reason = printable(&without_location(error.to_string()));
             ConfigError { line, file: None, reason }
         };
-        let mut config: Config = serde_saphyr::from_str(text).map_err(unreadable)?;
-        let outline: Outline = serde_saphyr::from_str(text).map_err(unreadable)?;
+        let mut config: Config = yaml::parse(text).map_err(unreadable)?;
+        let outline: Outline = yaml::parse(text).map_err(unreadable)?;
         let node_lines = outline.nodes.iter().map(|node| node.referenced.line()).collect();
         let source = Source { text, node_lines };
         config.list_initial_members(&source)?;
@@ -545,11 +561,13 @@ impl Source<'_> {
     }
 }
 
-/// Whether `name` is safe to use as a file name: it consists of letters, digits, `-`, `_` and `.`,
-/// and does not start with a dot.
+/// Whether `name` is safe to use as a file name: it consists of up to 255 letters, digits, `-`, `_`
+/// and `.`, and does not start with a dot.
 pub fn is_plain(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
+    (1..=MAX_NAME_BYTES).contains(&name.len())
+        && !name.starts_with('.')
+        && name.bytes().all(is_plain)
 }
 
 /// Returns the host part of `host:port`, or all of `address` if it has no port.
@@ -560,15 +578,23 @@ pub fn without_port(address: &str) -> &str {
     }
 }
 
+/// Whether `host` only has characters that occur in host names and IP addresses. None of them means
+/// anything to a terminal, or inside a quoted string.
+pub fn is_host(host: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:[]%".contains(&byte);
+    !host.is_empty() && host.bytes().all(is_allowed)
+}
+
 /// Whether `address` has the form `host:port`.
 pub(crate) fn is_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
-    !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+    let is_port = port.parse::<u16>().is_ok_and(|port| port > 0);
+    address.len() <= MAX_ADDRESS_BYTES && is_host(host) && is_port
 }
 
 /// Whether `address` has the form `host:0`, which leaves the port to the operating system.
 pub fn is_any_port(address: &str) -> bool {
-    address.strip_suffix(":0").is_some_and(|host| !host.is_empty())
+    address.len() <= MAX_ADDRESS_BYTES && address.strip_suffix(":0").is_some_and(is_host)
 }
 
 /// Whether the library takes two Raft addresses for the same. Like DNS, it ignores case and a final
@@ -602,7 +628,8 @@ fn ip_of(address: &str) -> Option<IpAddr> {
     without_port(address).trim_matches(['[', ']']).parse().ok()
 }
 
-fn is_loopback(address: &str) -> bool {
+/// Whether `host:port` says by itself that it is on this machine.
+pub fn is_loopback(address: &str) -> bool {
     without_port(address) == "localhost" || ip_of(address).is_some_and(|ip| ip.is_loopback())
 }
 
@@ -620,6 +647,20 @@ fn describe_metrics_address(node: &NodeConfig, metrics: &str) -> String {
     format!("the address {metrics}")
 }
 
+/// Checks the name of a cluster.
+///
+/// # Errors
+/// Says which names are allowed.
+pub fn check_cluster_name(name: &str) -> Result<(), String> {
+    if is_plain(name) && name.len() <= MAX_CLUSTER_NAME_BYTES {
+        return Ok(());
+    }
+    Err(format!(
+        "{name:?} is not a valid cluster name; use letters, digits, - and _, and at most \
+         {MAX_CLUSTER_NAME_BYTES} of them"
+    ))
+}
+
 fn check_node(node: &NodeConfig) -> Result<(), String> {
     let name = &node.name;
     if !is_plain(name) {
@@ -629,7 +670,8 @@ fn check_node(node: &NodeConfig) -> Result<(), String> {
         return Err("in etcd's API, the id 0 means \"no member\"; use 1 or higher".into());
     }
     let http = Some(&node.http).filter(|http| !http.is_empty());
-    for address in [&node.raft].into_iter().chain(http).chain(&node.metrics) {
+    let listeners = node.listen.raft.iter().filter(|address| !is_any_port(address));
+    for address in [&node.raft].into_iter().chain(http).chain(&node.metrics).chain(listeners) {
         if !is_address(address) {
             return Err(format!("{address:?} is not a valid address; use host:port"));
         }
@@ -639,11 +681,11 @@ fn check_node(node: &NodeConfig) -> Result<(), String> {
 
 impl Config {
     fn check_names_and_keys(&self, source: &Source) -> Result<(), ConfigError> {
-        let name = &self.cluster;
-        if !is_plain(name) {
-            let reason =
-                format!("{name:?} is not a valid cluster name; use letters, digits, - and _");
+        if let Err(reason) = check_cluster_name(&self.cluster) {
             return source.refuse("cluster", reason);
+        }
+        if let Some(host) = self.listen.as_ref().filter(|host| !is_host(host)) {
+            return source.refuse("listen", format!("{host:?} is not a valid host to listen on"));
         }
         let version: Vec<_> = self.etcd_version.split('.').map(str::parse::<u32>).collect();
         if !matches!(version[..], [Ok(3), Ok(_), Ok(_)]) {
@@ -690,7 +732,8 @@ impl Config {
         }
         let mut seen: HashMap<String, u64> = HashMap::new();
         for (position, node) in self.nodes.iter().enumerate() {
-            let line = source.node_lines.get(position).copied().or(source.line_of("replicas"));
+            let line =
+                source.node_lines.get(position).copied().or_else(|| source.line_of("replicas"));
             let error = |reason| ConfigError { line, file: None, reason };
             check_node(node).map_err(error)?;
             let mut urls = node.listen.http.iter().chain(&node.listen.metrics);

@@ -13,7 +13,7 @@
 //!    read on their own.
 //!
 //! The remaining modules are small helpers. Look up `compaction`, [`directory`], `metrics`,
-//! [`proto`] and `tls` when you come across them.
+//! [`proto`], `tls` and [`yaml`] when you come across them.
 
 pub mod api;
 pub mod backup;
@@ -35,12 +35,26 @@ pub mod snapshot;
 mod space;
 pub mod store;
 mod tls;
+pub mod yaml;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Locks a mutex, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Escapes the control characters in somebody else's text, so that it cannot forge a line of our
+/// output, or send commands to a terminal.
+pub fn printable(text: &str) -> String {
+    let mut printable = String::new();
+    for character in text.chars() {
+        match character.is_control() {
+            true => printable.extend(character.escape_default()),
+            false => printable.push(character),
+        }
+    }
+    printable
 }
 
 /// The message of an error's root cause. The outer layers tend to say no more than "transport

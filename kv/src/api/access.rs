@@ -29,6 +29,7 @@ use bcrypt::HashParts;
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use std::net::IpAddr;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -93,6 +94,15 @@ impl Server {
         self.database.config().root_token_sha256.as_ref().is_some_and(|root| sha256(token) == *root)
     }
 
+    /// Whether only `auth enable` could keep strangers out, if we served a client at `address` that
+    /// has no certificate.
+    pub(crate) fn is_unprotected_from(&self, address: IpAddr) -> bool {
+        let config = self.database.config();
+        !address.is_loopback()
+            && config.root_token_sha256.is_none()
+            && !config.allows_anonymous_clients
+    }
+
     /// Identifies the caller from the request's headers and the common name of its client
     /// certificate. As in etcd, a token takes precedence. The store checks later whether the user
     /// exists.
@@ -122,7 +132,13 @@ impl Server {
         &self, client: &Client, password: String, hashed: &str,
     ) -> Result<String, Status> {
         self.store_for_root(&client.caller).await?;
-        if password.is_empty() && !hashed.is_empty() {
+        // This is what a script with an unset variable sends.
+        if password.is_empty() && hashed.is_empty() {
+            return Err(Status::invalid_argument(
+                "the password is empty: choose another one, or add the user with --no-password",
+            ));
+        }
+        if password.is_empty() {
             return decode_hash(hashed);
         }
         let hash = || bcrypt::non_truncating_hash(password, COST);
@@ -178,9 +194,13 @@ impl Auth for Arc<Server> {
             return Err(Status::unknown(NO_PASSWORD));
         }
         let user = user.unwrap_or_default();
+        // A snapshot from etcd may have users whose password is empty.
+        if password.is_empty() {
+            return Err(Status::invalid_argument(WRONG_PASSWORD));
+        }
         let checked = user.clone();
-        let check = move || check_password(&checked, &password);
-        let token = run_blocking(&self.hashing, check).await?;
+        let check = run_blocking(&self.hashing, move || check_password(&checked, &password));
+        let token = self.logins.attempt(client.address, &name, check).await?;
         let token = token.ok_or_else(|| Status::invalid_argument(WRONG_PASSWORD))?;
         let token_sha256 = sha256(&token);
         if token_sha256 != user.token_sha256 {
@@ -229,10 +249,6 @@ impl Auth for Arc<Server> {
     ) -> RpcResult<Done> {
         let client = client_of(&request)?;
         let ChangePasswordRequest { name, password, hashed_password } = request.into_inner();
-        // This is what a script with an unset variable sends, and it would let anybody log in.
-        if password.is_empty() && hashed_password.is_empty() {
-            return Err(Status::invalid_argument("the new password is empty: choose another one"));
-        }
         let password_hash = self.hash_password(&client, password, &hashed_password).await?;
         let user = UserRecord { name, password_hash, ..UserRecord::default() };
         self.change_only(&client, Action::ChangePassword(user)).await

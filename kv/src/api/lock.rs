@@ -413,6 +413,8 @@ mod tests {
             caller: Caller::default(),
             memory: server.budget.open_account().begin_request(),
             keep_open: Box::new(|| true),
+            address: std::net::Ipv4Addr::LOCALHOST.into(),
+            needs_auth_enabled: false,
             has_certificate: false,
             requires_leader: false,
         });

@@ -24,6 +24,7 @@ mod cluster;
 mod keys;
 mod lease;
 mod lock;
+mod logins;
 mod maintenance;
 mod operator;
 mod watch;
@@ -51,7 +52,9 @@ use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::store::{self, Allowance, DiskError, Store};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use logins::Logins;
 use prost::Message;
+use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, watch as channel};
 use tonic::service::Routes;
@@ -76,6 +79,10 @@ const MAX_QUICK_READS: usize = 100_000;
 pub const NO_LEADER: &str = "etcdserver: no leader";
 /// etcd's error for a request that may or may not have taken effect.
 pub const TIMED_OUT: &str = "etcdserver: request timed out";
+/// The metadata with which a gRPC server tells its client how long to wait before a retry.
+pub const RETRY_PUSHBACK: &str = "grpc-retry-pushback-ms";
+/// The value of [`RETRY_PUSHBACK`] for a request that can never succeed.
+pub const NEVER_RETRY: &str = "-1";
 const STOPPED: &str = "etcdserver: server stopped";
 
 /// The state that all services of a node share.
@@ -84,6 +91,7 @@ pub(crate) struct Server {
     pub(crate) budget: Arc<Budget>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     hashing: Arc<Semaphore>,
+    logins: Logins,
     /// Limits the threads that do large reads.
     reading: Arc<Semaphore>,
     /// Limits the backups that are being written or sent.
@@ -95,6 +103,9 @@ pub(crate) struct Server {
 /// find it in the request's extensions.
 pub(crate) struct Client {
     pub(crate) caller: Caller,
+    pub(crate) address: IpAddr,
+    /// The port is closed to this client, unless `auth enable` is in effect.
+    pub(crate) needs_auth_enabled: bool,
     /// Whether the client has shown a certificate from our CA, even if that names no user.
     pub(crate) has_certificate: bool,
     pub(crate) memory: RequestMemory,
@@ -185,6 +196,7 @@ impl Server {
             budget: Budget::new(config.limits.memory_bytes, config.request_timeout),
             dispatcher: Dispatcher::start(database.clone()),
             hashing: Arc::new(Semaphore::new(HASHING_THREADS)),
+            logins: Logins::default(),
             database,
             reading: Arc::new(Semaphore::new(READING_THREADS)),
             backups: Arc::new(Semaphore::new(maintenance::MAX_BACKUPS)),

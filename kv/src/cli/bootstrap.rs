@@ -108,6 +108,9 @@ pub(crate) async fn bootstrap(
     let client = answers.first().map_or(client, |(node, _)| node);
     let progress = spinner("{spinner} bootstrapping");
     let token = answers.first().and_then(|(_, list)| bootstrap.token_for(list)).unwrap_or_default();
+    if backup.is_some() && !token.is_empty() {
+        client.check_can_send_secrets()?;
+    }
     let send = async |node: &mut OperatorClient<_>, request: Request<Option<Arc<File>>>| {
         let token = token.clone();
         let upload = move |file| pieces(file, token.clone());

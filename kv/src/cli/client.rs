@@ -9,6 +9,7 @@ use crate::cli::failure::{Failure, Kind};
 use clap::Args;
 use kv::api::TIMED_OUT;
 use kv::cause;
+use kv::config::is_loopback;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -56,6 +57,9 @@ pub(crate) struct TlsFiles {
     /// The private key for --cert
     #[arg(long, env = "KV_CERT_KEY", global = true, value_name = "FILE")]
     cert_key: Option<PathBuf>,
+    /// Send the token to other machines even without TLS, although the network can then read it
+    #[arg(long, env = "KV_ALLOW_PLAINTEXT", global = true)]
+    allow_plaintext: bool,
 }
 
 impl TlsFiles {
@@ -94,6 +98,7 @@ pub(crate) struct Client {
     is_patient: bool,
     token: Option<MetadataValue<Ascii>>,
     tls: Option<ClientTlsConfig>,
+    allows_plaintext: bool,
 }
 
 #[derive(Clone)]
@@ -113,6 +118,7 @@ impl Client {
             is_patient: false,
             token: None,
             tls: tls.read()?,
+            allows_plaintext: tls.allow_plaintext,
         };
         match token {
             Some(token) => client.with_token(&token)?.only(nodes),
@@ -141,6 +147,22 @@ impl Client {
             client.nodes.push(Node { address, channel });
         }
         Ok(client)
+    }
+
+    /// Fails if a token or a password would cross the network in clear, and the user has not allowed
+    /// that.
+    pub(crate) fn check_can_send_secrets(&self) -> Result<(), Failure> {
+        if self.tls.is_some() || self.allows_plaintext {
+            return Ok(());
+        }
+        let Some(node) = self.nodes.iter().find(|node| !is_loopback(&node.address)) else {
+            return Ok(());
+        };
+        Err(Failure::usage(format!(
+            "your credentials would reach {} in clear, so they were not sent; pass the cluster's CA \
+             with --ca or KV_CA, or if you trust the network, add --allow-plaintext",
+            node.address
+        )))
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
@@ -175,6 +197,9 @@ impl Client {
         &self, repeat: Repeat, message: Q, service: fn(Channel) -> S,
         method: impl AsyncFn(&mut S, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, Failure> {
+        if self.token.is_some() {
+            self.check_can_send_secrets()?;
+        }
         let deadline = Instant::now() + self.timeout;
         let no_nodes =
             || Failure::usage("no nodes to connect to; list them with --nodes or KV_NODES");

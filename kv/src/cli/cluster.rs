@@ -7,6 +7,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
 use kv::api::NO_LEADER;
+use kv::printable;
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::{
@@ -149,7 +150,7 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
             "notice": notice, "notes": notes,
         }));
         for notice in notice.into_iter().chain(notes) {
-            notices += &format!("\n{}: {notice}", member.name);
+            notices += &format!("\n{}: {}", printable(&member.name), printable(notice));
         }
         row.push(member.client_ur_ls.first().cloned().unwrap_or_default());
         rows.push(row);
@@ -194,7 +195,7 @@ pub(crate) async fn transfer(
     client
         .call(Repeat::No, transfer, MaintenanceClient::new, MaintenanceClient::move_leader)
         .await?;
-    let text = || format!("{} is now the leader", next.name);
+    let text = || format!("{} is now the leader", printable(&next.name));
     Ok(output.print(&json!({ "leader": next.name }), text)?)
 }
 
@@ -305,7 +306,7 @@ async fn report_progress(client: &Client, new_member: Option<u64>) -> Failure {
                 ));
             }
             for note in notes {
-                eprintln!("{}: {note}", member.name);
+                eprintln!("{}: {}", printable(&member.name), printable(&note));
             }
         }
     }

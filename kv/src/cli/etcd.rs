@@ -37,7 +37,7 @@ impl Etcd {
         self.flags.get_or_init(|| {
             let text = |it: OsString| it.to_string_lossy().into_owned();
             let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-            Flags::parse(&self.words, variables, |path| std::fs::read_to_string(path))
+            Flags::parse(&self.words, variables, |path| kv::yaml::read(path.as_ref()))
         })
     }
 

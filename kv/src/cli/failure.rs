@@ -1,6 +1,6 @@
 //! The errors of the command line, and the exit code for each.
 
-use kv::api::{NO_LEADER, TOO_MANY_REQUESTS};
+use kv::api::{NEVER_RETRY, NO_LEADER, RETRY_PUSHBACK, TOO_MANY_REQUESTS};
 use serde_json::{Value, json};
 use std::fmt::{Display, Formatter};
 use std::io::ErrorKind;
@@ -79,6 +79,7 @@ impl Display for Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
+        let is_final = status.metadata().get(RETRY_PUSHBACK).is_some_and(|it| it == NEVER_RETRY);
         let (kind, code) = match status.code() {
             Code::NotFound => (Kind::Negative, "not_found"),
             Code::OutOfRange => (Kind::Negative, "out_of_range"),
@@ -87,6 +88,7 @@ impl From<Status> for Failure {
             Code::PermissionDenied => (Kind::Usage, "not_permitted"),
             Code::Unauthenticated => (Kind::Usage, "unknown_token"),
             Code::Unimplemented => (Kind::Usage, "unimplemented"),
+            Code::ResourceExhausted if is_final => (Kind::Usage, "invalid"),
             Code::ResourceExhausted if status.message() == TOO_MANY_REQUESTS => {
                 (Kind::Unavailable, "unavailable")
             }
@@ -103,7 +105,7 @@ impl From<Status> for Failure {
             }
             message => message,
         };
-        Failure::new(kind, code, message)
+        Failure::new(kind, code, kv::printable(message))
     }
 }
 

@@ -7,11 +7,14 @@ use crate::cli::failure::Failure;
 use clap::Args;
 use kv::api::sha256;
 use kv::config::new_token;
-use kv::config::{Config, NodeConfig, Replicas, is_plain, without_port};
+use kv::config::{
+    Config, NodeConfig, Replicas, check_cluster_name, is_host, is_plain, without_port,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
 };
+use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -46,6 +49,7 @@ pub(crate) struct Init {
 
 /// The file name, without its extension, of the client certificate for Kubernetes' API server.
 const API_SERVER: &str = "apiserver";
+const ROOT: &str = "root";
 /// The file name of the certificate that all replicas share.
 const REPLICA: &str = "replica";
 
@@ -65,7 +69,7 @@ struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    fn node(node: &'a NodeConfig) -> Result<Wanted<'a>, Failure> {
+    fn node(node: &'a NodeConfig) -> Wanted<'a> {
         let hosts = [&node.raft, &node.http]
             .map(|address| without_port(address).trim_matches(['[', ']']).to_string());
         Wanted::server(&node.name, hosts.into())
@@ -86,21 +90,16 @@ impl<'a> Wanted<'a> {
             // In Kubernetes, the bare domain is the headless service that clients connect to.
             hosts.extend([format!("*.{domain}"), domain.to_string()]);
         }
-        Wanted::server(REPLICA, hosts)
+        Ok(Wanted::server(REPLICA, hosts))
     }
 
     /// A certificate for `hosts`, and for clients on the same machine.
-    fn server(name: &'a str, mut hosts: Vec<String>) -> Result<Wanted<'a>, Failure> {
-        if let Some(host) = hosts.iter().find(|host| !host.is_ascii()) {
-            return Err(Failure::usage(format!(
-                "a certificate cannot cover {host}; use the ASCII (Punycode) form of the name"
-            )));
-        }
+    fn server(name: &'a str, mut hosts: Vec<String>) -> Wanted<'a> {
         hosts.extend(["localhost".to_string(), "127.0.0.1".to_string()]);
         hosts.retain(|host| !host.is_empty());
         hosts.sort();
         hosts.dedup();
-        Ok(Wanted { file: name, common_name: name, hosts })
+        Wanted { file: name, common_name: name, hosts }
     }
 
     fn client(file: &'a str, user: &'a str) -> Wanted<'a> {
@@ -108,12 +107,44 @@ impl<'a> Wanted<'a> {
     }
 }
 
-pub(crate) fn init(init: Init) -> Result<(), Failure> {
+/// Checks the options that we paste into the configuration, or use as file names.
+fn check_options(init: &Init) -> Result<(), Failure> {
+    check_cluster_name(&init.cluster).map_err(Failure::usage)?;
+    for host in init.hosts.iter().chain(&init.replicas) {
+        if !is_host(&host.replace("{}", "0")) {
+            return Err(Failure::usage(format!(
+                "{host:?} is not a valid host; use an IP address, or a name in ASCII (Punycode)"
+            )));
+        }
+    }
     if let Some(user) = init.clients.iter().find(|user| !is_plain(user)) {
         return Err(Failure::usage(format!(
             "{user:?} cannot be used as a file name; use letters, digits, - and _"
         )));
     }
+    Ok(())
+}
+
+/// Fails if two certificates would have the same files. Whoever is handed the files of the user
+/// `apiserver` would otherwise get root's certificate. Some file systems ignore case.
+fn check_distinct(wanted: &[Wanted]) -> Result<(), Failure> {
+    let mut taken = HashSet::from(["ca".to_string()]);
+    for Wanted { file, common_name, hosts } in wanted {
+        if !taken.insert(file.to_ascii_lowercase()) {
+            return Err(Failure::usage(format!(
+                "{file}.pem is already taken, by the CA, a node, another client or root's \
+                 {API_SERVER}.pem; choose another name"
+            )));
+        }
+        if *common_name == ROOT && !hosts.is_empty() {
+            return Err(Failure::usage("a node called root would have root's rights; rename it"));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn init(init: Init) -> Result<(), Failure> {
+    check_options(&init)?;
     let file = init.dir.join("cluster.yaml");
     let is_new = !file.exists();
     let token = new_token();
@@ -125,10 +156,11 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
     };
     let mut wanted = match &config.replicas {
         Some(replicas) => vec![Wanted::replicas(replicas)?],
-        None => config.nodes.iter().map(Wanted::node).collect::<Result<_, _>>()?,
+        None => config.nodes.iter().map(Wanted::node).collect(),
     };
-    wanted.push(Wanted::client(API_SERVER, "root"));
+    wanted.push(Wanted::client(API_SERVER, ROOT));
     wanted.extend(init.clients.iter().map(|user| Wanted::client(user, user)));
+    check_distinct(&wanted)?;
 
     // We write nothing until the options have passed every check. Otherwise a second run with
     // corrected options would find the bad configuration, and keep it.

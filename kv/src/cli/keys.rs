@@ -3,6 +3,7 @@
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::Failure;
 use crate::cli::output::{Output, json_entry};
+use kv::config::MAX_TRANSACTION;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use serde_json::json;
@@ -31,7 +32,10 @@ pub(crate) async fn put(
     let mut value = value.into_bytes();
     if value == b"-" {
         value.clear();
-        stdin().lock().read_to_end(&mut value)?;
+        stdin().lock().take(MAX_TRANSACTION as u64 + 1).read_to_end(&mut value)?;
+    }
+    if value.len() > MAX_TRANSACTION {
+        return Err(Failure::usage(format!("the value is larger than {MAX_TRANSACTION} bytes")));
     }
     let put = PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() };
     let response = client.call(Repeat::No, put, KvClient::new, KvClient::put).await?;

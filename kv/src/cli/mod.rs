@@ -20,7 +20,9 @@ use clap::{Args, Parser, Subcommand, value_parser};
 use client::{Client, TlsFiles};
 use failure::Failure;
 use output::Output;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -76,9 +78,13 @@ struct Shared {
     nodes: Vec<String>,
     #[command(flatten)]
     tls: TlsFiles,
-    /// The token to authenticate with
+    /// The token to authenticate with. Other users can see your command line, so prefer the
+    /// variable or --token-file
     #[arg(long, env = "KV_TOKEN", global = true, hide_env_values = true)]
     token: Option<String>,
+    /// Read the token from this file instead; /dev/stdin works too
+    #[arg(long, global = true, value_name = "FILE")]
+    token_file: Option<PathBuf>,
     /// The output format
     #[arg(long, global = true, value_enum, default_value_t)]
     output: Output,
@@ -244,11 +250,27 @@ fn fail(output: Output, failure: &Failure) -> ExitCode {
     failure.exit_code()
 }
 
+fn read_token(path: &Path) -> Result<String, Failure> {
+    /// Far more than any token has. The path may name a wrong file of any size.
+    const MAX_BYTES: usize = 4096;
+    let mut text = String::new();
+    File::open(path)
+        .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_string(&mut text))
+        .map_err(|error| Failure::usage(format!("cannot read --token-file: {error}")))?;
+    if text.len() > MAX_BYTES || text.trim().is_empty() {
+        return Err(Failure::usage(format!("--token-file must have 1 to {MAX_BYTES} bytes")));
+    }
+    Ok(text.trim().into())
+}
+
 async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
-    let Shared { nodes, tls, token, output, timeout } = arguments.shared;
+    let Shared { nodes, tls, token, token_file, output, timeout } = arguments.shared;
     let timeout = Duration::from_secs(timeout.into());
     // Commands that connect to no node must not fail over the settings for that.
-    let client = || Client::new(&nodes, timeout, &tls, token);
+    let client = || {
+        let token = token_file.as_deref().map(read_token).transpose()?.or(token);
+        Client::new(&nodes, timeout, &tls, token)
+    };
     match arguments.command {
         Command::Serve(arguments) => serve::serve(arguments).await,
         Command::Etcd(arguments) => etcd::etcd(arguments).await,

@@ -36,8 +36,8 @@ impl Output {
 pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     let mut lines = vec![String::new(); 1 + rows.len()];
     for (column, heading) in headings.iter().enumerate() {
-        let mut cells = vec![heading.trim_start_matches('>')];
-        cells.extend(rows.iter().map(|row| row[column].as_str()));
+        let mut cells = vec![heading.trim_start_matches('>').to_string()];
+        cells.extend(rows.iter().map(|row| kv::printable(&row[column])));
         let width = cells.iter().map(|cell| cell.chars().count()).max().unwrap_or(0);
         for (line, cell) in lines.iter_mut().zip(cells) {
             let padded = match heading.starts_with('>') {

@@ -27,6 +27,10 @@ pub(crate) struct Serve {
     /// their disks, you silently get a new, empty cluster
     #[arg(long, env = "KV_BOOTSTRAP")]
     bootstrap: bool,
+    /// Serve other machines even without a root token, client certificates or `auth enable`.
+    /// Anybody who can reach the node can then read and write everything
+    #[arg(long, env = "KV_ALLOW_ANONYMOUS_CLIENTS")]
+    allow_anonymous_clients: bool,
     #[command(flatten)]
     pub(crate) threads: Threads,
 }
@@ -49,6 +53,7 @@ impl Threads {
 pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     let mut config = load(&serve.config)?;
     config.bootstraps = serve.bootstrap;
+    config.allows_anonymous_clients = serve.allow_anonymous_clients;
     let name = choose_node(&mut config, serve.name)?;
     run_node(config, &name).await
 }
@@ -81,12 +86,6 @@ pub(crate) async fn run_node(mut config: Config, name: &str) -> Result<(), Failu
     let stop = stop_signal()?;
     limit_shutdown(&config)?;
     raise_file_limit();
-    if config.root_token_sha256.is_some() && config.tls.is_none() {
-        log::warn!(
-            "the root token only protects the client port: without `tls`, anyone who can \
-             reach the Raft port can pose as a node"
-        );
-    }
     let database = Database::start(config, name)
         .await
         .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;

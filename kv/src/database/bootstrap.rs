@@ -1,7 +1,8 @@
 //! Creates a cluster, either empty or from a backup.
 //!
 //! The library creates a group once all initial members agree. An empty node consents to whatever
-//! another one plans, so `kv bootstrap` is a call to just one of them.
+//! another one plans, so `kv bootstrap` is a call to just one of them. The exception is a node with
+//! etcd's cluster token, which only creates an empty cluster that it plans itself, with the same token.
 
 use crate::config::{Config, NodeConfig, new_token};
 use crate::database::replica::{Plan, Replica, Shared, open_host};
@@ -34,8 +35,30 @@ pub(super) struct Started {
     pub(super) replica: Replica,
     pub(super) etcd_data: EtcdData,
     pub(super) bootstrap_token: Option<String>,
-    /// The library only listens at the first Raft address.
+    /// The library only listens at one of the Raft addresses.
     pub(super) further_listeners: Vec<TcpListener>,
+}
+
+/// Binds all Raft addresses but one, and returns that one for the library.
+///
+/// The library demands TLS or a secret by the address at which it listens, and then applies them to
+/// all ports. So if any address is beyond loopback, the library has to get such an address.
+fn bind_further_ports(addresses: &[String]) -> io::Result<(String, Vec<TcpListener>)> {
+    let bind = |address: &String| -> io::Result<TcpListener> {
+        let explain = |error| io::Error::other(format!("cannot listen on {address}: {error}"));
+        let listener = TcpListener::bind(address).map_err(explain)?;
+        listener.set_nonblocking(true)?;
+        Ok(listener)
+    };
+    let mut listeners = addresses[1..].iter().map(bind).collect::<io::Result<Vec<_>>>()?;
+    for listener in &mut listeners {
+        let bound = listener.local_addr()?;
+        if !bound.ip().to_canonical().is_loopback() {
+            *listener = bind(&addresses[0])?;
+            return Ok((bound.to_string(), listeners));
+        }
+    }
+    Ok((addresses[0].clone(), listeners))
 }
 
 /// Starts the replica of the node `own`. This blocks.
@@ -45,17 +68,11 @@ pub(super) fn start_replica(
     let directory = Directory::at(&config.dir_of(own));
     let etcd_data = check_data(config, own, &directory)?;
     let consent = match etcd_data {
-        EtcdData::None => Consent::ToAny,
+        EtcdData::None if config.cluster_token.is_none() => Consent::ToAny,
         _ => Consent::ToRestore,
     };
-    let host = open_host(config, own, &directory, shared.tls.clone())?;
-    let mut further_listeners = Vec::new();
-    for address in &config.listeners(own).raft[1..] {
-        let explain = |error| io::Error::other(format!("cannot listen on {address}: {error}"));
-        let listener = TcpListener::bind(address).map_err(explain)?;
-        listener.set_nonblocking(true)?;
-        further_listeners.push(listener);
-    }
+    let (address, further_listeners) = bind_further_ports(&config.listeners(own).raft)?;
+    let host = open_host(config, own, &address, &directory, shared.tls.clone())?;
     let mut bootstrap_token = None;
     if directory.has_data()? {
         let _ = std::fs::remove_file(directory.bootstrap_token());

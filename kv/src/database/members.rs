@@ -252,7 +252,7 @@ pub(super) async fn carry_out_plans(database: Arc<Database>) {
             running.entry((id, plan.clone())).or_insert_with(|| {
                 attempts.spawn(async move {
                     if let Err(error) = database.carry_out(id, &plan).await {
-                        log::info!("member {id} at {} is not ready yet: {error}", plan.raft);
+                        log::info!("member {id} at {:?} is not ready yet: {error}", plan.raft);
                     }
                     sleep(RETRY).await;
                 })

@@ -88,22 +88,25 @@ fn settings(config: &Config) -> raft::Config {
     settings
 }
 
-fn transport(config: &Config, own: &NodeConfig) -> Transport {
+fn transport(own: &NodeConfig, listening_address: &str) -> Transport {
     // The library would choose a free port, and so have a new address at every start. A node with
     // such an address can have no peers anyway.
     if is_any_port(&own.raft) {
         return Transport::custom(|_| Err::<TcpStream, _>(io::ErrorKind::Unsupported.into()));
     }
-    Transport::tcp_at(&config.listeners(own).raft[0])
+    Transport::tcp_at(listening_address)
 }
 
-/// Locks the directory and opens the Raft port.
+/// Locks the directory and opens the library's Raft port.
 pub(super) fn open_host(
-    config: &Config, own: &NodeConfig, directory: &Directory, tls: Option<Tls>,
+    config: &Config, own: &NodeConfig, listening_address: &str, directory: &Directory,
+    tls: Option<Tls>,
 ) -> io::Result<Host> {
-    let mut transport = transport(config, own);
+    let mut transport = transport(own, listening_address);
     if let Some(tls) = tls {
         transport = transport.with_tls(tls);
+    } else if config.replaces_etcd {
+        transport = transport.with_secret("none")?;
     }
     create_dir(&directory.path)?;
     let host = Host::open_with(directory.raft(), &config.cluster, &dialable(&own.raft), transport)?;
@@ -158,6 +161,9 @@ impl Replica {
         }
         let _directory_lock = directory.keep_cleaners_out()?;
         let mut store = open_store(&directory, restored)?;
+        if let Some(token) = &config.cluster_token {
+            store.set_cluster_token(token);
+        }
         store.serve(config.release, readers.clone());
         let handle = host.start(GROUP, settings, store)?;
         let clock = Arc::<Mutex<Clock>>::default();

@@ -245,8 +245,9 @@ impl Database {
                 names(addresses)
             ),
             NotMemberReason::Unwilling { addresses } => format!(
-                "{} does not agree, and its log says why. Beside etcd's data, a node only accepts \
-                 `kv bootstrap --from FILE`, and with data of its own, nothing",
+                "{} does not agree, and its log says why. Beside etcd's data, or with a cluster \
+                 token and --initial-cluster-state=existing, a node only accepts `kv bootstrap \
+                 --from FILE`, and with data of its own, nothing",
                 names(addresses)
             ),
             NotMemberReason::OtherInitialMembers { address, initial_members } => {
@@ -257,7 +258,11 @@ impl Database {
                 )
             }
             NotMemberReason::OtherState { address } => {
-                format!("{} has other data; restore the same snapshot everywhere", name(address))
+                format!(
+                    "{} has other data or another --initial-cluster-token; use the same snapshot \
+                     and the same token everywhere",
+                    name(address)
+                )
             }
             NotMemberReason::Bootstrapping => "the initial members have not all agreed yet".into(),
             NotMemberReason::Lost => {

@@ -2,6 +2,7 @@
 //! same rules as etcd. `flags.txt` says which flags exist, and which of them we ignore or refuse.
 
 use crate::config::Url;
+use crate::{printable, yaml};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -58,7 +59,8 @@ impl Flags {
             return flags.add_variables(&variables).map(|()| flags);
         };
         let text = read(file).map_err(|error| format!("cannot read {file}: {error}"))?;
-        let settings = serde_saphyr::from_str(&text).map_err(|error| format!("{file}: {error}"))?;
+        let settings =
+            yaml::parse(&text).map_err(|error| printable(&format!("{file}: {error}")))?;
         let warnings = vec![format!("as in etcd, {file} replaces all flags and variables")];
         let mut flags = Flags { warnings, ..Flags::default() };
         flags.add_settings(None, &settings).map(|()| flags)
@@ -147,7 +149,7 @@ impl Flags {
                 _ => {}
             }
         }
-        Ok(warnings)
+        Ok(warnings.iter().map(|warning| printable(warning)).collect())
     }
 
     /// The value of a flag, or `None` if it is absent or empty.

@@ -18,13 +18,16 @@ pub(crate) use data::{EtcdData, check_data};
 pub use flags::Flags;
 pub use restored::take_over_restore;
 
-use crate::config::{ClientTls, Config, Listen, MAX_TRANSACTION, NodeConfig, Tls, Url, id_at};
+use crate::config::{
+    ClientTls, Config, Listen, MAX_NAME_BYTES, MAX_TRANSACTION, NodeConfig, Tls, Url, id_at,
+};
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// etcd's defaults.
 const PEER_URL: &str = "http://localhost:2380";
 const CLIENT_URL: &str = "http://localhost:2379";
+const CLUSTER_TOKEN: &str = "etcd-cluster";
 /// Stands in for "no quota". It is more than any disk holds, and far from overflowing.
 const MAX_QUOTA: u64 = 1 << 50;
 
@@ -47,6 +50,10 @@ pub fn translate(flags: &Flags, known: Option<&Identity>) -> Result<Translation,
     let mut warnings = flags.check()?;
     let mut config = Config::new("etcd", Vec::new(), &flags.data_dir());
     config.replaces_etcd = true;
+    // The default is loopback, so whoever names another URL to listen on has asked for an open port.
+    config.allows_anonymous_clients = true;
+    let token = flags.get("initial-cluster-token").filter(|token| *token != CLUSTER_TOKEN);
+    config.cluster_token = token.map(String::from);
     config.grpc_only = flags.get("enable-grpc-gateway") == Some("false");
     config.bootstraps = match flags.get("initial-cluster-state") {
         None | Some("new") => known.is_none(),
@@ -81,6 +88,15 @@ pub fn translate(flags: &Flags, known: Option<&Identity>) -> Result<Translation,
     Ok(Translation { config, identity, warnings })
 }
 
+/// etcd allows any name, so we only refuse what would garble a log or a table.
+fn checked_name(name: &str) -> Result<String, String> {
+    if name.len() > MAX_NAME_BYTES || name.contains(char::is_control) {
+        let rule = format!("at most {MAX_NAME_BYTES} bytes, and no control characters");
+        return Err(format!("a name in --name or --initial-cluster may have {rule}"));
+    }
+    Ok(name.into())
+}
+
 fn initial_cluster(flags: &Flags, has_tls: bool) -> Result<Vec<NodeConfig>, String> {
     let mut nodes: Vec<NodeConfig> = Vec::new();
     for entry in flags::list(flags.get("initial-cluster").unwrap_or_default()) {
@@ -91,7 +107,8 @@ fn initial_cluster(flags: &Flags, has_tls: bool) -> Result<Vec<NodeConfig>, Stri
             let rule = "must be unique, and have the scheme of --listen-peer-urls";
             return Err(format!("{url} in --initial-cluster {rule}"));
         }
-        nodes.push(NodeConfig { name: name.into(), id, raft: url.address, ..Default::default() });
+        let name = checked_name(name)?;
+        nodes.push(NodeConfig { name, id, raft: url.address, ..Default::default() });
     }
     Ok(nodes)
 }
@@ -130,7 +147,7 @@ fn own_node(flags: &Flags, identity: &Identity) -> Result<NodeConfig, String> {
     let client_urls = flags.urls("advertise-client-urls", default)?;
     let http = client_urls[0].address.clone();
     let Identity { id, raft, .. } = identity.clone();
-    let name = flags.name().into();
+    let name = checked_name(flags.name())?;
     Ok(NodeConfig { name, id, raft, http, client_urls, listen, ..NodeConfig::default() })
 }
 

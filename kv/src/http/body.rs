@@ -1,5 +1,6 @@
 //! Reads request bodies, keeping them within the memory budget.
 
+use crate::api::{NEVER_RETRY, RETRY_PUSHBACK};
 use crate::budget::{Charge, RequestMemory, SMALL};
 use crate::proto::grpc_frame_length;
 use bytes::{Bytes, BytesMut};
@@ -8,6 +9,7 @@ use hyper::body::{Body, Incoming};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
 /// How long a request's body may take to arrive. This is generous, and only there so that a silent
 /// client cannot hold on to a partial request indefinitely.
@@ -56,13 +58,12 @@ async fn collect(
         // If we do not know the length, we have to reserve memory for the worst case.
         let length = announced.unwrap_or(limit);
         if bytes.len() > length.min(limit) {
-            return Err(too_large(length.min(limit)));
+            return Err(too_large(length.min(limit), framing));
         }
         if length > limit {
-            // An HTTP/1 client will not read our error until it has finished sending.
             drop(bytes);
             discard(body, limit).await;
-            return Err(too_large(limit));
+            return Err(too_large(limit, framing));
         }
         if bytes.len() <= SMALL {
             _small = Some(memory.charge_small(bytes.len()));
@@ -77,17 +78,29 @@ async fn collect(
     Ok(Received { bytes: bytes.freeze(), _charge: large })
 }
 
-/// Reads and drops the rest of a body. We give up at four times `limit`, which is arbitrary, so
-/// that a client cannot keep us reading.
-async fn discard(mut body: Incoming, limit: usize) {
-    let mut discarded = 0;
-    while discarded < 4 * limit
-        && let Some(Ok(frame)) = body.frame().await
-    {
-        discarded += frame.data_ref().map_or(0, Bytes::len);
-    }
+/// Reads and drops the rest of a body, because an HTTP/1 client will not read our error until it has
+/// finished sending. We give up at four times `limit`, which is arbitrary, so that a client cannot
+/// keep us reading.
+pub(super) async fn discard(mut body: Incoming, limit: usize) {
+    let reading = async {
+        let mut discarded = 0;
+        while discarded < 4 * limit
+            && let Some(Ok(frame)) = body.frame().await
+        {
+            discarded += frame.data_ref().map_or(0, Bytes::len);
+        }
+    };
+    let _ = timeout(BODY_TIMEOUT, reading).await;
 }
 
-fn too_large(limit: usize) -> Status {
-    Status::resource_exhausted(format!("the request body is larger than {limit} bytes"))
+/// etcd's gRPC code also means "overloaded", so we add that a retry cannot help. In HTTP, that code
+/// would become 429, which asks for one.
+fn too_large(limit: usize, framing: Framing) -> Status {
+    let message = format!("the request body is larger than {limit} bytes");
+    if matches!(framing, Framing::Http) {
+        return Status::invalid_argument(message);
+    }
+    let mut status = Status::resource_exhausted(message);
+    status.metadata_mut().insert(RETRY_PUSHBACK, MetadataValue::from_static(NEVER_RETRY));
+    status
 }

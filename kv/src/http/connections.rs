@@ -29,6 +29,7 @@ use socket2::{SockRef, TcpKeepalive};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -181,8 +182,8 @@ async fn accept(
     connections: &Arc<Connections>,
 ) {
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 log::warn!("cannot accept a connection: {error}");
                 connections.evict_idle();
@@ -213,6 +214,7 @@ async fn accept(
         let accepted = Accepted {
             port: port.clone(),
             audience,
+            address: peer.ip().to_canonical(),
             has_tls: url.has_tls,
             activity: activity.clone(),
             account: account.clone(),
@@ -240,6 +242,8 @@ async fn accept(
 struct Accepted {
     port: Arc<Port>,
     audience: Audience,
+    /// The client's address.
+    address: IpAddr,
     has_tls: bool,
     activity: Arc<Activity>,
     account: Arc<Account>,
@@ -299,14 +303,21 @@ impl Accepted {
         let Accepted { port, activity, account, .. } = self;
         let audience = self.audience;
         let common_name = certificate.and_then(|certificate| certificate.user.as_deref());
+        let needs_auth_enabled =
+            certificate.is_none() && port.server.is_unprotected_from(self.address);
         let handler = |request: hyper::Request<hyper::body::Incoming>| {
             let busy = Busy::new(activity.clone());
             if request.version() == Version::HTTP_2 {
                 activity.speaks_http2.store(true, Ordering::Relaxed);
             }
             let connection = Arc::downgrade(activity);
+            let mut caller = port.server.caller(request.headers(), common_name);
+            // Otherwise, `auth disable` would give everything to a request that we have let in.
+            caller.requires_user |= needs_auth_enabled;
             let client = Arc::new(Client {
-                caller: port.server.caller(request.headers(), common_name),
+                caller,
+                address: self.address,
+                needs_auth_enabled,
                 has_certificate: certificate.is_some(),
                 memory: account.begin_request(),
                 keep_open: Box::new(move || keep_open(&connection)),

@@ -10,6 +10,7 @@
 
 use crate::api::{Client, run_blocking};
 use crate::budget::SMALL;
+use crate::http::admission::Senders;
 use crate::http::{Response, json_response, response};
 use crate::proto::{GRPC_PREFIX, grpc_frame, grpc_frame_length};
 use bytes::{Bytes, BytesMut};
@@ -119,6 +120,15 @@ impl Gateway {
         Gateway { grpc, methods, converting: Arc::new(Semaphore::new(CONVERTING_THREADS)) }
     }
 
+    /// Who may call the method at `path`. As in gRPC, a stream of requests reports a missing token in
+    /// its responses.
+    pub(super) fn senders(&self, path: &str) -> Senders {
+        match self.methods.get(path) {
+            Some(method) if !method.is_client_streaming() => Senders::of(&grpc_path(method)),
+            _ => Senders::Anybody,
+        }
+    }
+
     pub(super) async fn handle(
         &self, path: &str, client: &Arc<Client>, body: &[u8],
     ) -> Result<Response, Status> {
@@ -195,11 +205,14 @@ fn remove_ignored(value: &mut Value, kind: &Kind) {
     }
 }
 
+fn grpc_path(method: &MethodDescriptor) -> String {
+    format!("/{}/{}", method.parent_service().full_name(), method.name())
+}
+
 fn grpc_request(
     method: &MethodDescriptor, client: &Arc<Client>, frames: Bytes,
 ) -> Result<Request<Body>, Status> {
-    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let mut request = Request::post(path)
+    let mut request = Request::post(grpc_path(method))
         .header(CONTENT_TYPE, "application/grpc")
         .header(TE, "trailers")
         .body(Body::new(Full::new(frames)))
@@ -337,6 +350,8 @@ mod tests {
             caller: Caller::default(),
             memory: account.begin_request(),
             keep_open: Box::new(|| true),
+            address: std::net::Ipv4Addr::LOCALHOST.into(),
+            needs_auth_enabled: false,
             has_certificate: false,
             requires_leader: false,
         });

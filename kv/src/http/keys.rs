@@ -3,7 +3,8 @@
 
 use crate::api::{Client, Server};
 use crate::config::MAX_TRANSACTION;
-use crate::http::body::{Framing, receive};
+use crate::http::admission::{Senders, receive};
+use crate::http::body::Framing;
 use crate::http::{Response, json_response, parse_json, response, wrong_method};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request as Op;
@@ -32,7 +33,8 @@ struct CommandBody {
 pub(super) async fn command(
     server: &Arc<Server>, client: &Client, body: Incoming,
 ) -> Result<Response, Status> {
-    let received = receive(body, Framing::Http, MAX_TRANSACTION, &client.memory).await?;
+    let received =
+        receive(server, client, Senders::Users, body, Framing::Http, MAX_TRANSACTION).await?;
     let CommandBody { key, value } = parse_json(&received.bytes)?;
     let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
     let response = server.put_key(client, put).await?;
@@ -54,7 +56,8 @@ pub(super) async fn handle(
         response.headers_mut().insert(ETAG, etag(kv.mod_revision));
         return Ok(response);
     }
-    let received = receive(body, Framing::Http, MAX_TRANSACTION, &client.memory).await?;
+    let received =
+        receive(server, client, Senders::Users, body, Framing::Http, MAX_TRANSACTION).await?;
     let change = match method.as_str() {
         "PUT" => {
             let value = received.bytes.clone();

@@ -3,12 +3,14 @@
 //! `connections` accepts connections and runs HTTP on them. This file routes each request: one that
 //! is gRPC goes to the services in [`crate::api`], and the others are dispatched by their path.
 //! Except for streams, we read a request's whole body here first, because that is where we can make
-//! it wait for the memory budget.
+//! it wait for the memory budget. Before that, `admission` checks who has sent it.
 
+mod admission;
 mod authority;
 mod body;
 mod connections;
 mod cork;
+mod elements;
 mod gateway;
 mod health;
 mod keys;
@@ -24,7 +26,8 @@ use crate::database::Member;
 use crate::proto::GRPC_PREFIX;
 use crate::proto::etcdserverpb::kv_server::KvServer;
 use crate::proto::kv::Note;
-use body::{Framing, receive};
+use admission::{Senders, check_port, receive};
+use body::Framing;
 use bytes::Bytes;
 use gateway::Gateway;
 use http_body_util::{BodyExt, Full};
@@ -53,13 +56,17 @@ pub(crate) type Response = hyper::Response<Body>;
 const UNKNOWN: &str = "unknown";
 /// The path prefix of etcd's `KV` service.
 const KEYS_ROUTES: &str = "/etcdserverpb.KV/";
+const TXN_ROUTE: &str = "/etcdserverpb.KV/Txn";
+const HEALTH_ROUTES: &str = "/grpc.health.";
 /// The path prefixes of the gRPC services that a node answers even when it is not a member.
-const OPERATOR_ROUTES: [&str; 2] = ["/kv.Operator/", "/grpc.health."];
+const OPERATOR_ROUTES: [&str; 2] = ["/kv.Operator/", HEALTH_ROUTES];
 /// The path prefixes of the JSON API. Older clients use `/v3beta/`, which behaves the same.
 const JSON_PATHS: [&str; 2] = ["/v3/", "/v3beta/"];
 /// The paths that need no authentication. The monitoring port serves only these.
 const MONITORING_PATHS: [&str; 6] =
     ["/metrics", "/livez", "/healthz", "/health", "/readyz", "/version"];
+/// The paths that even a closed client port serves.
+const PROBE_PATHS: [&str; 4] = ["/livez", "/healthz", "/health", "/readyz"];
 
 /// What a port serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -127,6 +134,9 @@ impl Port {
         &self, method: &GrpcMethod, request: hyper::Request<Incoming>, client: &Arc<Client>,
     ) -> Result<Response, Status> {
         let (mut parts, body) = request.into_parts();
+        if !parts.uri.path().starts_with(HEALTH_ROUTES) {
+            check_port(&self.server, client).await?;
+        }
         parts.extensions.insert(client.clone());
         if method.has_request_stream {
             let received_bytes = method.received_bytes.clone();
@@ -139,8 +149,13 @@ impl Port {
             return Ok(response);
         }
         let limit = GRPC_PREFIX + MAX_TRANSACTION;
-        let received = receive(body, Framing::Grpc, limit, &client.memory).await?;
+        let senders = Senders::of(parts.uri.path());
+        let received = receive(&self.server, client, senders, body, Framing::Grpc, limit).await?;
         method.received_bytes.increment(received.bytes.len() as u64);
+        if parts.uri.path() == TXN_ROUTE {
+            let txn = received.bytes.get(GRPC_PREFIX..).unwrap_or_default();
+            elements::check_transaction(txn, &self.server.database.config().limits)?;
+        }
         let request = hyper::Request::from_parts(parts, Full::new(received.bytes.clone()));
         let Ok(response) = match request.uri().path().starts_with(KEYS_ROUTES) {
             // Most requests are for keys, so we save them the trip through the router.
@@ -160,7 +175,12 @@ impl Port {
         // A probe has a path below its own for each of its checks.
         let probe = ["/livez/", "/readyz/"].into_iter().find(|probe| path.starts_with(probe));
         let path = probe.map_or(path, |probe| probe.trim_end_matches('/'));
+        let refusal = match audience == Audience::Monitoring || PROBE_PATHS.contains(&path) {
+            true => None,
+            false => check_port(&self.server, client).await.err(),
+        };
         let (route, response) = match MONITORING_PATHS.into_iter().find(|known| *known == path) {
+            _ if let Some(status) = refusal => (UNKNOWN, Err(status)),
             Some(route) => (route, self.handle_monitoring(route, &parts).await),
             None if audience == Audience::Monitoring || self.server.database.config().grpc_only => {
                 let paths = MONITORING_PATHS.join(", ");
@@ -246,8 +266,15 @@ impl Port {
         if parts.method != Method::POST {
             return Ok(wrong_method("POST"));
         }
-        let received = receive(body, Framing::Http, gateway::MAX_JSON, &client.memory).await?;
-        self.server.unless_cut_off(client, self.gateway.handle(call, client, &received.bytes)).await
+        let server = &self.server;
+        let senders = self.gateway.senders(call);
+        let answer = async {
+            let received =
+                receive(server, client, senders, body, Framing::Http, gateway::MAX_JSON).await?;
+            elements::check_json(&received.bytes, &server.database.config().limits)?;
+            self.gateway.handle(call, client, &received.bytes).await
+        };
+        server.unless_cut_off(client, answer).await
     }
 
     /// `GET /cluster/status`, which feeds the status page. It has what each member has said about

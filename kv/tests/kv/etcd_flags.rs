@@ -138,6 +138,8 @@ fn what_cannot_be_honoured_is_refused() {
     for (line, culprit) in [
         ("--colour=red", "--colour"),
         ("--name", "--name"),
+        ("--name a\x1b[2J", "control characters"),
+        ("--advertise-client-urls http://a\x1b[2J:1", "--advertise-client-urls"),
         ("ETCD_NAME=a --name a", "ETCD_NAME"),
         ("ETCD_FORCE_NEW_CLUSTER=1", "--force-new-cluster"),
         ("--auth-token jwt,ttl=10m", "--auth-token"),
@@ -416,6 +418,39 @@ async fn a_lone_member_may_advertise_all_interfaces() {
     assert!(run(&nodes.http[0], &["members"]).out.contains("s1"));
 }
 
+/// Starts the member `own` of a cluster that lists the first two nodes.
+fn spawn_with_token(nodes: &mut Processes, own: usize, token: &str, state: &str) {
+    let Processes { raft, http, .. } = &*nodes;
+    let line = format!(
+        "--name n{own} --initial-cluster n0=http://{},n1=http://{} --listen-peer-urls http://{}
+         --listen-client-urls http://{} --initial-cluster-token={token}
+         --initial-cluster-state {state}",
+        raft[0], raft[1], raft[own], http[own]
+    );
+    nodes.kill(own);
+    spawn(nodes, own, &line);
+}
+
+#[tokio::test]
+async fn only_nodes_with_the_same_token_create_a_cluster() {
+    let nodes = &mut Processes::prepare(2, "");
+    spawn_with_token(nodes, 0, "staging", "new");
+    for (state, obstacle) in [("existing", "does not agree"), ("new", "--initial-cluster-token")] {
+        spawn_with_token(nodes, 1, "production", state);
+        eventually("the first node gives up on the second", async || {
+            let response = try_send(&nodes.http[0], "GET", "/readyz", &[], "", TIMEOUT).await;
+            response.is_ok_and(|it| it.text().contains(obstacle))
+        })
+        .await;
+    }
+    spawn_with_token(nodes, 1, "staging", "new");
+    nodes.wait_until_writable(1).await;
+
+    // As in etcd, the token means nothing once the cluster exists.
+    spawn_with_token(nodes, 1, "production", "new");
+    nodes.wait_until_writable(1).await;
+}
+
 async fn wait_for_advice(http: &str) {
     eventually("the node asks for a snapshot", async || {
         let response = try_send(http, "GET", "/readyz", &[], "", TIMEOUT).await;
@@ -486,7 +521,9 @@ async fn the_tls_flags_are_enforced_and_their_files_reloaded() {
         eventually("the node serves", async || try_put(root.clone()).await.is_ok()).await;
         assert!(try_put(ca.connect(&nodes.http[own], None)).await.is_err());
         let mut auth = AuthClient::new(root.clone());
-        auth.user_add(User { name: "root".into(), ..User::default() }).await.unwrap();
+        auth.user_add(User { name: "root".into(), password: "pear".into(), ..User::default() })
+            .await
+            .unwrap();
         auth.user_grant_role(UserRole { user: "root".into(), role: "root".into() }).await.unwrap();
         auth.auth_enable(Empty {}).await.unwrap();
         assert_eq!(try_put(root).await.is_ok(), names_user);

@@ -65,7 +65,7 @@ async fn requests_that_are_too_large_are_refused() {
     cluster.put(0, "/kv/", "").await.is(400, "key is not provided");
     cluster.put(0, "/kv/a", &"x".repeat(1500)).await.is(400, "request is too large");
     cluster.put(0, "/kv/a-long-name", "").await.is(400, "request is too large");
-    cluster.put(0, "/kv/a", &"x".repeat(3 << 20)).await.is(429, "body is larger than");
+    cluster.put(0, "/kv/a", &"x".repeat(3 << 20)).await.is(400, "body is larger than");
     let steps = json!({ "success": vec![json!({ "request_range": { "key": "YQ==" } }); 4] });
     cluster.post(0, "/v3/kv/txn", &steps.to_string()).await.is(400, "too many operations");
     for key in ["a", "b", "c"] {

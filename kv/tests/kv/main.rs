@@ -9,6 +9,7 @@ mod etcd_flags;
 mod exit_codes;
 mod formats;
 mod http;
+mod inputs;
 mod lock;
 mod members;
 mod operations;
@@ -19,5 +20,7 @@ mod recovery;
 mod security;
 mod snapshots;
 mod store;
+#[cfg(target_os = "linux")]
+mod strangers;
 mod upgrade;
 mod watches;

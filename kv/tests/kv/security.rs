@@ -117,7 +117,9 @@ async fn a_certificate_is_required_and_names_the_user() {
     assert_eq!(try_put(user(Some("ann"))).await, Ok(()));
 
     let mut auth = AuthClient::new(user(Some("root")));
-    auth.user_add(User { name: "root".into(), ..User::default() }).await.unwrap();
+    auth.user_add(User { name: "root".into(), password: "pear".into(), ..User::default() })
+        .await
+        .unwrap();
     auth.user_grant_role(UserRole { user: "root".into(), role: "root".into() }).await.unwrap();
     auth.auth_enable(Empty {}).await.unwrap();
     assert_eq!(try_put(user(Some("ann"))).await, Err(Code::PermissionDenied));
@@ -126,9 +128,11 @@ async fn a_certificate_is_required_and_names_the_user() {
 }
 
 #[tokio::test]
-async fn a_password_cannot_be_changed_to_an_empty_one() {
+async fn a_password_cannot_be_empty() {
     let cluster = Cluster::start_with(1, |_| {}).await;
     let mut auth = AuthClient::new(connect(&cluster, 0).await);
+    let empty = User { name: "ann".into(), ..User::default() };
+    assert_eq!(auth.user_add(empty).await.unwrap_err().code(), Code::InvalidArgument);
     let user = User { name: "ann".into(), password: "secret".into(), ..User::default() };
     auth.user_add(user).await.unwrap();
     let change = ChangePasswordRequest { name: "ann".into(), ..ChangePasswordRequest::default() };
@@ -254,7 +258,7 @@ async fn renewed_certificates_are_used_without_a_restart() {
 }
 
 /// Starts a node with a root token, and also returns the token of a user with the root role.
-async fn start_with_user() -> (Cluster, String) {
+pub(crate) async fn start_with_user() -> (Cluster, String) {
     let root = Some(kv::api::sha256("root"));
     let cluster = Cluster::start_with(1, |config| config.root_token_sha256 = root).await;
     let user = json!({ "name": "ann", "password": "pear" });
