@@ -1,4 +1,5 @@
-# Three nodes on one machine, to try kv out. `kv init` writes a file for real machines.
+# Three nodes on one machine, to try kv out. They only listen on loopback, and so need no secret.
+# `kv init` writes a file for real machines.
 cluster: example
 nodes:
   - { name: node1, id: 1, raft: "127.0.0.1:7101", http: "127.0.0.1:2379" }

@@ -5,7 +5,7 @@
 #
 # Once they are running, create the cluster:
 #
-#   docker compose exec kv-0 kv bootstrap --token "$(cat ~/root.token)"
+#   docker compose exec -T kv-0 kv bootstrap --token-file /dev/stdin < ~/root.token
 x-replica: &replica
   image: kv
   command: [kv, serve]

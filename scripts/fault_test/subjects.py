@@ -284,7 +284,7 @@ class Kv(Subject):
         config = self.data / f"{node}.yaml"
         settings = {"cluster": "faults", "data_directory": str(self.data), "nodes": nodes}
         config.write_text(json.dumps(settings))
-        return ["serve", "--config", config, "--name", f"node{node}"], {}
+        return ["serve", "--config", config, "--name", f"node{node}"], {"KV_ALLOW_ANONYMOUS_CLIENTS": "true"}
 
     def bootstrap(self):
         return self.administer("--nodes", http_address(INITIAL_MEMBERS[0]), "bootstrap")
