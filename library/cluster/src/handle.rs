@@ -614,10 +614,14 @@ impl<S: Store> WeakHandle<S> {
 /// compiled only once.
 impl Shared {
     fn submit(&self, encoded: Result<Bytes, CodecError>, priority: Priority) -> Pending<()> {
+        let limit = self.config.max_command_bytes.min(MAX_COMMAND_BYTES - 1);
         let command = match encoded {
-            Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
-                let text = "a command must be smaller than 1 GiB: split it";
-                return Pending::failed(Error::Invalid(text.into()));
+            Ok(bytes) if bytes.len() > limit => {
+                let text = format!(
+                    "the command has {} bytes, but `max_command_bytes` allows {limit}: split it",
+                    bytes.len()
+                );
+                return Pending::failed(Error::Invalid(text));
             }
             Ok(bytes) => bytes,
             Err(reason) => {

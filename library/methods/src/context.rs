@@ -60,9 +60,7 @@ pub(crate) enum Randomness {
 
 pub(crate) fn new_seed() -> Seed {
     let mut key = [0; 32];
-    for part in key.chunks_mut(size_of::<u64>()) {
-        part.copy_from_slice(&system::random().to_le_bytes());
-    }
+    system::fill_randomly(&mut key);
     Seed { key, calls: 0 }
 }
 

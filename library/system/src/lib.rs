@@ -24,9 +24,16 @@ pub fn unix_time() -> Duration {
     simulator().map_or_else(real, |simulator| simulator.unix_time())
 }
 
-/// A number that nobody can predict, so it can serve as a unique ID, or as a part of a key.
+/// A number that nobody can predict, so it can serve as a unique ID.
 pub fn random() -> u64 {
     simulator().map_or_else(rand::random, |simulator| simulator.random())
+}
+
+/// Makes a key. Outside the simulator, the bytes come from the cryptographic generator of `rand`.
+pub fn fill_randomly(key: &mut [u8]) {
+    for part in key.chunks_mut(size_of::<u64>()) {
+        part.copy_from_slice(&random().to_le_bytes()[..part.len()]);
+    }
 }
 
 /// This machine's files.

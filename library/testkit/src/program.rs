@@ -7,6 +7,7 @@ use crate::engine::settings::is_stormy;
 use crate::plan::{Closure, NEW, OLD, ReleaseID, Replica, plan};
 use crate::story;
 use little_raft_cluster::health::Phase;
+use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Host};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -99,7 +100,9 @@ pub(crate) fn supervise(id: MachineID, config: &Config, think_time: Duration) {
 }
 
 fn serve(release: ReleaseID, config: Config, think_time: Duration) -> io::Result<()> {
-    let host = Host::open("/srv/data", "simulated", &name_of(machine()))?;
+    // A cipher would be slow in the user's unoptimized tests.
+    let transport = Transport::tcp().with_secret("none")?;
+    let host = Host::open_with("/srv/data", "simulated", &name_of(machine()), transport)?;
     let config = if IS_BOOTSTRAPPED.get() { config } else { config.bootstrapping() };
     let replica = plan().releases[release].service.start(&host, config)?;
     if !is_alive() {

@@ -1,7 +1,7 @@
 //! The other machines. They speak our protocol over simulated TCP, with correct checksums.
 
 use crate::input::Input;
-use little_raft_cluster::testing::formats::encode_frame;
+use little_raft_cluster::testing::formats::{encode_frame, send_encrypted};
 use little_raft_system::network;
 use little_raft_system::streams::Stream;
 use little_raft_testkit::engine::os::network::name_of;
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 pub(crate) const CLUSTER: &str = "faulty";
 pub(crate) const GROUP: &str = "main";
+pub(crate) const SECRET: [u8; 32] = [5; 32];
 /// The ID of each peer's process. The value is arbitrary.
 const PROCESS: u64 = 7;
 /// A sender is a position in the list of all replicas, where the receiver comes first.
@@ -46,7 +47,7 @@ impl Peers {
 
     pub(crate) fn send_any_frame(&mut self, sender: usize, group_id: u64, input: &Input) {
         let group = input.pick(&[GROUP, "other", ""]);
-        let description = match input.below(6) {
+        let description = match input.below(7) {
             0 => piece(group, Some(group_id), input.flag(), input.flag()),
             1 => json!({ "Streaming": { "group": group } }),
             2 => json!({ "NotRunning": { "group": group } }),
@@ -55,7 +56,8 @@ impl Peers {
                 let hello = hello(input.below(REPLICAS), input.number(&[1, 0, 2]) as u8);
                 return self.by_sender[sender] = dial(&frame(&hello, &[]));
             }
-            _ => return self.send(sender, &input.bytes(60)),
+            5 => return self.send(sender, &input.bytes(60)),
+            _ => return try_handshake(sender, input),
         };
         self.send(sender, &frame(&description, &input.bytes(60)));
     }
@@ -64,6 +66,21 @@ impl Peers {
         let stream = self.by_sender[sender].take().or_else(|| dial(&frame(&hello(sender, 1), &[])));
         self.by_sender[sender] = stream.filter(|stream| stream.send(bytes).is_ok());
     }
+}
+
+/// Begins the handshake with a secret, and goes wrong at any point of it, or after it.
+fn try_handshake(sender: usize, input: &Input) {
+    let Some(stream) = dial(&[]) else { return };
+    let mut content = frame(&hello(sender, 1), &[]);
+    let length = content.len();
+    input.edit(&mut content, length);
+    let _ = match input.below(3) {
+        0 => stream.send(b"LRAFTs").map(drop),
+        1 => send_encrypted(&*stream, &[input.byte(); 32], &content),
+        _ => send_encrypted(&*stream, &SECRET, &content),
+    };
+    let _ = stream.send(&input.bytes(80));
+    scheduler::sleep(Duration::from_millis(8));
 }
 
 fn piece(group: &str, group_id: Option<u64>, is_first: bool, is_last: bool) -> Value {

@@ -7,6 +7,7 @@ use crate::subjects::{Database, List, Subject};
 use little_raft::{Body, Entry, LogId, LogUpdate, Message, Snapshot, Storage};
 use little_raft_cluster::config::Consent;
 use little_raft_cluster::storage::{DiskStorage, Identity};
+use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Handle, Host, SnapshotData, Transition};
 use little_raft_system::simulator::{Action, LoadedReplica, Observation};
 use little_raft_testkit::engine::os::network::{self, name_of};
@@ -151,7 +152,11 @@ fn config() -> Config {
 }
 
 pub(crate) fn start<S: Subject>(config: Config) -> io::Result<Handle<S>> {
-    Host::open(DIR, CLUSTER, &name_of(scheduler::machine()))?.start(GROUP, config, S::open())
+    // Our peers only answer without a secret, but the host accepts both kinds of handshake.
+    let secret = String::from_iter(peers::SECRET.map(|byte| format!("{byte:02x}")));
+    let transport = Transport::tcp().with_secret(&format!("none,{secret}"))?;
+    let host = Host::open_with(DIR, CLUSTER, &name_of(scheduler::machine()), transport)?;
+    host.start(GROUP, config, S::open())
 }
 
 /// Lets three real hosts bootstrap a group and write to it, and keeps the disk of the first.

@@ -249,6 +249,8 @@ pub(crate) struct Scenario {
     /// How many machines wait to be added.
     pub(crate) spares: usize,
     pub(crate) has_stranger: bool,
+    /// Whether the hosts share a secret. Otherwise they trust their network.
+    pub(crate) has_secret: bool,
     /// An initial member that is given another initial state or another list than the rest, until
     /// `mended_at`.
     pub(crate) odd_member: Option<MachineID>,
@@ -425,6 +427,7 @@ impl Scenario {
             groups,
             spares: if can_grow { within(0..=2) } else { 0 },
             has_stranger: chance(0.1),
+            has_secret: chance(0.3),
             odd_member: (initial_members >= 2 && !has_calm_start && chance(0.5))
                 .then(|| within(1..=initial_members)),
             mended_at: up_to(faults_end / 2).max(bootstrap_time),

@@ -69,6 +69,14 @@ impl Address {
         &spellings.written
     }
 
+    /// Whether the address says by itself that it stays on this machine.
+    pub(crate) fn is_loopback(&self) -> bool {
+        match self.canonical().parse::<SocketAddr>() {
+            Ok(numeric) => numeric.ip().to_canonical().is_loopback(),
+            Err(_) => self.canonical().starts_with("localhost:"),
+        }
+    }
+
     /// What to dial, in order. A name that needs the search list, or is in `/etc/hosts`, may only
     /// resolve without a final dot.
     pub(crate) fn spellings(&self) -> Vec<String> {

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// The upper limit for timeouts, because `Duration::MAX` would overflow the clock.
 const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+/// A replica with 1 GiB of memory survives a command of this size.
+pub(crate) const DEFAULT_MAX_COMMAND_BYTES: usize = 64 << 20;
 
 /// The settings of a replica. [`Replica::new`](little_raft::Replica::new) explains the timeouts.
 ///
@@ -32,7 +34,7 @@ pub struct Config {
     /// Whether an empty replica accepts a bootstrap that another initial member has started.
     /// Default: never.
     pub consent: Consent,
-    /// Whether a replica asks to be made a voter. Default: never.
+    /// Whether a replica asks to be made a voter, and lets others in that ask. Default: never.
     pub joining: Joining,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_interval: Duration,
@@ -72,6 +74,10 @@ pub struct Config {
     /// [`Error::Busy`](crate::Error::Busy). Reads and writes each get this much, and
     /// [essential writes](crate::Handle::submit_essential) may use as much again. Default: 64 MiB.
     pub max_pending_bytes: usize,
+    /// [`Handle::submit`](crate::Handle::submit) refuses a command that has more bytes than this, once
+    /// it is encoded. Each replica needs up to ten times a command's size in memory. A command that
+    /// another replica has accepted is never refused. Default: 64 MiB, and always less than 1 GiB.
+    pub max_command_bytes: usize,
     /// Set by [`for_many_groups`](Self::for_many_groups).
     pub(crate) has_rare_heartbeats: bool,
 }
@@ -106,7 +112,8 @@ pub enum Consent {
     ToAny,
 }
 
-/// Whether a replica asks its [seeds](Config::seeds) to make it a voter.
+/// Whether a replica asks its [seeds](Config::seeds) to make it a voter. A member only
+/// lets in a newcomer that asks if its own setting allows as much.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Joining {
@@ -136,6 +143,7 @@ impl Config {
             stop_timeout: Duration::from_secs(8),
             call_timeout: Duration::from_secs(10),
             max_pending_bytes: 64 << 20,
+            max_command_bytes: DEFAULT_MAX_COMMAND_BYTES,
             has_rare_heartbeats: false,
         }
     }
@@ -168,13 +176,15 @@ impl Config {
     /// Asks to be made a voter whenever this replica is not a voter yet, unless it would have to
     /// replace a member. So a replica that has lost its disk, or has moved, still waits for an
     /// operator.
+    ///
+    /// Give the members this setting too, because they only let a newcomer in if they have it.
     #[must_use]
     pub fn joining(self) -> Config {
         Config { joining: Joining::AsNewMember, ..self }
     }
 
     /// Like [`joining`](Self::joining()), but also takes the place of the member that had this
-    /// address or this directory. Beware: a rollout that mounts the wrong volume then moves your
+    /// address or this directory, if the members have this setting too. Beware: a rollout that mounts the wrong volume then moves your
     /// data onto temporary disks, one replica at a time.
     ///
     /// If a directory was replaced like this at its own address, and then comes back, it takes its

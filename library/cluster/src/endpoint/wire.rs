@@ -1,8 +1,9 @@
 //! The packets that endpoints send to each other.
 
+use crate::api::config::DEFAULT_MAX_COMMAND_BYTES;
 use crate::protocol::convert::convert_message;
 use crate::protocol::meta::GroupID;
-use crate::protocol::packet::{MAX_COMMAND_BYTES, MAX_PACKET_BYTES, Packet, encode_sized};
+use crate::protocol::packet::{MAX_PACKET_BYTES, Packet, encode_sized};
 use bytes::Bytes;
 use little_raft::{Entry, Index, Message, ReplicaID};
 use little_raft_codec::{CodecError, decode, digest_of_state};
@@ -177,13 +178,13 @@ pub(super) fn estimate_size<T: Serialize>(entry: &Entry<T>) -> usize {
 ///
 /// # Errors
 /// If serde cannot write the transition and read it back as the same variant with the same fields,
-/// if it is nested more than 128 levels deep, or if it takes 1 GiB or more.
+/// if it is nested more than 128 levels deep, or if it takes more than 64 MiB.
 pub fn check_transition<T: Serialize + DeserializeOwned>(
     transition: &T,
 ) -> Result<usize, CodecError> {
     let bytes = encode_command(transition)?.len();
-    if bytes >= MAX_COMMAND_BYTES {
-        return Err("it takes 1 GiB or more".to_string().into());
+    if bytes > DEFAULT_MAX_COMMAND_BYTES {
+        return Err(format!("it has {bytes} bytes, but the limit is 64 MiB").into());
     }
     Ok(bytes)
 }

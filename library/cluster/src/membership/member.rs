@@ -427,12 +427,25 @@ impl LocalMember {
         }
     }
 
-    /// Whether we should ask the leader to add a joiner. `group_id` comes from the joiner's packet.
-    pub(crate) fn supports(&self, joiner: &Newcomer, group_id: Option<GroupID>) -> bool {
+    /// Whether a joiner could be added as it asks. `group_id` comes from the joiner's packet.
+    pub(crate) fn has_place_for(&self, joiner: &Newcomer, group_id: Option<GroupID>) -> bool {
         let members = &self.committed.members;
         self.could_admit(group_id)
             && !members.contains_key(&joiner.id)
             && !joiner.is_blocked_by(members.keys().copied(), members)
+    }
+
+    /// Whether our own settings let a joiner in without an operator. The joiner's settings must not
+    /// decide that, or any copy of the program could give itself a vote.
+    pub(crate) fn allows(&self, joiner: &Newcomer) -> bool {
+        let members = &self.committed.members;
+        let replaces =
+            joiner.seat.is_some() || members.keys().any(|id| joiner.replaces(*id, members));
+        match self.joining {
+            Joining::Never => false,
+            Joining::AsNewMember => !replaces,
+            Joining::Replacing => true,
+        }
     }
 
     /// Whether a replica whose packets carry this group ID is empty, or has our group's data.

@@ -6,6 +6,7 @@ pub use crate::endpoint::wire::AnyEnvelope;
 pub use crate::storage::applied::to_line;
 pub use crate::storage::wal::record::edit_sector;
 pub use crate::transport::tcp::frame::encode_frame;
+pub use crate::transport::tcp::noise::send_encrypted;
 
 use crate::protocol::discovery::Header;
 use crate::protocol::message::PeerMessage;

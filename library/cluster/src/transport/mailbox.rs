@@ -20,6 +20,8 @@ pub(crate) struct Mailbox {
     id: AtomicUsize,
     pub(crate) address: Address,
     pub(crate) logger: Logger,
+    /// The connections that our host has refused, or that were refused to it.
+    pub(crate) refusals: Option<Arc<Logger>>,
     pub(crate) meters: Meters,
     /// The address of each member that the group has had since our start, and whether it is still a
     /// member.
@@ -32,12 +34,15 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(crate) fn new(id: ReplicaID, address: Address, name: String) -> Arc<Mailbox> {
+    pub(crate) fn new(
+        id: ReplicaID, address: Address, name: String, refusals: Option<Arc<Logger>>,
+    ) -> Arc<Mailbox> {
         let (notify_msg, recv_msg) = bounded(1);
         Arc::new(Mailbox {
             id: AtomicUsize::new(id),
             address,
             logger: Logger::new(name),
+            refusals,
             meters: Meters::default(),
             members: Mutex::default(),
             inbox: Mutex::default(),

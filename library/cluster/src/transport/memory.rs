@@ -68,7 +68,7 @@ impl ChannelNetwork {
         let mut links = self.links.lock();
         let is_free = !links.replicas.contains_key(&id);
         assert!(is_free, "replica {id} is already connected: stop it first");
-        let mailbox = Mailbox::new(id, Address::of(id), format!("replica {id}"));
+        let mailbox = Mailbox::new(id, Address::of(id), format!("replica {id}"), None);
         links.replicas.insert(id, mailbox.clone());
         links.announce(id, PeerEventKind::Reconnected);
         let attachment = ChannelAttachment { mailbox: mailbox.clone(), links: self.links.clone() };

@@ -137,7 +137,7 @@ fn a_group_leaves_a_host_and_comes_back_while_another_one_runs() {
     let disks = Disks::new(2, 0);
     let hosts = [1, 2].map(|id| disks.host(id));
     let other = run_all(&hosts, "other", &disks.config);
-    let [one, two] = run_all(&hosts, "main", &disks.config);
+    let [one, two] = run_all(&hosts, "main", &disks.config.clone().joining());
     write(&two, 0..5);
     insist(|| one.remove_member(two.address()).wait());
     wait_until_fenced(&two, FenceReason::Removed);

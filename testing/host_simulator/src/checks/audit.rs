@@ -18,11 +18,11 @@ use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy,
 use crate::workload::clients::{Client, backup_path};
 use crate::workload::database::{for_release, store_dir};
 use crate::workload::ledger::{Ledger, Release};
-use crate::workload::program::{CLUSTER, group_dir};
+use crate::workload::program::{self, CLUSTER, group_dir};
 use little_raft::LogId;
+use little_raft_cluster::Error;
 use little_raft_cluster::backup::Recovery;
 use little_raft_cluster::error::NotMemberReason;
-use little_raft_cluster::{Error, Host};
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -234,10 +234,10 @@ impl Audit {
     fn start<S: Release>(&self, is_damaged: bool) -> io::Result<()> {
         let address = network::name_of(self.original);
         if self.dir.is_initialized && chance(0.2) {
-            let is_refused = Host::open(DATA, "another", &address).is_err();
+            let is_refused = program::open_host("another", &address).is_err();
             check!(is_refused, MISTAKES, "a directory was opened by another cluster");
         }
-        let host = Host::open(DATA, CLUSTER, &address)?;
+        let host = program::open_host(CLUSTER, &address)?;
         let typo = dice::one_of(["", ".", "..", "../g0", "g0/", "g 0", "g0\n", "G0"]);
         let open = || S::open(Ledger::wrong(self.group), self.is_new);
         let result = host.start(typo, scenario().config.clone(), open()?);

@@ -15,6 +15,8 @@ use crate::scenario::{DATA, FIRST_CLONE, GroupID, STRANGER, group_name, scenario
 use crate::workload::database::{Database, for_release};
 use crate::workload::ledger::{Ledger, New, Release};
 use crate::workload::program::{self, CLUSTER, group_dir};
+use little_raft_cluster::config::Joining;
+use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Error, Handle, Host};
 use std::io::{self, ErrorKind};
 
@@ -171,7 +173,7 @@ pub(crate) fn start_clones(until: Time) {
 
 /// Returns whether the clone can be read in the end.
 fn run_clone<S: Release>(name: &str, config: Config, until: Time) -> io::Result<Result<(), Error>> {
-    let host = Host::open(DATA, CLUSTER, name)?;
+    let host = program::open_host(CLUSTER, name)?;
     let replica = host.start(&group_name(0), config, S::open(Ledger::wrong(0), true)?)?;
     scheduler::sleep_until(until);
     Ok(replica.read_stale(|_| ()))
@@ -182,7 +184,7 @@ pub(crate) fn swap_stores() {
     let volume = disk::with(2, |disk| disk.volume.after_power_cut());
     disk::with(FIRST_CLONE, |disk| disk.volume = volume);
     run_outsider(FIRST_CLONE, || {
-        let host = Host::open(DATA, CLUSTER, &name_of(2))?;
+        let host = program::open_host(CLUSTER, &name_of(2))?;
         let store = Database::open(Ledger::wrong(1), true)?;
         let error = host.start(&group_name(0), scenario().config.clone(), store).err();
         let is_refused = error.as_ref().is_some_and(|it| it.kind() == ErrorKind::InvalidInput);
@@ -195,14 +197,15 @@ pub(crate) fn swap_stores() {
 }
 
 /// Runs a replica that has the name of our first group, and our initial members as its seeds. It
-/// either belongs to another cluster and asks to be added, or has bootstrapped a group of its own.
+/// either asks to be added, or has bootstrapped a group of its own.
 pub(crate) fn start_stranger() {
     run_outsider(STRANGER, || {
         let name = name_of(STRANGER);
         let end = scenario().faults_end;
         let mut config = scenario().config.clone();
         if chance(0.5) {
-            let (_host, replica) = start("another", &name, config.replacing())?;
+            let host = open_intruder(&name)?;
+            let replica = host.start(&group_name(0), config.replacing(), wrong_state())?;
             count("strangers");
             scheduler::sleep_until(end);
             let result = replica.read_stale(|_| ());
@@ -235,13 +238,41 @@ pub(crate) fn start_stranger() {
     });
 }
 
+/// Opens a host that has exactly one reason not to be let in.
+fn open_intruder(name: &str) -> io::Result<Host> {
+    if scenario().has_secret && chance(0.8) {
+        count("strangers without the secret");
+        scheduler::spawn("idler", open_idle_connections);
+        let wrong = "3".repeat(64);
+        let secrets = dice::one_of(["none", &wrong]);
+        return Host::open_with(DATA, CLUSTER, name, Transport::tcp().with_secret(secrets)?);
+    }
+    let is_closed = scenario().config.joining == Joining::Never;
+    program::open_host(if is_closed && chance(0.5) { CLUSTER } else { "another" }, name)
+}
+
+/// Keeps opening connections to our hosts, which never finish their handshakes.
+fn open_idle_connections() {
+    let mut idle = Vec::new();
+    while scheduler::is_alive() {
+        let target = name_of(dice::within(1..=scenario().initial_members));
+        let addresses = little_raft_system::network().resolve(&target).unwrap_or_default();
+        for address in addresses {
+            idle.extend(
+                little_raft_system::network().connect(address, scenario().election_timeout()),
+            );
+        }
+        scheduler::sleep(scenario().config.heartbeat_interval);
+    }
+}
+
 fn wrong_state() -> New {
     New::with(Ledger::wrong(0))
 }
 
 /// Starts the first group, with a state that none of our machines must ever see.
 pub(crate) fn start(cluster: &str, name: &str, config: Config) -> io::Result<(Host, Handle<New>)> {
-    let host = Host::open(DATA, cluster, name)?;
+    let host = program::open_host(cluster, name)?;
     let replica = host.start(&group_name(0), config, wrong_state())?;
     Ok((host, replica))
 }

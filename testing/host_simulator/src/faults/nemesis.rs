@@ -9,10 +9,9 @@ use crate::os::dice::{self, chance, one_of};
 use crate::os::disk::{self, Call};
 use crate::os::network::{self, SlowLookups};
 use crate::os::scheduler::{self, MachineID, Time, check, count, now, trace};
-use crate::scenario::{DATA, Fault, GroupID, STRANGER, is_stormy, scenario};
+use crate::scenario::{Fault, GroupID, STRANGER, is_stormy, scenario};
 use crate::workload::ledger::APPLY_PANICS_ON;
 use crate::workload::program::{self, CLUSTER};
-use little_raft_cluster::Host;
 use little_raft_testkit::engine::faults::{self, each_link, extend, trap, trap_anywhere};
 use std::cell::Cell;
 use std::io::ErrorKind;
@@ -302,7 +301,7 @@ fn mount_over(machine: MachineID) {
 /// Opens a directory that is in use.
 fn open_again(machine: MachineID) {
     // The port is taken too, but a host must not even get that far.
-    let error = Host::open(DATA, CLUSTER, &network::name_of(machine)).err();
+    let error = program::open_host(CLUSTER, &network::name_of(machine)).err();
     let has_got_far = error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse);
     let is_shutting_down = program::with(machine, |machine| machine.is_shutting_down);
     // If the disk was mounted over, the lock has stayed with the original.

@@ -16,6 +16,7 @@ use crate::workload::ledger::{Ledger, ROTS_ON, Release};
 use little_raft::ReplicaID;
 use little_raft_cluster::config::{Bootstrap, Consent, Joining};
 use little_raft_cluster::error::FenceReason;
+use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Error, Host};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -98,11 +99,23 @@ pub(crate) fn supervise(id: MachineID) {
     });
 }
 
+/// Opens a host that can talk to all of ours. With a secret, we are always in the middle of a
+/// rotation, so some starts have the next secret too.
+pub(crate) fn open_host(cluster: &str, address: &str) -> io::Result<Host> {
+    let [current, next] = ["1", "2"].map(|digit| digit.repeat(64));
+    let secrets = match scenario().has_secret {
+        true if chance(0.3) => format!("{next},{current}"),
+        true => current,
+        false => "none".into(),
+    };
+    Host::open_with(DATA, cluster, address, Transport::tcp().with_secret(&secrets)?)
+}
+
 fn main<S: Release>(is_new: bool) {
     let id = machine();
     let is_mistyped = now() < with(id, |machine| machine.mistyped_until);
     let address = if is_mistyped { name_of(id) + "1" } else { spell(id) };
-    match Host::open(DATA, CLUSTER, &address) {
+    match open_host(CLUSTER, &address) {
         Ok(host) => {
             let idle_until = with(id, |machine| machine.idle_until);
             if now() < idle_until {

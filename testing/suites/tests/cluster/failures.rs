@@ -348,3 +348,16 @@ fn the_replicas_of_a_test_cluster_do_not_share_the_order_of_a_hash_set() {
     let order_at = |id| cluster.replica(id).read(order).wait().unwrap();
     assert_ne!(order_at(1), order_at(2));
 }
+
+#[test]
+fn a_command_above_the_limit_is_only_refused_where_it_is_submitted() {
+    let disks = Disks::new(2, 0);
+    let mut strict = disks.config.clone();
+    strict.max_command_bytes = 1000;
+    let strict = disks.host(1).start("main", strict, Text::default()).unwrap();
+    let lenient = disks.start::<Text>(2);
+    let long = "x".repeat(2000);
+    assert!(matches!(strict.submit(long.clone()).wait(), Err(Error::Invalid(_))));
+    lenient.submit(long).wait().unwrap();
+    strict.submit("short".into()).wait().unwrap();
+}

@@ -26,7 +26,7 @@ fn phase_of<S: Store>(member: &Handle<S>, according_to: &Handle<S>) -> Option<Ph
 #[test]
 fn a_replica_says_why_it_does_not_serve_from_its_first_start_to_its_removal() {
     let disks = Disks::new(2, 1).calm();
-    let first = disks.boot(1);
+    let first = disks.boot_with(1, disks.config.clone().joining());
     wait_until("the reason", || first.health().reason.contains(disks.address(2)));
     assert_eq!(first.health().phase, Phase::Waiting);
     let second = disks.boot(2);

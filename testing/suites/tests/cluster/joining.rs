@@ -45,7 +45,7 @@ fn a_single_replica_grows_with_the_same_settings_at_every_start() {
 #[test]
 fn a_joiner_only_needs_the_address_of_a_follower_but_has_to_ask() {
     let disks = Disks::new(2, 1);
-    let [one, two] = disks.bootstrap();
+    let [one, two] = [1, 2].map(|id| disks.boot_with(id, disks.config.clone().joining()));
     write(&one, 0..5);
     make_leader(&one);
     let shy = disks.boot_with(3, disks.listing(&[2]));
@@ -64,7 +64,8 @@ fn a_joiner_only_needs_the_address_of_a_follower_but_has_to_ask() {
 fn a_joiner_only_replaces_a_member_if_it_is_told_to() {
     keep_warnings();
     let disks = Disks::new(3, 0);
-    let [one, two, three] = disks.bootstrap();
+    let [one, two, three] =
+        [1, 2, 3].map(|id| disks.boot_with(id, disks.config.clone().replacing()));
     write(&one, 0..5);
     wait_for_voters(&[&one, &two, &three]);
     let members = one.members();
@@ -84,6 +85,29 @@ fn a_joiner_only_replaces_a_member_if_it_is_told_to() {
     let three = disks.boot_with(3, disks.listing(&[2]).replacing());
     assert_has(&three, 0..5);
     wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn the_members_decide_who_joins_or_replaces() {
+    keep_warnings();
+    let disks = Disks::new(3, 1);
+    let one = disks.boot(1);
+    let [two, three] = [2, 3].map(|id| disks.boot_with(id, disks.config.clone().joining()));
+    write(&one, 0..5);
+    wait_for_voters(&[&one, &two, &three]);
+    let members = one.members();
+    drop(three);
+    disks.wipe(3);
+
+    let replacer = disks.boot_with(3, disks.listing(&[2]).replacing());
+    let joiner = disks.boot_with(4, disks.listing(&[1]).joining());
+    for newcomer in [&replacer, &joiner] {
+        wait_for_warning(&format!("does not let {} join by itself", newcomer.address()));
+        assert!(matches!(newcomer.read_stale(|_| ()), Err(Error::NotMember(_))));
+    }
+    assert_eq!(one.members(), members);
+    add(&one, &joiner);
+    assert_has(&joiner, 0..5);
 }
 
 /// Stops replica 3, and takes its volume away.
@@ -126,7 +150,8 @@ fn a_volume_that_an_operator_has_removed_or_replaced_does_not_return() {
     for is_removed in [false, true] {
         let disks = Disks::new(3, 0);
         let replacing = disks.config.clone().replacing();
-        let [one, two, three] = disks.bootstrap();
+        let [one, two, three] = [1, 2, 3].map(|id| disks.boot_with(id, replacing.clone()));
+        wait_for_voters(&[&one, &two, &three]);
         let volume = unmount(&disks, three);
         let successor = if is_removed {
             insist(|| one.remove_member(disks.address(3)).wait());

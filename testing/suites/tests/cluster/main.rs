@@ -23,6 +23,7 @@ mod proxy;
 mod releases;
 mod replica_clusters;
 mod rows;
+mod secrets;
 mod stores;
 mod streams;
 mod tcp;

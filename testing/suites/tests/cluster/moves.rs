@@ -47,6 +47,7 @@ fn a_final_dot_does_no_harm_where_only_the_name_without_it_resolves() {
         let transport = Transport::custom(move |name| {
             if name.contains(".:") { Err(ErrorKind::NotFound.into()) } else { board.dial(name) }
         });
+        let transport = transport.with_secret("none").unwrap();
         Host::open_with(disks.dir(id), CLUSTER, &format!("db-{id}:7000"), transport).unwrap()
     });
     let _plugs = hosts.each_ref().map(|host| board.plug(host));
@@ -83,10 +84,10 @@ fn a_member_moves_with_its_data_and_needs_no_snapshot() {
 #[test]
 fn a_member_moves_by_itself_and_back_if_it_may_replace_its_former_self() {
     let mut disks = Disks::new(3, 1);
+    disks.config = disks.config.replacing();
     let [one, two, three] = disks.bootstrap();
     write(&three, 0..5);
     drop(three);
-    disks.config = disks.config.replacing();
     for (from, to) in [(3, 4), (4, 3)] {
         fs::rename(disks.dir(from), disks.dir(to)).unwrap();
         let moved = disks.boot(to);

@@ -63,7 +63,7 @@ impl Switchboard {
 
     pub(crate) fn transport(&self) -> Transport {
         let board = self.clone();
-        Transport::custom(move |name| board.dial(name))
+        Transport::custom(move |name| board.dial(name)).with_secret("none").unwrap()
     }
 
     /// A transport on which all that we send to `target` goes through the filter.
@@ -80,6 +80,8 @@ impl Switchboard {
             relay(client, server, move |bytes| filter(number, bytes));
             Ok(dialed)
         })
+        .with_secret("none")
+        .unwrap()
     }
 
     /// A connection on which the test plays this process at the address `from`. The receiver dials
@@ -169,7 +171,7 @@ fn a_dial_that_hangs_holds_up_no_other_peer() {
             board.dial(name)
         }
     });
-    let mut one = board.peer(1, "one", transport);
+    let mut one = board.peer(1, "one", transport.with_secret("none").unwrap());
     one.dial(3, "tar-pit");
     has_hung.recv_timeout(DEADLINE).unwrap();
     one.set_peer(2, "two");

@@ -132,3 +132,8 @@ pub(super) fn read_array<const LENGTH: usize>(from: &mut impl Read) -> io::Resul
 pub(super) fn invalid(reason: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason.into())
 }
+
+/// The dialer's error if the peer is there, but does not let us in.
+pub(super) fn refused(reason: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::PermissionDenied, reason.into())
+}

@@ -1,31 +1,28 @@
 //! The receiving side: our listener or the program accepts connections, and each gets a thread that
 //! reads from it. That thread never waits for a replica, so a stuck group holds up no other.
 
-use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
-use super::frame::{HEADER_BYTES, invalid, read_array};
+use super::frame::{ConnectionID, Frame, Hello, NEWEST_VERSION, OLDEST_VERSION, Piece};
+use super::frame::{HEADER_BYTES, invalid};
+use super::handshakes::{Connections, Stage};
 use super::link::{Group, Link};
 use super::outgoing::ensure_dialer;
 use super::peers::{MAX_SILENCE, Peers};
-use super::transport::{TIMEOUT, Wire};
+use super::transport::{Credential, TIMEOUT, foreign_protocol};
 use crate::api::address::Address;
 use crate::protocol::packet::MAX_PACKET_BYTES;
 use crate::transport::inbox::{PeerEventKind, Received};
 use crate::util::subjects::NETWORK;
 use little_raft_system as system;
-use little_raft_system::Limit;
 use little_raft_system::streams::{Port, Stream};
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::{self, JoinHandle};
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// At most this many connections may be in their handshake. Beyond that we close the oldest, so
-/// that idle connections can neither use up our threads nor keep the real peers out.
-const MAX_HANDSHAKES: Limit = Limit::new("handshakes", 32, 2);
 /// How often we report that a long packet is still arriving. Election timeouts are much longer.
 const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a connection that waits for our own dialer checks whether it was closed. Arbitrary.
@@ -42,17 +39,10 @@ pub(super) struct Listener {
     thread: Option<JoinHandle>,
 }
 
-/// The connections that we have accepted.
+/// Starts a thread for each connection that we have accepted.
 pub(super) struct Acceptor {
     peers: Arc<Peers>,
-    /// Oldest first.
-    connections: Mutex<Vec<Accepted>>,
-}
-
-/// A connection that we have accepted, for as long as its thread lives.
-struct Accepted {
-    socket: Weak<dyn Stream>,
-    is_in_handshake: Arc<AtomicBool>,
+    connections: Mutex<Connections>,
 }
 
 impl Listener {
@@ -104,52 +94,36 @@ impl Acceptor {
 
     /// Starts the thread for a new connection.
     pub(super) fn add(&self, socket: Arc<dyn Stream>, sender: Option<IpAddr>) -> io::Result<()> {
-        let is_in_handshake = Arc::new(AtomicBool::new(true));
-        let accepted =
-            Accepted { socket: Arc::downgrade(&socket), is_in_handshake: is_in_handshake.clone() };
-        self.track(accepted);
+        let stage = self.connections.lock().add(&socket, sender);
         let peers = self.peers.clone();
         thread::spawn("raft reader", move || {
-            if let Err(error) = serve(&peers, &socket, &is_in_handshake)
+            if let Err(error) = serve(&peers, &socket, &stage)
                 && error.kind() == ErrorKind::InvalidData
             {
                 let from = sender.map(|ip| format!(" from {ip}")).unwrap_or_default();
-                peers.logger.warn(NETWORK, &format!("closed a connection{from}: {error}"));
+                peers.refusals.warn(NETWORK, &format!("closed a connection{from}: {error}"));
             }
         })?;
         Ok(())
     }
 
-    fn track(&self, accepted: Accepted) {
-        let mut connections = self.connections.lock();
-        connections.retain(|connection| connection.socket.strong_count() > 0);
-        connections.push(accepted);
-        let handshakes =
-            connections.iter().filter(|one| one.is_in_handshake.load(Ordering::Relaxed));
-        handshakes.rev().skip(MAX_HANDSHAKES.get()).for_each(Accepted::close);
-    }
-
     pub(super) fn close_all(&self) {
-        self.connections.lock().iter().for_each(Accepted::close);
-    }
-}
-
-impl Accepted {
-    fn close(&self) {
-        self.is_in_handshake.store(false, Ordering::Relaxed);
-        if let Some(socket) = self.socket.upgrade() {
-            socket.shut_down();
-        }
+        self.connections.lock().close_all();
     }
 }
 
 /// Answers the handshake, and then delivers packets until the connection ends.
-fn serve(
-    peers: &Arc<Peers>, socket: &Arc<dyn Stream>, is_in_handshake: &AtomicBool,
-) -> io::Result<()> {
-    let mut wire = peers.transport.prepare_accepted(&**socket)?;
-    let hello = read_hello(&mut wire)?;
-    let link = match check(peers, &hello) {
+fn serve(peers: &Arc<Peers>, socket: &Arc<dyn Stream>, stage: &Mutex<Stage>) -> io::Result<()> {
+    let (mut wire, credential) = peers.transport.prepare_accepted(&**socket)?;
+    if credential == Credential::Valid
+        && let stage @ Stage::Anonymous = &mut *stage.lock()
+    {
+        *stage = Stage::Authenticated;
+    }
+    let Frame::Hello(hello) = Frame::read(&mut wire, &mut Vec::new())? else {
+        return Err(foreign_protocol());
+    };
+    let link = match check(peers, &hello, credential) {
         Ok(link) => link,
         Err(reason) => {
             answer(&mut wire, &Frame::Refusal { reason: &reason })?;
@@ -160,11 +134,11 @@ fn serve(
     let connection = hello.connection;
     let version = hello.newest_version.min(NEWEST_VERSION);
     answer(&mut wire, &Frame::Welcome { version, process: peers.process })?;
-    dial_back(peers, &hello, &link, is_in_handshake)?;
+    dial_back(peers, &hello, &link, stage)?;
     if !peers.admit(&from, &link, socket) {
         return Ok(());
     }
-    is_in_handshake.store(false, Ordering::Relaxed);
+    *stage.lock() = Stage::Over;
     link.update(|state| state.has_incoming_changed = true);
     let wire = Watched { wire, socket: &**socket, peers, from: from.clone(), timeout: TIMEOUT };
     let mut reader = Reader { peers, from, connection, link: &link, partial: BTreeMap::new() };
@@ -178,7 +152,7 @@ fn serve(
 /// Somebody may start a copy of a whole machine in another network, from which it can still reach
 /// us. The copy has the original's name and replica IDs, and only dialing back gives it away.
 fn dial_back(
-    peers: &Arc<Peers>, hello: &Hello, link: &Arc<Link>, is_in_handshake: &AtomicBool,
+    peers: &Arc<Peers>, hello: &Hello, link: &Arc<Link>, stage: &Mutex<Stage>,
 ) -> io::Result<()> {
     let Hello { from, process, .. } = hello;
     if link.wait_for_answer(*process, system::now()) {
@@ -189,7 +163,8 @@ fn dial_back(
     while system::now() < deadline {
         // The deadline comes first. If nobody answers, our dialer gives up and closes the link at
         // about the same time, which must not cost us the warning.
-        if !is_in_handshake.load(Ordering::Relaxed) || link.lock().is_closed {
+        let is_displaced = *stage.lock() == Stage::Over;
+        if is_displaced || link.lock().is_closed {
             return Err(ErrorKind::ConnectionAborted.into());
         }
         ensure_dialer(peers, from, link);
@@ -203,15 +178,6 @@ fn dial_back(
     )))
 }
 
-fn read_hello(wire: &mut impl Wire) -> io::Result<Hello> {
-    if read_array(wire)? == MAGIC
-        && let Frame::Hello(hello) = Frame::read(wire, &mut Vec::new())?
-    {
-        return Ok(hello);
-    }
-    Err(invalid("the peer does not speak our protocol, or only one side uses TLS"))
-}
-
 fn answer(wire: &mut impl Write, frame: &Frame<'_>) -> io::Result<()> {
     let mut buffer = Vec::new();
     frame.write(&mut buffer)?;
@@ -220,8 +186,14 @@ fn answer(wire: &mut impl Write, frame: &Frame<'_>) -> io::Result<()> {
 }
 
 /// Returns the link to a peer, or why we refuse it, in words that suit the logs of both sides.
-fn check(peers: &Peers, hello: &Hello) -> Result<Arc<Link>, String> {
+fn check(peers: &Peers, hello: &Hello, credential: Credential) -> Result<Arc<Link>, String> {
     let Hello { oldest_version, newest_version, cluster, from, to, .. } = hello;
+    if credential == Credential::Missing {
+        return Err(format!(
+            "{from} has dialed without a secret: give it that of its peers in RAFT_SECRET. A host \
+             before release 0.4 cannot use one, so append `,none` until all are upgraded"
+        ));
+    }
     let own = &peers.own;
     if *newest_version < OLDEST_VERSION || *oldest_version > NEWEST_VERSION {
         return Err(format!(

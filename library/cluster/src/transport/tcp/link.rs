@@ -9,6 +9,7 @@
 //! taken.
 
 use super::frame::{ConnectionID, Frame, Piece, ProcessID};
+use super::noise::Keys;
 use crate::protocol::packet::Packet;
 use crate::transport::mailbox::Mailbox;
 use crate::transport::sender::MAX_QUEUED_BYTES;
@@ -70,10 +71,17 @@ pub(super) struct LinkState {
     /// The link is no longer needed, so its dialer should end.
     pub(super) is_closed: bool,
     /// The dialer's socket, while the dialer has nothing to write.
-    pub(super) idle_socket: Option<Arc<dyn Stream>>,
+    pub(super) idle_socket: Option<IdleSocket>,
     is_replica_writing: bool,
     /// What the socket has not taken from a replica. It must be the next thing that is written.
     unsent: Vec<u8>,
+}
+
+#[derive(Clone)]
+pub(super) struct IdleSocket {
+    pub(super) socket: Arc<dyn Stream>,
+    /// `None` if the connection uses no secret.
+    pub(super) keys: Option<Keys>,
 }
 
 struct Queue {
@@ -116,7 +124,7 @@ impl Link {
         if state.is_replica_writing || state.has_work() {
             return false;
         }
-        let Some(socket) = state.idle_socket.clone() else { return false };
+        let Some(IdleSocket { socket, keys }) = state.idle_socket.clone() else { return false };
         state.is_replica_writing = true;
         let mut buffer = take(&mut state.unsent);
         drop(state);
@@ -132,8 +140,11 @@ impl Link {
             };
             Frame::Piece(piece).write(&mut buffer).expect("a piece fits into a frame");
         }
+        self.sent_bytes.fetch_add(buffer.len() as u64, Ordering::Relaxed);
+        if let Some(keys) = keys {
+            buffer = keys.encrypt(&buffer);
+        }
         let sent = socket.try_send(&buffer);
-        self.sent_bytes.fetch_add(sent as u64, Ordering::Relaxed);
         buffer.drain(..sent);
 
         let mut state = self.state.lock();
@@ -145,13 +156,13 @@ impl Link {
         true
     }
 
-    /// Makes the dialer the only writer again, and adds to `buffer` what it has to write first.
-    pub(super) fn reclaim_socket(
-        &self, state: &mut MutexGuard<'_, LinkState>, buffer: &mut Vec<u8>,
-    ) {
+    /// Makes the dialer the only writer again. Returns what it has to write to the socket first,
+    /// which is already encrypted.
+    pub(super) fn reclaim_socket(&self, state: &mut MutexGuard<'_, LinkState>) -> Vec<u8> {
         state.idle_socket = None;
         self.changed.wait_while(state, None, |state| state.is_replica_writing);
-        buffer.append(&mut state.unsent);
+        // Unlike `take`, this leaves the replicas their buffer.
+        state.unsent.split_off(0)
     }
 
     /// Waits until `is_ready`, the link is closed or the deadline passes. Returns the locked state.

@@ -20,18 +20,23 @@
 //!
 //! * `frame`: the wire format.
 //! * `transport`: where connections come from.
+//! * `secret`, `noise`: the shared secret, and the handshake and the encryption with it.
 //! * `tls`, `certificates`: mutual TLS, and the files for it.
 //! * `link`: the queues for one peer.
 //! * `peers`: the tables of peers and groups that all threads share.
 //! * `outgoing`, `incoming`: the threads that write and read.
+//! * `handshakes`: the limit on connections that have yet to say who they are.
 
 #[cfg(feature = "tls")]
 mod certificates;
 pub(crate) mod frame;
+mod handshakes;
 mod incoming;
 mod link;
+pub(crate) mod noise;
 mod outgoing;
 mod peers;
+mod secret;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 pub(crate) mod transport;
@@ -96,11 +101,15 @@ struct TcpAttachment {
 impl Multiplexer {
     /// Starts listening. The peers know us by `address`.
     pub(crate) fn open(
-        cluster: &str, mut address: Address, transport: Transport,
+        cluster: &str, mut address: Address, mut transport: Transport,
     ) -> io::Result<Multiplexer> {
         let socket = listen(&transport, &address)?;
         if let Some(socket) = &socket {
-            address = Address::parse(&with_real_port(address.as_str(), socket.local_addr()?))?;
+            let bound = socket.local_addr()?;
+            transport.settle_access(bound.ip().to_canonical().is_loopback(), &bound.to_string())?;
+            address = Address::parse(&with_real_port(address.as_str(), bound))?;
+        } else {
+            transport.settle_access(address.is_loopback(), address.as_str())?;
         }
         let peers = Arc::new(Peers::new(cluster.into(), address, transport));
         let incoming = Arc::new(Acceptor::new(peers.clone()));
@@ -146,7 +155,9 @@ impl Multiplexer {
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
         let address = self.own_address();
-        let mailbox = Mailbox::new(id, address.clone(), format!("replica {address} of {group}"));
+        let name = format!("replica {address} of {group}");
+        let refusals = self.sockets.peers.refusals.clone();
+        let mailbox = Mailbox::new(id, address.clone(), name, Some(refusals));
         let group = Arc::new(Group { name: group.into(), mailbox: mailbox.clone() });
         groups.insert(group.name.clone(), group.clone());
         Ok(PacketSender::new(mailbox, Box::new(TcpAttachment { network: self.clone(), group })))

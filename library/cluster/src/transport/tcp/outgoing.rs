@@ -1,8 +1,10 @@
 //! The sending side: a dialer for each peer, which connects and writes what is in its link.
 
+use super::frame::refused;
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
-use super::link::{Link, LinkState, PIECE_BYTES, Sending, WRITE_BYTES};
+use super::link::{IdleSocket, Link, LinkState, PIECE_BYTES, Sending, WRITE_BYTES};
 use super::peers::{MAX_SILENCE, Peers};
+use super::secret::Access;
 use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
 use crate::transport::inbox::PeerEventKind;
@@ -12,7 +14,7 @@ use little_raft_system as system;
 use little_raft_system::streams::Stream;
 use little_raft_system::thread;
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,6 +29,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long we wait for our connection to close, once the peer's connection has closed. A process
 /// that ends closes both at nearly the same time.
 const CLOSE_DELAY: Duration = Duration::from_millis(10);
+/// Our own reasons for a refusal name up to three addresses.
+const MAX_REASON_CHARS: usize = 1000;
 
 /// Makes sure that a thread is serving this link. If none can be started, the next packet for that
 /// peer or the next report from it makes us try again.
@@ -108,7 +112,11 @@ impl Dialer {
                 "{} has stopped dialing {to}, which it no longer needs",
                 peers.logger.name()
             );
-        } else if !outage.is_logged && !peers.was_removed(to) {
+        } else if peers.was_removed(to) {
+            // Nobody needs to hear about a peer that is meant to be gone.
+        } else if error.kind() == ErrorKind::PermissionDenied {
+            peers.refusals.warn(NETWORK, &format!("cannot reach {to}: {error}"));
+        } else if !outage.is_logged {
             outage.is_logged = true;
             peers.logger.warn(NETWORK, &format!("cannot reach {to}: {error}"));
         }
@@ -119,9 +127,7 @@ impl Dialer {
     fn dial_and_serve(&self) -> io::Result<()> {
         let mut last_error = io::Error::other("the peer has no address");
         for address in self.to.spellings() {
-            let began = system::now();
-            let dialed = self.peers.transport.dial(&address);
-            match dialed.and_then(|socket| self.serve(&socket, &address, system::now() - began)) {
+            match self.serve_at(&address) {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error,
             }
@@ -134,12 +140,25 @@ impl Dialer {
         Err(last_error)
     }
 
-    /// Uses the connection until it closes. Returns an error only if the handshake fails.
-    fn serve(
-        &self, socket: &Arc<dyn Stream>, address: &str, dial_time: Duration,
-    ) -> io::Result<()> {
+    /// Tries each of our secrets, until the peer accepts one.
+    fn serve_at(&self, address: &str) -> io::Result<()> {
+        let mut result = Ok(());
+        for access in &self.peers.transport.access {
+            result = self.serve(address, access);
+            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Dials, and uses the connection until it closes. Returns an error only if the handshake fails.
+    fn serve(&self, address: &str, access: &Access) -> io::Result<()> {
+        let began = system::now();
+        let socket = self.peers.transport.dial(address)?;
+        let dial_time = system::now() - began;
         let id = ConnectionID(system::random());
-        let mut wire = self.peers.transport.prepare_dialed(&**socket, address)?;
+        let (mut wire, keys) = self.peers.transport.prepare_dialed(&*socket, address, access)?;
         self.handshake(&mut wire, id)?;
         self.peers.tell_all_groups(&self.to, PeerEventKind::Reconnected);
         let now = system::now();
@@ -156,7 +175,7 @@ impl Dialer {
             // never be up together.
             confirm_by: now + TIMEOUT + 2 * dial_time,
         };
-        if let Err(error) = writer.run(socket, &mut wire)
+        if let Err(error) = writer.run(&IdleSocket { socket: socket.clone(), keys }, &mut wire)
             && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
         {
             let to = &self.to;
@@ -187,7 +206,12 @@ impl Dialer {
                 self.link.on_answered(process);
                 return Ok(());
             }
-            Ok(Frame::Refusal { reason }) => format!("the peer refuses the connection: {reason}"),
+            Ok(Frame::Refusal { reason }) => {
+                // Anybody may have answered, and the reason must stay one line of our log.
+                let reason = reason.chars().take(MAX_REASON_CHARS).filter(|it| !it.is_control());
+                let reason = String::from_iter(reason);
+                return Err(refused(format!("the peer refuses the connection: {reason}")));
+            }
             Ok(_) => "the peer does not speak our protocol".to_string(),
             Err(error) => format!(
                 "the peer does not answer the handshake ({error}): check that it is a replica, \
@@ -219,16 +243,17 @@ impl Writer<'_> {
     ///
     /// Each pass adds one piece per group to the buffer. We write the buffer when it is full or
     /// there is nothing more to add, and only sleep once everything is written.
-    fn run(&mut self, socket: &Arc<dyn Stream>, wire: &mut impl Wire) -> io::Result<()> {
+    fn run(&mut self, idle: &IdleSocket, wire: &mut impl Wire) -> io::Result<()> {
+        let mut socket = &*idle.socket;
         loop {
             let is_busy = !self.sending.is_empty() || !self.buffer.is_empty();
             let is_ready =
                 |state: &LinkState| is_busy || state.has_work() || state.has_incoming_changed;
-            if !is_busy && self.peers.transport.is_plain_tcp() {
-                self.link.lock().idle_socket = Some(socket.clone());
+            if !is_busy && self.peers.transport.allows_direct_writes() {
+                self.link.lock().idle_socket = Some(idle.clone());
             }
             let mut state = self.link.wait(self.report_at, is_ready);
-            self.link.reclaim_socket(&mut state, &mut self.buffer);
+            let unsent = self.link.reclaim_socket(&mut state);
             if state.is_closed {
                 return Ok(());
             }
@@ -237,9 +262,10 @@ impl Writer<'_> {
             state.start_packets(&mut self.sending);
             let has_more = state.has_work();
             drop(state);
-            if has_incoming_changed && has_closed(&**socket)? {
+            if has_incoming_changed && has_closed(socket)? {
                 return Ok(());
             }
+            socket.write_all(&unsent)?;
             self.add_pieces()?;
             let is_all_buffered = !has_more && self.sending.is_empty();
             if is_all_buffered || self.buffer.len() >= WRITE_BYTES.get() {

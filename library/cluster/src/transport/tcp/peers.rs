@@ -35,6 +35,9 @@ pub(super) struct Peers {
     pub(super) transport: Transport,
     pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
     pub(super) logger: Logger,
+    /// For connections that either side has refused. Each group shows these warnings in its health.
+    /// Strangers can cause any number of them, so they have a rate limit of their own.
+    pub(super) refusals: Arc<Logger>,
     /// Whether any of our groups has had rare heartbeats. We then report more often, and watch our
     /// peers.
     pub(super) has_rare_heartbeats: AtomicBool,
@@ -70,6 +73,7 @@ impl Peers {
     pub(super) fn new(cluster: String, own: Address, transport: Transport) -> Peers {
         Peers {
             logger: Logger::new(format!("host {own}")),
+            refusals: Arc::new(Logger::new(format!("host {own}"))),
             cluster,
             own,
             process: ProcessID(system::random()),

@@ -1,5 +1,8 @@
-//! Where connections come from, and whether they use TLS.
+//! Where connections come from, and how their two ends authenticate each other.
 
+use super::frame::{MAGIC, invalid, read_array};
+use super::noise::{self, Keys};
+use super::secret::{self, Access};
 #[cfg(feature = "tls")]
 use super::tls::Tls;
 use little_raft_system::network;
@@ -16,15 +19,30 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// so with a longer timeout we would be slow to notice that a partition has healed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What we read frames from and write them to: a stream, or TLS on top of one.
+/// What we read frames from and write them to: a stream, or encryption on top of one.
 pub(super) trait Wire: Read + Write {}
 
 impl<S: Read + Write> Wire for S {}
+
+/// What the other end of a connection that we have accepted has shown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Credential {
+    /// A certificate, or one of our secrets.
+    Valid,
+    /// Nothing, but we trust the network.
+    NotNeeded,
+    /// Nothing, so all that the peer gets is the reason for our refusal.
+    Missing,
+}
 
 type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 
 /// How a [`Host`](crate::Host) gets its connections: on a TCP port of its own, or from your
 /// program.
+///
+/// **Beyond loopback, a host needs TLS or a [shared secret](Self::with_secret),** or it refuses to
+/// start. What counts is the address at which it listens or, with streams of your own, the address
+/// that it announces.
 ///
 /// With streams of your own, Raft can share a port with your other traffic. Here, Raft's
 /// connections begin with a zero byte:
@@ -62,12 +80,13 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 /// # Ok::<(), io::Error>(())
 /// ```
 ///
-/// Your clients can then reach Raft too, so either authenticate the peers yourself, or add TLS.
 /// `examples/grpc_store` in the repository carries the streams over gRPC.
 #[derive(Clone)]
 pub struct Transport {
     custom: Option<Arc<Dial>>,
     listening_address: Option<String>,
+    /// We dial in each of these ways in turn, and accept any of them.
+    pub(super) access: Vec<Access>,
     #[cfg(feature = "tls")]
     tls: Option<Tls>,
 }
@@ -78,6 +97,7 @@ impl Transport {
         Transport {
             custom: None,
             listening_address: None,
+            access: Vec::new(),
             #[cfg(feature = "tls")]
             tls: None,
         }
@@ -109,9 +129,51 @@ impl Transport {
     }
 
     /// Uses mutual TLS on all connections, including your own streams. This needs the feature `tls`.
+    /// With TLS, a host uses no shared secret.
     #[cfg(feature = "tls")]
     pub fn with_tls(self, tls: Tls) -> Transport {
         Transport { tls: Some(tls), ..self }
+    }
+
+    /// Only lets in hosts that know a secret, and encrypts all connections. A secret is 64 random
+    /// hexadecimal digits, as `openssl rand -hex 32` prints them.
+    ///
+    /// Most programs need not call this. Unless they give us a secret here, we take it from the
+    /// variable `RAFT_SECRET`, or from the file that `RAFT_SECRET_FILE` names.
+    ///
+    /// `secrets` is a list of up to eight, separated by commas or white space. We dial with each in
+    /// turn, and accept any of them, so a running cluster can go from `OLD` to `NEW,OLD` to `NEW`.
+    /// The entry `none` says that the network is trusted, and lets anybody in.
+    ///
+    /// ```
+    /// use little_raft_cluster::transport::Transport;
+    ///
+    /// let behind_a_firewall = Transport::tcp().with_secret("none")?;
+    /// assert!(Transport::tcp().with_secret("a password").is_err());
+    /// # Ok::<(), std::io::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`InvalidInput`](io::ErrorKind::InvalidInput) if the list is malformed.
+    pub fn with_secret(self, secrets: &str) -> io::Result<Transport> {
+        Ok(Transport { access: secret::parse(secrets)?, ..self })
+    }
+
+    /// Fails if other machines could get in at `address` without a credential, and nobody has asked
+    /// for that.
+    pub(super) fn settle_access(&mut self, is_loopback: bool, address: &str) -> io::Result<()> {
+        self.access = match self.has_tls() {
+            true => vec![Access::Open],
+            false => secret::choose(&self.access, is_loopback, address)?,
+        };
+        Ok(())
+    }
+
+    fn has_tls(&self) -> bool {
+        cfg_select! {
+            feature = "tls" => self.tls.is_some(),
+            _ => false,
+        }
     }
 
     /// Where a process with this address listens. `None` if the program supplies the streams.
@@ -119,13 +181,9 @@ impl Transport {
         self.custom.is_none().then(|| self.listening_address.as_deref().unwrap_or(own))
     }
 
-    /// Whether frames go straight into TCP sockets, so that any thread can write them.
-    pub(super) fn is_plain_tcp(&self) -> bool {
-        #[cfg(feature = "tls")]
-        if self.tls.is_some() {
-            return false;
-        }
-        self.custom.is_none()
+    /// Whether any thread can write to our sockets without blocking.
+    pub(super) fn allows_direct_writes(&self) -> bool {
+        !self.has_tls() && self.custom.is_none()
     }
 
     pub(super) fn dial(&self, address: &str) -> io::Result<Arc<dyn Stream>> {
@@ -142,27 +200,52 @@ impl Transport {
         Err(last_error)
     }
 
+    /// Also returns the connection's keys, if it uses a secret.
     pub(super) fn prepare_dialed<'a>(
-        &self, socket: &'a dyn Stream, _address: &str,
-    ) -> io::Result<Box<dyn Wire + 'a>> {
+        &self, socket: &'a dyn Stream, _address: &str, access: &Access,
+    ) -> io::Result<(Box<dyn Wire + 'a>, Option<Keys>)> {
         configure(socket)?;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            return Ok(Box::new(tls.connect(socket, _address)?));
+            return Ok((Box::new(tls.connect(socket, _address)?), None));
         }
-        Ok(Box::new(socket))
+        let Access::Secret(secret) = access else { return Ok((Box::new(socket), None)) };
+        let wire = noise::connect(socket, secret)?;
+        let keys = wire.keys.clone();
+        Ok((Box::new(wire), Some(keys)))
     }
 
+    /// Reads all that comes before the `Hello`.
     pub(super) fn prepare_accepted<'a>(
-        &self, socket: &'a dyn Stream,
-    ) -> io::Result<Box<dyn Wire + 'a>> {
+        &self, mut socket: &'a dyn Stream,
+    ) -> io::Result<(Box<dyn Wire + 'a>, Credential)> {
         configure(socket)?;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            return Ok(Box::new(tls.accept(socket)?));
+            return Ok((after_magic(tls.accept(socket)?)?, Credential::Valid));
         }
-        Ok(Box::new(socket))
+        let is_open = self.access.contains(&Access::Open);
+        match read_array(&mut socket)? {
+            noise::MAGIC => {
+                let wire = noise::accept(socket, &self.access)?;
+                Ok((after_magic(wire)?, Credential::Valid))
+            }
+            MAGIC if is_open => Ok((Box::new(socket), Credential::NotNeeded)),
+            MAGIC => Ok((Box::new(socket), Credential::Missing)),
+            _ => Err(foreign_protocol()),
+        }
     }
+}
+
+fn after_magic<'a>(mut wire: impl Wire + 'a) -> io::Result<Box<dyn Wire + 'a>> {
+    if read_array(&mut wire)? != MAGIC {
+        return Err(foreign_protocol());
+    }
+    Ok(Box::new(wire))
+}
+
+pub(super) fn foreign_protocol() -> io::Error {
+    invalid("the peer does not speak our protocol, or only one side uses TLS")
 }
 
 fn configure(socket: &dyn Stream) -> io::Result<()> {
