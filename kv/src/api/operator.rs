@@ -71,6 +71,16 @@ impl Server {
         let upload = NamedTempFile::new_in(dir).map_err(unusable)?;
         let mut file = tokio::fs::File::from_std(upload.reopen().map_err(unusable)?);
         file.write_all(&first.bytes).await.map_err(unusable)?;
+        // The first piece only has the token, and the second one shows what kind of file this is.
+        if first.bytes.is_empty()
+            && let Some(piece) = pieces.message().await?
+        {
+            file.write_all(&piece.bytes).await.map_err(unusable)?;
+            file.flush().await.map_err(unusable)?;
+            if !crate::snapshot::is_snapshot(upload.as_file()) {
+                little_raft_cluster::backup::check_beginning(&piece.bytes[..]).map_err(unusable)?;
+            }
+        }
         while let Some(piece) = pieces.message().await? {
             file.write_all(&piece.bytes).await.map_err(unusable)?;
         }

@@ -383,6 +383,7 @@ pub(crate) struct Backup {
 
 pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::other(error.to_string());
+    little_raft_admin::delete_scratch_on_signal().map_err(failed)?;
     let mut file = BackupTarget::create(&backup.file).map_err(failed)?;
     // A node only answers once it has written the whole backup, so we have to be patient. A quick
     // request first finds a node that is alive.

@@ -63,6 +63,7 @@ async fn range(etcd: &Client, request: RangeRequest) -> Result<RangeResponse, Fa
 async fn log_in(etcd: &Client, user: &str) -> Result<Client, Failure> {
     let (name, password) =
         user.split_once(':').ok_or_else(|| Failure::usage("--user must be NAME:PASSWORD"))?;
+    etcd.check_can_send_secrets()?;
     let user = User { name: name.into(), password: password.into(), ..User::default() };
     let response = etcd.call(Repeat::Yes, user, AuthClient::new, AuthClient::authenticate).await?;
     etcd.clone().with_token(&response.token)

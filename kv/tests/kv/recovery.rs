@@ -92,6 +92,7 @@ async fn a_failed_bootstrap_says_why_and_changes_nothing() {
     let restore = |name| run(&first, &["bootstrap", "--from", &file(name)]);
     restore("corrupt").fails(1, "corrupt");
     restore("empty").fails(1, "not a backup");
+    run(&first, &["bootstrap", "--from", "/dev/zero"]).fails(1, "not a backup");
     restore("missing").fails(2, "missing");
     restore("sound").fails(1, "node 2 cannot be reached");
     send(&first, "GET", "/readyz", &[], "").await.is(503, "run `kv bootstrap` once");

@@ -21,7 +21,7 @@ thread_local! {
     static VERSION: Cell<u32> = const { Cell::new(u32::MAX) };
     static MIGRATION_TARGET: Cell<Option<u32>> = const { Cell::new(None) };
     static TERM: Cell<usize> = const { Cell::new(0) };
-    static RANDOMNESS: Cell<Randomness> = const { Cell::new(Randomness::Unseeded) };
+    static RANDOMNESS: Cell<Randomness> = const { Cell::new(Randomness::Local) };
     static FAILURE: Cell<Option<String>> = const { Cell::new(None) };
     static MUST_YIELD: RefCell<Option<Rc<dyn Fn() -> bool>>> = const { RefCell::new(None) };
     static HAS_YIELDED: Cell<bool> = const { Cell::new(false) };
@@ -50,11 +50,11 @@ pub struct Seed {
 /// Where SQL's random numbers come from.
 #[derive(Clone, Copy)]
 pub(crate) enum Randomness {
-    /// There is no seed, because the code runs outside a node, or under the rules of 0.3.
+    /// There is no seed, as under the rules of 0.3, so the numbers only depend on the time.
     Unseeded,
     /// The leader has put this seed into the log, so all nodes draw the same numbers.
     FromLog(Seed),
-    /// The code only runs on this node, and must not learn what a write is going to draw.
+    /// The code only runs here, and must not learn what a write is going to draw.
     Local,
 }
 
@@ -71,6 +71,12 @@ pub fn seed() -> Option<Seed> {
         Randomness::FromLog(seed) => Some(seed),
         Randomness::Local => Some(new_seed()),
     }
+}
+
+/// Runs a function whose random numbers follow from `seed`, or else from the time, so that a test
+/// can compare several copies of a state without a cluster.
+pub fn with_seed<R>(seed: Option<Seed>, run: impl FnOnce() -> R) -> R {
+    with(&RANDOMNESS, seed.map_or(Randomness::Unseeded, Randomness::FromLog), run)
 }
 
 /// The error that a method has given to [`OrStop::or_stop`].

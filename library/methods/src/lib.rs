@@ -74,7 +74,7 @@ pub mod testing {
 pub mod macros {
     pub use crate::command::{Command, Outcome};
     pub use crate::console::Console;
-    pub use crate::context::{Seed, migration_target, peek_at_time, seed};
+    pub use crate::context::{Seed, migration_target, peek_at_time, seed, with_seed};
     pub use crate::replicated::Caller;
     pub use crate::service::{Methods, Migrate, NoResult, Reply, decode};
     pub use crate::state::{

@@ -26,7 +26,7 @@ pub(crate) struct Inputs {
     pub(crate) time: u64,
     /// How many random numbers the database has generated in its lifetime.
     pub(crate) draws: u64,
-    /// Entries that follow the rules of 0.3 have no seed, and neither has a test without a node.
+    /// Entries that follow the rules of 0.3 have no seed.
     pub(crate) seed: Option<Seed>,
 }
 

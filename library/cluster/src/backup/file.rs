@@ -107,20 +107,29 @@ pub(crate) fn write_from(
     write_to_file(writer, encoder, meter, &mut Paced::new(&mut to, &check)).map(drop)
 }
 
-/// Copies a backup from a stream to a new, private file.
+/// Reads the first bytes of a backup. A wrong file may be of any size, so check them before you copy
+/// or send the rest.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidData`] if the first bytes are not those of a backup. A wrong file may be of
-/// any size, so we then read no further.
-pub fn copy(mut from: impl Read, to: &Path) -> io::Result<()> {
+/// [`ErrorKind::InvalidData`] if they are not those of a backup.
+pub fn check_beginning(from: impl Read) -> io::Result<()> {
     let mut beginning = Vec::new();
-    from.by_ref().take(MAGIC.len() as u64).read_to_end(&mut beginning)?;
+    from.take(MAGIC.len() as u64).read_to_end(&mut beginning)?;
     if beginning != MAGIC.as_bytes() {
         let text = "this file is not a backup, or it is still compressed: check the file";
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
+    Ok(())
+}
+
+/// Copies a backup from a stream to a new, private file.
+///
+/// # Errors
+/// As for [`check_beginning`], or any error of the disk.
+pub fn copy(mut from: impl Read, to: &Path) -> io::Result<()> {
+    check_beginning(&mut from)?;
     let mut file = files().open(to, Access::Create)?;
-    file.write_all(&beginning)?;
+    file.write_all(MAGIC.as_bytes())?;
     io::copy(&mut from, &mut file).map(drop)
 }
 

@@ -20,4 +20,4 @@ pub use recover::{Recovered, Recovery, recover};
 
 // Not part of the public API. The commands of kv and `little_raft_admin` use these.
 #[doc(hidden)]
-pub use {file::copy, little_raft_system::scratch, target::BackupTarget};
+pub use {file::check_beginning, file::copy, little_raft_system::scratch, target::BackupTarget};

@@ -4,7 +4,7 @@ use super::BEGIN;
 use super::any::{AnyService, AnyState};
 use super::methods::Call;
 use super::panics::{Unwinding, caught, unwinding_of};
-use crate::context::{at, at_term, at_version, system_time};
+use crate::context::{at, at_term, at_version, system_time, with_seed};
 use crate::service::NoResult;
 use little_raft_cluster::{StoreResult, Term};
 use std::path::Path;
@@ -240,5 +240,5 @@ fn in_temporary_dir<R>(
 fn at_time<R>(time: u64, run: impl FnOnce() -> R) -> R {
     // There is an election twice a second.
     let term = 1 + (time.saturating_sub(BEGIN) / 500_000) as Term;
-    at(system_time(time), || at_term(term, run))
+    at(system_time(time), || at_term(term, || with_seed(None, run)))
 }

@@ -2,8 +2,10 @@
 
 use crate::support::{Cluster, start_for_fixtures, wait_for};
 use little_raft_methods::replicated;
+use little_raft_methods::testing::at;
 use little_raft_sqlite::{Database, Result};
 use std::collections::BTreeSet;
+use std::time::UNIX_EPOCH;
 use tempfile::TempDir;
 
 const DRAW: &str = "SELECT hex(randomblob(16))";
@@ -66,4 +68,11 @@ fn all_nodes_store_the_same_tokens_and_none_that_a_failed_call_has_shown() {
     let second = cluster.upgrade::<Tokens, Tokens>(second);
     assert_eq!(wait_for("a read", || second.client().all().wait().ok()).unwrap(), stored);
     drop(first);
+}
+
+#[test]
+fn a_database_without_a_node_does_not_draw_by_the_time_either() {
+    let migrations = &["CREATE TABLE tokens (token)"];
+    let issue = || Tokens { db: Database::in_memory(migrations).unwrap() }.issue().unwrap();
+    assert_ne!(at(UNIX_EPOCH, issue), at(UNIX_EPOCH, issue));
 }

@@ -1,6 +1,7 @@
 //! Two replicas without a cluster, whose lives are as different as those of two nodes can be.
 
 use little_raft_methods::macros::{Durable, Records};
+use little_raft_methods::macros::{Seed, with_seed};
 use little_raft_methods::replicated;
 use little_raft_methods::testing::at;
 use little_raft_sqlite::rusqlite::types::Value;
@@ -146,8 +147,13 @@ impl Replicas {
     #[track_caller]
     pub fn both<R: PartialEq + std::fmt::Debug>(&mut self, run: impl Fn(&mut Sql) -> R) -> R {
         self.restless.restart(|_| {});
-        let result = at(self.time, || run(&mut self.steady.sql));
-        assert_eq!(result, at(self.time, || run(&mut self.restless.sql)));
+        let mut key = [0; 32];
+        key[..16].copy_from_slice(
+            &self.time.duration_since(UNIX_EPOCH).unwrap().as_micros().to_le_bytes(),
+        );
+        let seed = Some(Seed { key, calls: 0 });
+        let result = at(self.time, || with_seed(seed, || run(&mut self.steady.sql)));
+        assert_eq!(result, at(self.time, || with_seed(seed, || run(&mut self.restless.sql))));
         assert_eq!(self.steady.sql.digest(), self.restless.sql.digest());
         result
     }
