@@ -299,11 +299,10 @@ async fn the_configuration_from_init_works_unchanged() {
         text = text.replace(&format!("127.0.0.1:{}", 2379 + index), &cluster.http[index]);
     }
     std::fs::write(&file, text).unwrap();
-    for index in 0..3 {
-        let name = format!("node{}", index + 1);
+    for (number, child) in (1..=3).zip(&mut cluster.children) {
+        let name = format!("node{number}");
         let serve = ["serve", "--bootstrap", "--config", &file, "--name", &name];
-        cluster.children[index] =
-            Some(test_support::Process::spawn(program("").args(serve).stdout(Stdio::null())));
+        *child = Some(test_support::Process::spawn(program("").args(serve).stdout(Stdio::null())));
     }
     for address in &cluster.http {
         wait_until("the node listens", || std::net::TcpStream::connect(address).is_ok());

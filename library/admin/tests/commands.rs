@@ -737,7 +737,7 @@ fn text_from_a_peer_can_neither_forge_a_line_of_the_status_nor_control_the_termi
     });
     let mut out = Vec::new();
     let arguments = ["program", "status", "--data", dir.path().to_str().unwrap()];
-    run_to(arguments, |_| Ok(Sum::default()), &mut out, &mut Vec::new());
+    let _ = run_to(arguments, |_| Ok(Sum::default()), &mut out, &mut Vec::new());
     answering.join().unwrap();
     out.retain(u8::is_ascii_control);
     assert_eq!(out, b"\n\n");

@@ -148,7 +148,7 @@ fn run_many(seeds: Range<u64>) -> bool {
 
 fn soak(first: u64) -> bool {
     let mut summary = Summary::new();
-    for seed in first.. {
+    for seed in first..=u64::MAX {
         summary.run(seed);
         if (seed + 1 - first).is_multiple_of(10_000) {
             println!("seeds {first}..{}", seed + 1);

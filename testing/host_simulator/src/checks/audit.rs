@@ -332,8 +332,9 @@ impl Audit {
 /// Whether a later sector of a segment belongs to a later record than the first one does.
 /// `docs/formats.md` says where a sector has the number of its record.
 fn has_later_record(sectors: &[u8]) -> bool {
-    let number_of = |sector: &[u8]| sector[12..].first_chunk().copied().map(u64::from_le_bytes);
-    let mut numbers = sectors.chunks_exact(SECTOR).map(number_of);
+    let number_of = |sector: &[u8; _]| sector[12..].first_chunk().copied().map(u64::from_le_bytes);
+    let (sectors, _) = sectors.as_chunks::<SECTOR>();
+    let mut numbers = sectors.iter().map(number_of);
     let first = numbers.next();
     numbers.max() > first
 }
