@@ -208,7 +208,7 @@ impl<S: Store> Handle<S> {
     /// If the replica stopped by itself, because its disk or its store failed or panicked, or if it
     /// was stopped and could not save its state in time. The same error was logged when it happened.
     /// If it is [fenced](crate::error::FenceReason), the error
-    /// [contains](io::Error::downcast) an [`Error::Fenced`].
+    /// contains an [`Error::Fenced`], which `downcast` returns.
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         self.shared.wait_until_stopped()
     }
@@ -415,7 +415,7 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// As for [`backup::write`](crate::backup::write). If the replica cannot be [read](Self::read),
-    /// the error [contains](io::Error::downcast) that [`Error`].
+    /// the error contains that [`Error`], which `downcast` returns.
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
         let target = BackupTarget::create(&file)?;
         // An error of the replica has to stay as it is, so that the caller can get it back.
