@@ -55,6 +55,16 @@ async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, F
         }
         responses.push((member, status));
     }
+    // A closed port only answers on loopback, which is not the address that its node advertises.
+    if denial.is_some() {
+        for node in client.each() {
+            let Ok(response) = quick_status(&node).await else { continue };
+            let id = response.header.map(|header| header.member_id);
+            if let Some((_, status)) = responses.iter_mut().find(|(it, _)| Some(it.id) == id) {
+                *status = Some(response);
+            }
+        }
+    }
     // A missing permission must not look like an outage.
     match denial {
         Some(failure) if responses.iter().all(|(_, status)| status.is_none()) => Err(failure),

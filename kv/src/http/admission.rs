@@ -1,6 +1,6 @@
 //! Decides whether we read a request at all, and how much of it, going only by its headers.
 //!
-//! A node that has no way to authenticate clients only serves those on its own machine, and the
+//! A node that has no way to authenticate clients only serves those on loopback, and the
 //! health probes. Any other node checks the caller before it reads a body, so that a stranger cannot
 //! make it spend memory. The services still check what the caller may do.
 
@@ -11,10 +11,10 @@ use crate::store::Store;
 use hyper::body::Incoming;
 use tonic::Status;
 
-const CLOSED: &str = "this node only serves its own machine, because it cannot authenticate \
-    clients. Give it a root token or client certificates (see `kv init --help`), or run `etcdctl \
-    auth enable` there. If you trust everybody who can reach it, start it with \
-    --allow-anonymous-clients";
+const CLOSED: &str = "this node only serves loopback, because it cannot authenticate clients. Give \
+    it a root token or client certificates (see `kv init --help`), or let it `listen` on loopback \
+    too, and run `etcdctl auth enable` there. If you trust everybody who can reach it, start it \
+    with --allow-anonymous-clients";
 
 /// The paths of the gRPC methods that a client may call before it has logged in, or at a node that
 /// has no store.

@@ -58,9 +58,9 @@ async fn the_client_port_is_closed_until_it_can_authenticate() {
     for path in ["/kv/a", "/", "/cluster/status", "/metrics"] {
         send(&remote, "GET", path, &[], "").await.is(403, "--allow-anonymous-clients");
     }
-    send(&remote, "POST", "/v3/watch", &[], "{}").await.is(403, "its own machine");
+    send(&remote, "POST", "/v3/watch", &[], "{}").await.is(403, "only serves loopback");
     for command in [&["get", "a"][..], &["members"], &["bootstrap"]] {
-        run(&remote, command).fails(2, "its own machine");
+        run(&remote, command).fails(2, "only serves loopback");
     }
 
     let root = json!({ "name": "root", "password": "pear" }).to_string();
@@ -80,7 +80,7 @@ async fn the_client_port_is_closed_until_it_can_authenticate() {
     cluster.post(0, "/v3/auth/authenticate", &root).await.ok();
 
     send(&remote, "POST", "/v3/auth/disable", &headers, "{}").await.ok();
-    send(&remote, "GET", "/kv/a", &[], "").await.is(403, "its own machine");
+    send(&remote, "GET", "/kv/a", &[], "").await.is(403, "only serves loopback");
     cluster.end().await;
 
     let (cluster, remote) = start_exposed(|config| config.allows_anonymous_clients = true).await;

@@ -113,7 +113,8 @@ struct Options {
     /// The addresses of the first nodes, separated by commas [default: only this node]
     #[arg(long, env = "RAFT_SEEDS", value_delimiter = ',', value_name = "ADDRESSES")]
     seeds: Vec<String>,
-    /// Listens here instead, for example at 0.0.0.0:7000
+    /// Listens here instead, for example at 0.0.0.0:7000. Beyond loopback, a node needs a secret in
+    /// RAFT_SECRET or RAFT_SECRET_FILE, or TLS
     #[arg(long, env = "RAFT_LISTEN", value_name = "ADDRESS")]
     listen: Option<String>,
     /// Nodes only talk to each other if they have the same name here

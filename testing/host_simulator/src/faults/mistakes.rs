@@ -206,7 +206,6 @@ pub(crate) fn start_stranger() {
         if chance(0.5) {
             let host = open_intruder(&name)?;
             let replica = host.start(&group_name(0), config.replacing(), wrong_state())?;
-            count("strangers");
             scheduler::sleep_until(end);
             let result = replica.read_stale(|_| ());
             check!(matches!(result, Err(Error::NotMember(_))), MISTAKES, "a stranger: {result:?}");
@@ -240,15 +239,20 @@ pub(crate) fn start_stranger() {
 
 /// Opens a host that has exactly one reason not to be let in.
 fn open_intruder(name: &str) -> io::Result<Host> {
-    if scenario().has_secret && chance(0.8) {
-        count("strangers without the secret");
-        scheduler::spawn("idler", open_idle_connections);
-        let wrong = "3".repeat(64);
-        let secrets = dice::one_of(["none", &wrong]);
-        return Host::open_with(DATA, CLUSTER, name, Transport::tcp().with_secret(secrets)?);
+    // The operator tries to add whatever counts among the "strangers", and would succeed with this one.
+    if scenario().config.joining == Joining::Never && chance(0.3) {
+        count("newcomers that nobody has invited");
+        return program::open_host(CLUSTER, name);
     }
-    let is_closed = scenario().config.joining == Joining::Never;
-    program::open_host(if is_closed && chance(0.5) { CLUSTER } else { "another" }, name)
+    count("strangers");
+    if !scenario().has_secret || chance(0.2) {
+        return program::open_host("another", name);
+    }
+    count("strangers without the secret");
+    scheduler::spawn("idler", open_idle_connections);
+    let wrong = "3".repeat(64);
+    let secrets = dice::one_of(["none", &wrong]);
+    Host::open_with(DATA, CLUSTER, name, Transport::tcp().with_secret(secrets)?)
 }
 
 /// Keeps opening connections to our hosts, which never finish their handshakes.

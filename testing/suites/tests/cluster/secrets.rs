@@ -67,8 +67,8 @@ fn the_secret_can_come_from_the_environment_and_no_error_repeats_it() {
     let path = file.path().to_str().unwrap();
     let cases: [(&[(&str, &str)], &str); 7] = [
         (&[("RAFT_SECRET", OLD)], "Ok(())"),
-        (&[("RAFT_SECRET_FILE", path)], "Ok(())"),
-        (&[("RAFT_SECRET", "")], "lists 0 secrets"),
+        (&[("RAFT_SECRET", ""), ("RAFT_SECRET_FILE", path)], "Ok(())"),
+        (&[("RAFT_SECRET", "")], "needs TLS or a shared secret"),
         (&[("RAFT_SECRET", &OLD[..60])], "64 hexadecimal digits"),
         (&[("RAFT_SECRET_FILE", OLD)], "cannot use RAFT_SECRET_FILE"),
         (&[("RAFT_SECRET_FILE", "/dev/zero")], "more than 4096 bytes"),

@@ -50,7 +50,9 @@ fn from_environment() -> io::Result<Option<Vec<Access>>> {
     if system::simulator::simulator().is_some() {
         return Ok(None);
     }
-    let (source, parsed) = match (env::var_os(VARIABLE), env::var_os(FILE_VARIABLE)) {
+    // Templates often set a variable that they don't use to the empty string.
+    let get = |name| env::var_os(name).filter(|value| !value.is_empty());
+    let (source, parsed) = match (get(VARIABLE), get(FILE_VARIABLE)) {
         (None, None) => return Ok(None),
         (Some(text), None) => (VARIABLE, parse(&text.to_string_lossy())),
         (None, Some(path)) => (FILE_VARIABLE, read(path.as_ref()).and_then(|text| parse(&text))),
@@ -77,12 +79,14 @@ fn read(path: &Path) -> io::Result<String> {
 /// Parses a list of secrets. An error never quotes the text.
 pub(crate) fn parse(text: &str) -> io::Result<Vec<Access>> {
     const BYTE_ORDER_MARK: char = '\u{feff}';
-    let is_separator = |it: char| it == ',' || it == BYTE_ORDER_MARK || it.is_whitespace();
-    let entries = Vec::from_iter(text.split(is_separator).filter(|entry| !entry.is_empty()));
-    if !(1..=MAX_ENTRIES).contains(&entries.len()) {
-        let count = entries.len();
-        let text = format!("it lists {count} secrets, instead of 1 to {MAX_ENTRIES}");
-        return Err(invalid(format!("{text}. {HOW_TO_MAKE_ONE}")));
+    let parts = text.trim_start_matches(BYTE_ORDER_MARK).split(',');
+    // If its variable is unset, `$SECRET,none` must not open the host to everybody.
+    if parts.clone().any(|part| part.trim().is_empty()) {
+        return Err(invalid(format!("a secret is empty. {HOW_TO_MAKE_ONE}")));
+    }
+    let entries = Vec::from_iter(parts.flat_map(str::split_whitespace));
+    if entries.len() > MAX_ENTRIES {
+        return Err(invalid(format!("it lists more than {MAX_ENTRIES} secrets")));
     }
     let malformed =
         || invalid(format!("a secret must be 64 hexadecimal digits, or `none`. {HOW_TO_MAKE_ONE}"));
@@ -131,7 +135,7 @@ mod tests {
         let secret = "a0".repeat(32);
         let too_many = [&secret[..]; MAX_ENTRIES + 1].join(",");
         let signed = "+a".repeat(32);
-        for text in ["", ",", "a0a0", &secret[1..], &format!("{secret}a"), &signed, &too_many] {
+        for text in ["", ",none", "a0a0", &secret[1..], &format!("{secret}a"), &signed, &too_many] {
             let error = parse(text).err().unwrap();
             assert_eq!(error.kind(), ErrorKind::InvalidInput);
             assert!(!error.to_string().contains("a0"), "{error}");
