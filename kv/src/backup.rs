@@ -6,6 +6,7 @@ use crate::proto::etcdserverpb::{KeyValue, LeaseGrantRequest};
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Import, outcome};
 use crate::store::{DurableStore, Retention, own_command};
+use little_raft_cluster::backup::is_of_a_group;
 use little_raft_cluster::backup::scratch::ScratchDir;
 use prost::Message;
 use std::io;
@@ -42,8 +43,14 @@ impl BackupBuilder {
     /// Starts a backup as of `revision`. The file is only created by [`finish`](Self::finish).
     ///
     /// # Errors
-    /// Fails if the directory that will contain `file` is not writable.
+    /// Fails if `file` is the backup of a cluster, or if its directory is not writable.
     pub fn new(file: &Path, revision: i64) -> io::Result<BackupBuilder> {
+        if is_of_a_group(file) {
+            let file = file.display();
+            let text =
+                format!("{file} is the backup of a cluster: choose another name, or delete it");
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
+        }
         let dir = ScratchDir::new(parent_of(file), "kv-import-")?;
         let store = DurableStore::open(dir.path()).map_err(io::Error::other)?;
         let file = file.to_path_buf();

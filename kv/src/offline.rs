@@ -5,7 +5,7 @@ use crate::directory::{Directory, GROUP, parent_of};
 use crate::restore;
 use crate::store::{DurableStore, FILE, Store};
 use little_raft_cluster::backup::scratch::ScratchDir;
-use little_raft_cluster::backup::{self, Inspection, Recovery};
+use little_raft_cluster::backup::{self, BackupTarget, Inspection, Recovered, Recovery};
 use std::env::temp_dir;
 use std::fs::File;
 use std::io;
@@ -68,7 +68,7 @@ pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
     }
     let scratch = ScratchDir::new(temp_dir(), "kv-inspect-")?;
     let recovered = rebuild(&[dir.into()], recovery, scratch.path())?;
-    let store = recovered.store();
+    let store = recovered.state.store();
     store.export(&mut io::sink()).map_err(io::Error::other)?;
     let id = store
         .nodes()
@@ -83,12 +83,14 @@ pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
 ///
 /// # Errors
 /// Fails if a directory is corrupt or in use, if they do not satisfy `recovery`, or if `file`
-/// cannot be written.
-pub fn recover(dirs: &[PathBuf], recovery: Recovery, file: &Path) -> io::Result<Contents> {
+/// cannot be written. The backup of another cluster is only replaced if you `may_overwrite` it.
+pub fn recover(
+    dirs: &[PathBuf], recovery: Recovery, file: &Path, may_overwrite: bool,
+) -> io::Result<Contents> {
     let scratch = ScratchDir::new(parent_of(file), "kv-recover-")?;
     let recovered = rebuild(dirs, recovery, scratch.path())?;
-    backup::write(file, &recovered)?;
-    Ok(Contents::of(recovered.store()))
+    recovered.write_backup_to(BackupTarget::create(file)?.overwriting(may_overwrite))?;
+    Ok(Contents::of(recovered.state.store()))
 }
 
 /// Makes `recovery` use the store in this data directory, even if that has diverged.
@@ -97,7 +99,9 @@ pub fn with_state_of(recovery: Recovery, dir: &Path) -> Recovery {
 }
 
 /// Copies the best node's store into `scratch`, and applies the rest of its log there.
-fn rebuild(dirs: &[PathBuf], recovery: Recovery, scratch: &Path) -> io::Result<DurableStore> {
+fn rebuild(
+    dirs: &[PathBuf], recovery: Recovery, scratch: &Path,
+) -> io::Result<Recovered<DurableStore>> {
     let logs: Vec<_> = dirs.iter().map(|dir| Directory::at(dir).raft()).collect();
     let open_copy = |raft: &Path| {
         let file = Directory::at(parent_of(raft)).store().join(FILE);
@@ -106,5 +110,5 @@ fn rebuild(dirs: &[PathBuf], recovery: Recovery, scratch: &Path) -> io::Result<D
         })?;
         DurableStore::open(scratch)
     };
-    Ok(backup::recover(logs, GROUP, recovery, open_copy)?.state)
+    backup::recover(logs, GROUP, recovery, open_copy)
 }

@@ -34,12 +34,21 @@ class BoxOffice(Service):
     program = "box_office"
     first_port = 21100
     SEATS = 3
+    # The program of 0.3 creates a group unless this variable is set. Later ones don't know the
+    # variable, and wait for the command `bootstrap`.
+    NO_BOOTSTRAP = "GROUP_EXISTS"
 
     def spawn_node(self, node: int, is_founder: bool) -> None:
         seeds = [self.raft_address(seed) for seed in NODES]
         addresses = [self.client_address(node), self.raft_address(node), *seeds]
-        variables = {} if is_founder else {"GROUP_EXISTS": "yes"}
+        variables = {} if is_founder else {self.NO_BOOTSTRAP: "yes"}
         self.spawn(node, ["run", f"data/{node}", *addresses], variables)
+
+    def start_all(self, build: Build, *, is_founder: bool = False) -> None:
+        super().start_all(build, is_founder=is_founder)
+        program = (build.directory / self.program).read_bytes()
+        if is_founder and self.NO_BOOTSTRAP.encode() not in program:
+            self.eventually("the bootstrap", lambda: self.admin(1, "bootstrap"))
 
     def try_write(self, node: int, number: int) -> None:
         seat = min(number, self.SEATS)

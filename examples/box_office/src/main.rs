@@ -26,10 +26,7 @@ fn run(dir: &str, http: &str, address: &str, seeds: &[&str]) -> io::Result<ExitC
     if let Ok(address) = env::var("METRICS") {
         admin.serve_metrics(&address)?;
     }
-    // Once the group exists, set this variable, so that lost disks cannot start an empty one.
-    let has_group = env::var_os("GROUP_EXISTS").is_some();
-    let config = if has_group { Config::new(seeds) } else { Config::new(seeds).bootstrapping() };
-    let replica = admin.start("show", config, Show::new(3))?;
+    let replica = admin.start("show", Config::new(seeds).consenting(), Show::new(3))?;
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(TcpListener::bind(http))?;
     runtime.spawn(axum::serve(listener, web::routes(replica.clone())).into_future());

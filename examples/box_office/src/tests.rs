@@ -49,9 +49,11 @@ fn each_show_has_a_group_of_its_own() -> Result<()> {
 
     let dir = tempfile::tempdir()?;
     let host = Host::open(&dir, "box-office", "127.0.0.1:0")?;
-    let config = Config::new([host.address()]).bootstrapping();
+    let config = Config::new([host.address()]);
     let matinee = host.start("matinee", config.clone(), Show::new(0))?;
     let evening = host.start("evening", config, Show::new(80))?;
+    matinee.bootstrap()?;
+    evening.bootstrap()?;
     assert_eq!(matinee.submit(buy("ann")).wait()?, None);
     drop(matinee);
     host.erase("matinee")?;
@@ -71,10 +73,7 @@ fn run_in_a_pod() -> Result<()> {
     admin.stop_on_signal()?;
     admin.serve_metrics("0.0.0.0:9000")?;
     let seeds = (0..3).map(|number| format!("office-{number}.office:7000"));
-    let mut config = Config::new(seeds).joining();
-    if std::env::var_os("GROUP_EXISTS").is_none() {
-        config = config.bootstrapping();
-    }
+    let config = Config::new(seeds).consenting().joining();
     let replica = admin.start("show", config, Show::new(80))?;
     replica.wait_until_stopped()?;
     Ok(())

@@ -1,4 +1,5 @@
-//! The same counter with a process for each replica. It adds each number that you type.
+//! The same counter with a process for each replica. Type `bootstrap` once to create the group,
+//! and then the numbers to add.
 
 use little_raft_cluster::{Config, Host, State};
 use std::{env, error::Error, io::stdin};
@@ -19,9 +20,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let port = env::args().nth(1).ok_or("name a port: 7001, 7002 or 7003")?;
     let host = Host::open(format!("data/{port}"), "counter", &format!("127.0.0.1:{port}"))?;
     let seeds = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
-    let replica = host.start("main", Config::new(seeds).bootstrapping(), Counter::default())?;
-    for line in stdin().lines() {
-        if let Ok(amount) = line?.parse() { println!("{:?}", replica.submit(amount).wait()); }
+    let replica = host.start("main", Config::new(seeds).consenting(), Counter::default())?;
+    for line in stdin().lines().map_while(Result::ok) {
+        if line == "bootstrap" { println!("{:?}", replica.bootstrap()); }
+        if let Ok(amount) = line.parse() { println!("{:?}", replica.submit(amount).wait()); }
     }
     Ok(())
 }

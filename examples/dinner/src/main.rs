@@ -45,6 +45,9 @@ struct Arguments {
     /// This guest's data directory
     #[arg(long, requires = "listen")]
     directory: Option<PathBuf>,
+    /// Begin a new dinner. Only one guest needs this, and only at its first start
+    #[arg(long, requires = "listen")]
+    bootstrap: bool,
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -53,15 +56,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     if let (Some(own), Some(directory)) = (&arguments.listen, &arguments.directory) {
         let host = Host::open(directory, "dinner", own)?;
         let addresses = arguments.peers.iter().map(String::as_str).chain([host.address()]);
-        return Ok(talk(own, seat(&host, addresses)?)?);
+        return Ok(talk(own, seat(&host, addresses, arguments.bootstrap)?)?);
     }
     agree(arguments.guests, &arguments.options)
 }
 
 /// Starts a guest's replica. A dinner has no operator, so a guest who has lost its directory asks
 /// the others for its old place.
-fn seat<'a>(host: &Host, addresses: impl Iterator<Item = &'a str>) -> io::Result<Handle<Table>> {
-    host.start("table", Config::new(addresses).bootstrapping().replacing(), Table::default())
+fn seat<'a>(
+    host: &Host, addresses: impl Iterator<Item = &'a str>, bootstraps: bool,
+) -> io::Result<Handle<Table>> {
+    let config = Config::new(addresses).consenting().replacing();
+    let config = if bootstraps { config.bootstrapping() } else { config };
+    host.start("table", config, Table::default())
 }
 
 /// Seats all guests in this process. Each suggests a place, and hears everybody's suggestions.
@@ -73,7 +80,7 @@ fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
     }
     let mut guests = Vec::new();
     for host in &hosts {
-        guests.push(seat(host, hosts.iter().map(Host::address))?);
+        guests.push(seat(host, hosts.iter().map(Host::address), true)?);
     }
     let mut calls = Vec::new();
     for (number, (guest, place)) in (1..).zip(guests.iter().zip(options.iter().cycle())) {

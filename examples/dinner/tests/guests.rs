@@ -29,9 +29,10 @@ struct Guest {
 }
 
 impl Guest {
-    fn start(addresses: &[String], own: usize, directory: &Path) -> Guest {
+    fn start(addresses: &[String], own: usize, directory: &Path, bootstraps: bool) -> Guest {
         let mut command = program();
         command.args(["--listen", &addresses[own], "--peers", &addresses.join(",")]);
+        command.args(bootstraps.then_some("--bootstrap"));
         command.arg("--directory").arg(directory.join(own.to_string()));
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
@@ -58,7 +59,7 @@ impl Guest {
 fn a_guest_that_was_killed_or_wiped_comes_back_and_hears_everything() {
     let addresses = [free_address(), free_address(), free_address()];
     let directory = tempfile::tempdir().unwrap();
-    let mut guests = [0, 1, 2].map(|own| Guest::start(&addresses, own, directory.path()));
+    let mut guests = [0, 1, 2].map(|own| Guest::start(&addresses, own, directory.path(), own == 0));
     let mut said = Vec::new();
     for killed in 0..3 {
         let speaker = (killed + 1) % 3;
@@ -78,7 +79,7 @@ fn a_guest_that_was_killed_or_wiped_comes_back_and_hears_everything() {
         if killed == 2 {
             std::fs::remove_dir_all(directory.path().join("2")).unwrap();
         }
-        guests[killed] = Guest::start(&addresses, killed, directory.path());
+        guests[killed] = Guest::start(&addresses, killed, directory.path(), false);
         for line in &said {
             assert_eq!(guests[killed].hear(), *line);
         }

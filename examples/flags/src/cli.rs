@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 
-const USAGE: &str = "usage: flags DIR HTTP_ADDRESS RAFT_ADDRESS SEED...";
+const USAGE: &str = "usage: flags [--bootstrap] DIR HTTP_ADDRESS RAFT_ADDRESS SEED...";
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -32,8 +32,13 @@ pub(crate) fn main() -> ExitCode {
 /// Serves until a shard fails, or the process is told to stop.
 #[tokio::main]
 async fn run(arguments: &[String]) -> Result<()> {
+    let bootstraps = arguments.first().is_some_and(|first| first == "--bootstrap");
+    let arguments = &arguments[usize::from(bootstraps)..];
     let [dir, http, address, seeds @ ..] = arguments else { return Err(USAGE.into()) };
-    let mut config = Config::new(seeds).bootstrapping();
+    let mut config = Config::new(seeds).consenting();
+    if bootstraps {
+        config = config.bootstrapping();
+    }
     config.call_timeout = Duration::from_secs(5);
     config.snapshot_bytes = setting("SNAPSHOT_BYTES", config.snapshot_bytes)?;
     config.catch_up_bytes = setting("CATCH_UP_BYTES", config.catch_up_bytes)?;

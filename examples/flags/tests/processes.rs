@@ -33,22 +33,25 @@ impl Cluster {
             seeds: IDS.map(|_| free_address()),
             web: Web(IDS.map(|_| free_address())),
         };
-        for id in IDS {
-            cluster.restart(id, FIRST);
-        }
+        cluster.start(1, Command::new(FIRST).arg("--bootstrap"));
+        cluster.restart(2, FIRST);
+        cluster.restart(3, FIRST);
         cluster
     }
 
     fn restart(&mut self, id: usize, program: &str) {
         self.running.remove(&id);
-        let mut command = Command::new(program);
+        self.start(id, &mut Command::new(program));
+    }
+
+    fn start(&mut self, id: usize, command: &mut Command) {
         command.arg(self.dir.path().join(id.to_string())).arg(&self.web.0[id - 1]);
         command.arg(&self.seeds[id - 1]).args(&self.seeds);
         command
             .env("SNAPSHOT_BYTES", "4000")
             .env("CATCH_UP_BYTES", "4000")
             .env("RUST_LOG", "error");
-        self.running.insert(id, Process::spawn(&mut command));
+        self.running.insert(id, Process::spawn(command));
     }
 }
 

@@ -38,6 +38,9 @@ enum Command {
         /// The addresses of all initial members. Any other replica waits until it is added
         #[arg(required = true)]
         seeds: Vec<String>,
+        /// Create the cluster. Only one initial member needs this, and only at its first start
+        #[arg(long)]
+        bootstrap: bool,
     },
     /// Send a request to any member
     Ask {
@@ -78,17 +81,21 @@ async fn main() {
 
 async fn run(command: Command) -> Result<(), Box<dyn Error>> {
     match command {
-        Command::Serve { dir, address, seeds } => serve(dir, &address, seeds).await?,
+        Command::Serve { dir, address, seeds, bootstrap } => {
+            let config = Config::new(seeds).consenting();
+            let config = if bootstrap { config.bootstrapping() } else { config };
+            serve(dir, &address, config).await?;
+        }
         Command::Ask { address, request } => ask(&address, request).await?,
     }
     Ok(())
 }
 
-async fn serve(dir: PathBuf, address: &str, seeds: Vec<String>) -> Result<(), Box<dyn Error>> {
+async fn serve(dir: PathBuf, address: &str, config: Config) -> Result<(), Box<dyn Error>> {
     let own = address.to_socket_addrs()?.next().ok_or("the host has no address")?;
     let host = Host::open_with(dir, "store", address, transport())?;
     // This blocks while the state loads, but we have nothing else to do until then.
-    let replica = host.start("main", Config::new(seeds).bootstrapping(), Map::default())?;
+    let replica = host.start("main", config, Map::default())?;
     let serving = Server::builder()
         .http2_keepalive_interval(Some(PATIENCE))
         .add_service(PeerServer::new(PeerService { host }))

@@ -8,9 +8,11 @@ use test_support::{Process, free_address, insist};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_grpc_store");
 
 /// Starts the replica with this number, counting from 1. The first three are the initial members.
+/// The first one creates the cluster, and is never started again.
 fn start(dir: &Path, addresses: &[String], number: usize) -> Process {
     let mut command = Command::new(PROGRAM);
     command.arg("serve").arg(dir.join(number.to_string()));
+    command.args((number == 1).then_some("--bootstrap"));
     command.arg(&addresses[number - 1]).args(&addresses[..3]);
     Process::spawn(command.env("RUST_LOG", "error"))
 }

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! $ redb_store data/1 127.0.0.1:7001 127.0.0.1:7001
+//! bootstrap
+//! ok
 //! append greeting hello
 //! ok
 //! get greeting
@@ -31,7 +33,7 @@ fn main() -> StoreResult<()> {
     fs::create_dir_all(dir)?;
     let host = Host::open(dir.join("raft"), "texts", address)?;
     let db = Db::open(&dir.join("texts.redb"))?;
-    let replica = host.start("texts", Config::new(seeds).bootstrapping().joining(), db)?;
+    let replica = host.start("texts", Config::new(seeds).consenting().joining(), db)?;
     // A clean stop saves the state, so that the next build has no commands to apply again.
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let stopper = replica.clone();
@@ -62,7 +64,8 @@ fn answer(replica: &Handle<Db>, request: &str) -> StoreResult<String> {
             let view = replica.read(|db| db.database.begin_read()).wait()??;
             return Ok(texts::get(&view, key)?.unwrap_or_default());
         }
-        _ => return Err("the requests are `append KEY TEXT`, `remove KEY` and `get KEY`".into()),
+        ["bootstrap"] => return Ok(replica.bootstrap().map(|()| String::new())?),
+        _ => return Err("try `bootstrap`, `append KEY TEXT`, `remove KEY` or `get KEY`".into()),
     };
     replica.submit(command).wait()?;
     Ok(String::new())

@@ -3,6 +3,8 @@
 //!
 //! ```text
 //! $ stores rocksdb data/1 127.0.0.1:7001 127.0.0.1:7001
+//! bootstrap
+//! ok
 //! append greeting hello
 //! ok
 //! get greeting
@@ -49,7 +51,7 @@ fn serve<S: Texts>(dir: &Path, address: &str, seeds: &[String]) -> StoreResult<(
     create_dir(&dir.join("texts"))?;
     let host = Host::open(dir.join("raft"), "texts", address)?;
     let store = S::open(&dir.join("texts"))?;
-    let config = Config::new(seeds).bootstrapping().joining();
+    let config = Config::new(seeds).consenting().joining();
     let replica = host.start("texts", config, store)?;
     // A clean stop saves the state, so that the next build has no commands to apply again.
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
@@ -79,7 +81,8 @@ fn answer(replica: &Handle<impl Texts>, request: &str) -> StoreResult<String> {
             let text = replica.read(|store| store.get(key)).wait()??;
             return Ok(String::from_utf8(text.unwrap_or_default())?);
         }
-        _ => return Err("the requests are `append KEY TEXT`, `remove KEY` and `get KEY`".into()),
+        ["bootstrap"] => return Ok(replica.bootstrap().map(|()| String::new())?),
+        _ => return Err("try `bootstrap`, `append KEY TEXT`, `remove KEY` or `get KEY`".into()),
     };
     replica.submit(command).wait()?;
     Ok(String::new())

@@ -389,12 +389,16 @@ pub(crate) async fn members(
 pub(crate) struct Backup {
     /// The file to write
     file: PathBuf,
+    /// Replace the file even if it is the backup of another cluster
+    #[arg(long)]
+    overwrite: bool,
 }
 
 pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::other(error.to_string());
     little_raft_admin::delete_scratch_on_signal().map_err(failed)?;
-    let mut file = BackupTarget::create(&backup.file).map_err(failed)?;
+    let mut file =
+        BackupTarget::create(&backup.file).map_err(failed)?.overwriting(backup.overwrite);
     // A node only answers once it has written the whole backup, so we have to be patient. A quick
     // request first finds a node that is alive.
     list(client).await?;

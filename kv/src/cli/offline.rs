@@ -92,6 +92,9 @@ pub(crate) struct Recover {
     /// node is healthy
     #[arg(long, value_name = "DIR")]
     use_state_of: Option<PathBuf>,
+    /// Replace the file even if it is the backup of another cluster
+    #[arg(long)]
+    overwrite: bool,
 }
 
 pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
@@ -105,7 +108,7 @@ pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> 
         recovery = offline::with_state_of(recovery, dir);
     }
     let file = recover.file.display();
-    let contents = offline::recover(&recover.dirs, recovery, &recover.file)
+    let contents = offline::recover(&recover.dirs, recovery, &recover.file, recover.overwrite)
         .map_err(|error| Failure::other(format!("cannot create {file}: {error}")))?;
     let text = || format!("wrote {file} with {}", describe(contents));
     Ok(output.print(&contents_json(contents), text)?)

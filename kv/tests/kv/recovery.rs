@@ -147,6 +147,26 @@ async fn a_directory_without_its_log_is_left_alone() {
 }
 
 #[tokio::test]
+async fn only_the_same_cluster_or_a_restored_one_replaces_a_backup_unasked() {
+    let original = Processes::start(1, "").await;
+    let file = original.dir.path().join("nightly");
+    let file = file.to_str().unwrap();
+    let back_up = |cluster: &Processes| run(&cluster.addresses(), &["backup", file]);
+    for _ in 0..2 {
+        assert_eq!(back_up(&original).code, 0);
+    }
+    let good = std::fs::read(file).unwrap();
+
+    let other = Processes::start(1, "").await;
+    back_up(&other).fails(5, "--overwrite");
+    run("", &["import", file, "--from", &other.http[0]]).fails(5, "the backup of a cluster");
+    assert_eq!(std::fs::read(file).unwrap(), good);
+
+    assert_eq!(back_up(&restored(file).await).code, 0);
+    assert_eq!(run(&other.addresses(), &["backup", file, "--overwrite"]).code, 0);
+}
+
+#[tokio::test]
 async fn one_data_directory_is_enough_for_a_new_cluster() {
     let mut old = Processes::start(2, "").await;
     send(&old.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();

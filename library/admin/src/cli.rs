@@ -71,7 +71,12 @@ enum Command {
     /// Lets an obsolete group serve again. First stop the restored group that replaced it
     KeepGroup,
     /// Writes the state of a group to a file on this machine, or with `-` to standard output
-    Backup { file: PathBuf },
+    Backup {
+        file: PathBuf,
+        /// Replaces the file even if it is the backup of another group
+        #[arg(long)]
+        overwrite: bool,
+    },
     /// Prepares an empty directory, so that its next start bootstraps the group from a backup
     ///
     /// Do this for every initial member, with the same backup, and keep the old replicas off.
@@ -98,6 +103,9 @@ enum Command {
         /// contradict answers that clients have received
         #[arg(long, value_name = "DIR")]
         use_state_of: Option<PathBuf>,
+        /// Replaces the file even if it is the backup of another group
+        #[arg(long)]
+        overwrite: bool,
     },
     /// Verifies a backup or the directory of a stopped host, without changing it
     Inspect { path: PathBuf },
@@ -140,7 +148,7 @@ pub fn run_to<S: Store>(
         Err(error) => return print(errors, error, 2),
     };
     let result = carry_out(&arguments, open, out);
-    let is_out_taken = matches!(&arguments.command, Command::Backup { file } if is_dash(file));
+    let is_out_taken = matches!(&arguments.command, Command::Backup { file, .. } if is_dash(file));
     let out: &mut dyn Write = if is_out_taken { &mut *errors } else { out };
     match (result, arguments.json) {
         (Ok(report), false) => print(out, report.text, (!report.is_success).into()),
@@ -177,12 +185,19 @@ fn carry_out<S: Store>(
         Command::Check => client()?.check(),
         Command::ReplaceData => client()?.replace_data(),
         Command::KeepGroup => client()?.keep_group(),
-        Command::Backup { file } if is_dash(file) => client()?.stream_backup(out),
-        Command::Backup { file } => client()?.backup(file),
+        Command::Backup { file, .. } if is_dash(file) => client()?.stream_backup(out),
+        Command::Backup { file, overwrite } => client()?.backup(file, *overwrite),
         Command::Restore { file } => {
             offline::restore(dir()?, group.ok_or("name the group with --group")?, file, open)
         }
-        Command::Recover { file, dirs, accept_loss, before_fatal_command, use_state_of } => {
+        Command::Recover {
+            file,
+            dirs,
+            accept_loss,
+            before_fatal_command,
+            use_state_of,
+            overwrite,
+        } => {
             let mut recovery = Recovery::from_quorum();
             if *accept_loss {
                 recovery = Recovery::accepting_loss();
@@ -193,7 +208,7 @@ fn carry_out<S: Store>(
             if let Some(dir) = use_state_of {
                 recovery = recovery.with_state_of(dir);
             }
-            offline::recover(dirs, group, file, recovery, open)
+            offline::recover(dirs, group, file, *overwrite, recovery, open)
         }
         Command::Inspect { path } => offline::inspect(path, group),
     }

@@ -3,7 +3,7 @@
 use crate::admin_dir::{AdminDir, has_data};
 use crate::display::{Bar, Report, describe_backup, describe_inspection};
 use crate::text::escape;
-use little_raft_cluster::backup::{self, Recovery, list_groups};
+use little_raft_cluster::backup::{self, BackupTarget, Recovery, list_groups};
 use little_raft_cluster::{Store, StoreResult};
 use rustix::process::geteuid;
 use serde_json::{Map, json};
@@ -74,7 +74,7 @@ fn check_restorable(dir: &Path, group: &str) -> StoreResult<()> {
 }
 
 pub(crate) fn recover<S: Store>(
-    dirs: &[PathBuf], group: Option<&str>, backup: &Path, recovery: Recovery,
+    dirs: &[PathBuf], group: Option<&str>, backup: &Path, may_overwrite: bool, recovery: Recovery,
     open: impl FnMut(&Path) -> StoreResult<S>,
 ) -> StoreResult<Report> {
     // If the operator has left out the backup's path, we would mistake the first directory for it.
@@ -89,7 +89,7 @@ pub(crate) fn recover<S: Store>(
     let bar = Bar::new("applying the log".into());
     let recovered = backup::recover(dirs, &group, recovery, open)?;
     bar.show("writing the backup".into(), None);
-    backup::write(backup, &recovered.state)?;
+    recovered.write_backup_to(BackupTarget::create(backup)?.overwriting(may_overwrite))?;
     Ok(Report::done(format!("wrote {}", backup.display())))
 }
 

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The program answers a request for its health at once, unless it is paused as a whole.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long `bootstrap` waits for a program that is still starting its groups. It is arbitrary.
+/// How long `bootstrap` waits for a program that is still starting. It is arbitrary.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// `add-voter` stops watching if it sees no promotion for this long, and `check` if a member does
 /// not serve. This is long enough for an election.
@@ -374,7 +374,8 @@ impl Client<'_> {
     pub(crate) fn bootstrap(&self, backup: Option<&Path>) -> StoreResult<Report> {
         let began = Instant::now();
         let is_running = |health: &Health| health.reason != NOT_RUNNING;
-        while !self.all_healths()?.values().any(is_running) && began.elapsed() < START_TIMEOUT {
+        let has_started = || self.all_healths().is_ok_and(|all| all.values().any(is_running));
+        while !has_started() && began.elapsed() < START_TIMEOUT {
             thread::sleep(POLL_INTERVAL);
         }
         let groups = match backup {
@@ -399,9 +400,9 @@ impl Client<'_> {
         Ok(healths.into_keys().collect())
     }
 
-    pub(crate) fn backup(&self, path: &Path) -> StoreResult<Report> {
+    pub(crate) fn backup(&self, path: &Path, may_overwrite: bool) -> StoreResult<Report> {
         let group = self.only_group()?;
-        let target = BackupTarget::create(path)?;
+        let target = BackupTarget::create(path)?.overwriting(may_overwrite);
         let file = File::options().read(true).write(true).open(target.partial_path())?;
         self.back_up_to(&group, &file, || target.finish())?;
         Ok(Report::done(format!("wrote {}", path.display())))

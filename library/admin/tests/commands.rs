@@ -315,6 +315,62 @@ fn a_backup_is_restored_once_and_never_over_data_or_if_it_is_damaged() {
 }
 
 #[test]
+fn a_nightly_backup_outlasts_lost_volumes_and_an_empty_group_and_goes_on_after_a_restore() {
+    let mut machines = Machines::new(1, 0);
+    machines.config = Config::new(&machines.addresses).consenting();
+    let dir = machines.dir(0);
+    let file = machines.path("nightly");
+    let nightly = format!("backup {file}");
+    let saved = || backup::read::<Sum>(&file).unwrap().value;
+    let start_without_volume = || {
+        let _ = fs::remove_dir_all(&dir);
+        machines.start(0)
+    };
+
+    // A backup of release 0.3 does not record its group either.
+    backup::write(&file, &Sum { value: 1 }).unwrap();
+    let program = start_without_volume();
+    machines.run(0, "bootstrap");
+    machines.run(0, &nightly);
+    program.replica.submit(5).wait().unwrap();
+    machines.run(0, &nightly);
+    drop(program);
+    machines.run(0, &format!("recover {file} {dir}"));
+
+    let program = start_without_volume();
+    machines.fail(0, "wait 2");
+    machines.run(0, "bootstrap");
+    machines.fail(0, &nightly);
+    assert_eq!(program.replica.write_backup(&file).unwrap_err().kind(), ErrorKind::AlreadyExists);
+    drop(program);
+    machines.fail(0, &format!("recover {file} {dir}"));
+    assert_eq!(saved(), 5);
+
+    let program = start_without_volume();
+    machines.run(0, &format!("bootstrap --from {file}"));
+    for sum in [6, 7] {
+        program.replica.submit(1).wait().unwrap();
+        machines.run(0, &nightly);
+        assert_eq!(saved(), sum);
+    }
+    drop(program);
+
+    let program = start_without_volume();
+    machines.run(0, "bootstrap");
+    machines.fail(0, &nightly);
+    machines.run(0, &format!("{nightly} --overwrite"));
+    machines.run(0, &nightly);
+    assert_eq!(saved(), 0);
+    drop(program);
+
+    let program = start_without_volume();
+    machines.run(0, "bootstrap");
+    program.replica.submit(9).wait().unwrap();
+    program.replica.overwrite_backup(&file).unwrap();
+    assert_eq!(saved(), 9);
+}
+
+#[test]
 fn a_backup_replaces_no_other_file() {
     let machines = Machines::new(1, 0);
     let dir = machines.dir(0);

@@ -15,6 +15,7 @@ use crate::calls::Calls;
 use crate::calls::writes::Priority;
 use crate::monitor::notes::MAX_NOTE_BYTES;
 use crate::protocol::message::Change;
+use crate::protocol::meta::GroupID;
 use crate::protocol::packet::MAX_COMMAND_BYTES;
 use crate::replica::bootstrap;
 use crate::replica::shared::Shared;
@@ -249,7 +250,7 @@ impl<S: Store> Handle<S> {
 
     /// Creates the group, with the [seeds](crate::Config::seeds) as its voters and this replica's
     /// initial state. Call this at one of the seeds. The other seeds must be running without data,
-    /// and either [consent](crate::Config::consent) or have the same plan to bootstrap.
+    /// and either [consent](crate::Config::consenting) or have the same plan to bootstrap.
     ///
     /// This blocks until the group exists, which is just before its first election. We listen for
     /// an earlier group for an election timeout, and then wait for the other seeds for up to
@@ -408,23 +409,40 @@ impl<S: Store> Handle<S> {
 
     /// Writes a backup with every command that was applied anywhere before this call, and blocks
     /// until the file is durable. The replica carries on meanwhile, and shows its
-    /// [progress](Health::progress). An existing backup is replaced atomically.
+    /// [progress](Health::progress).
+    ///
+    /// An earlier backup of this group is replaced atomically, and so is one from before this group
+    /// was restored. We keep the backup of any other group, so that a group that was created by
+    /// mistake cannot destroy the last copy of your data.
     ///
     /// If the state is in memory, the backup first waits for a snapshot, a consistency check or
     /// another backup that has a copy of it.
     ///
     /// # Errors
-    /// As for [`backup::write`](crate::backup::write). If the replica cannot be [read](Self::read),
-    /// the error contains that [`Error`], which `downcast` returns.
+    /// As for [`backup::write`](crate::backup::write), or [`io::ErrorKind::AlreadyExists`] if
+    /// `file` is the backup of another group. If the replica cannot be [read](Self::read), the error
+    /// contains that [`Error`], which `downcast` returns.
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
-        let target = BackupTarget::create(&file)?;
+        self.back_up_at(file.as_ref(), false)
+    }
+
+    /// Like [`write_backup`](Self::write_backup), but also replaces the backup of another group.
+    ///
+    /// # Errors
+    /// As for [`write_backup`](Self::write_backup).
+    pub fn overwrite_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
+        self.back_up_at(file.as_ref(), true)
+    }
+
+    fn back_up_at(&self, file: &Path, may_overwrite: bool) -> io::Result<()> {
+        let target = BackupTarget::create(file)?.overwriting(may_overwrite);
         // An error of the replica has to stay as it is, so that the caller can get it back.
         let is_ours = |error: &io::Error| Error::inside(error).is_some();
         let written = self.back_up(&target.file);
         written.map_err(|error| if is_ours(&error) { error } else { target.explain(error) })?;
         target.finish()?;
         let name = self.shared.mailbox.logger.name();
-        log::info!(target: BACKUPS, "{name} has written a backup to {}", file.as_ref().display());
+        log::info!(target: BACKUPS, "{name} has written a backup to {}", file.display());
         Ok(())
     }
 }
@@ -570,8 +588,12 @@ impl<S: Store> Handle<S> {
         Encoder::try_both(|encoder| {
             let file = file.try_clone()?;
             let meters = self.shared.mailbox.meters.clone();
+            // A replica that is still joining only knows its group once we have the view.
+            let shared = self.shared.clone();
+            let group = move || shared.status.read(|status| status.group_id).map(GroupID);
             let Some(turns) = &self.shared.copy_turns else {
-                return self.with_view(move |writer| write_from(&file, writer, encoder, &meters));
+                return self
+                    .with_view(move |writer| write_from(&file, group(), writer, encoder, &meters));
             };
             // We encode the copy in memory, so that a slow target does not make our turn longer.
             let turn = turns.join();
@@ -582,7 +604,7 @@ impl<S: Store> Handle<S> {
             let encoded = self.with_view(move |writer| encode_in_memory(writer, encoder, meter));
             drop(turn);
             self.shared.mailbox.wake();
-            write_from(&file, encoded?, encoder, &meters)
+            write_from(&file, group(), encoded?, encoder, &meters)
         })
     }
 

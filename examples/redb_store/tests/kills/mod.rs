@@ -74,6 +74,7 @@ pub(crate) fn check_writes(program: &'static str, arguments: &'static [&'static 
         pids: Default::default(),
     };
     (0..3).for_each(|number| cluster.start(number));
+    wait_for("the bootstrap", || cluster.ask(0, "bootstrap"));
     let acknowledged = Mutex::new(BTreeSet::new());
     let next = AtomicUsize::new(0);
     let is_done = AtomicBool::new(false);

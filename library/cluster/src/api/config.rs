@@ -18,7 +18,7 @@ pub(crate) const DEFAULT_MAX_COMMAND_BYTES: usize = 64 << 20;
 /// use std::time::Duration;
 ///
 /// // These three bootstrap the group. Any other host with these settings asks them to add it.
-/// let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).bootstrapping().joining();
+/// let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).consenting().joining();
 /// config.call_timeout = Duration::from_secs(5);
 /// ```
 #[derive(Clone, Debug)]
@@ -148,11 +148,23 @@ impl Config {
         }
     }
 
+    /// Lets another seed create or restore the group with this replica as an initial member, as
+    /// long as this replica is empty. That happens when somebody calls
+    /// [`Handle::bootstrap`](crate::Handle::bootstrap) there, or runs the command `bootstrap`.
+    ///
+    /// A start never creates a group with this setting, so you can leave it on. If all replicas
+    /// lose their disks, they wait for an operator.
+    #[must_use]
+    pub fn consenting(self) -> Config {
+        Config { consent: Consent::ToAny, ..self }
+    }
+
     /// Plans to bootstrap the group, with the seeds as its voters. The group is created once
     /// **all** of the seeds are running, have no data, and have this plan, with the same list and
     /// initial state.
     ///
-    /// **In production, turn this off once the group exists.** Otherwise it creates a second, empty
+    /// This is for tests, and for a start that is meant to create the group. **A server's ordinary
+    /// start needs [`consenting`](Self::consenting) instead,** because this creates a second, empty
     /// group if every initial member has lost its whole directory, and none of them has heard from
     /// the old group since it was started. With a sole initial member, that takes only one lost disk, so see
     /// [`FenceReason::Superseded`](crate::error::FenceReason::Superseded).
@@ -166,7 +178,7 @@ impl Config {
     /// [refuse calls](crate::Error::Obsolete) if they find the new group at one of their addresses.
     /// A replica that still has data keeps it, so [erase](crate::Host::erase) that replica first.
     ///
-    /// Go back to `bootstrapping` afterwards. Otherwise a sole initial member that loses its disk
+    /// Turn this off afterwards. Otherwise a sole initial member that loses its disk
     /// restores the old backup again, and nothing stops it.
     #[must_use]
     pub fn restoring(self) -> Config {

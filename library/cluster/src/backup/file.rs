@@ -1,6 +1,7 @@
 //! Gets a state out of a group, so that it can become the initial state of a new group.
 
-use super::target::{BackupTarget, MAGIC, explain};
+use super::header::{Header, MAGIC};
+use super::target::{BackupTarget, explain};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::READS_THE_MACHINE;
 use crate::api::health::SnapshotTask;
@@ -9,15 +10,15 @@ use crate::api::progress::{Meter, Meters};
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
 use crate::api::store::{Position, Store};
-use crate::protocol::packet::encode_sized;
+use crate::protocol::meta::GroupID;
 use crate::protocol::snapshot::{SnapshotData, write_to_file, write_to_memory};
-use crate::storage::format::{read_header, strip_format_line};
+use crate::storage::format::read_header;
 use crate::storage::paced::Paced;
 use crate::storage::space::check_reserve;
 use crate::util::stack::with_large_stack;
 use little_raft_codec::{decode, decode_exactly};
+use little_raft_system::files;
 use little_raft_system::files::{Access, File};
-use little_raft_system::{files, unix_time};
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
@@ -29,15 +30,15 @@ pub(crate) const IF_CORRUPT: &str = "use another backup";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BackupInfo {
-    /// When the backup was started, as the time since 1970 by the clock of the machine that wrote
-    /// it.
+    /// When the backup was started, in whole seconds since 1970 by the clock of the machine that
+    /// wrote it.
     pub taken_at: Duration,
     /// The [version](SnapshotWriter::with_version) of the backup's data, if the store has one.
     pub version: Option<u32>,
 }
 
-/// Writes a state or a store to a file, and blocks until the file is durable. An existing backup is
-/// replaced atomically. For a running replica,
+/// Writes a state or a store to a file, and blocks until the file is durable. This backup belongs
+/// to no group, and atomically replaces any other backup. For a running replica,
 /// use [`Handle::write_backup`](crate::Handle::write_backup).
 ///
 /// ```
@@ -67,12 +68,16 @@ pub struct BackupInfo {
 /// file that is not a backup, and with [`ErrorKind::ResourceBusy`] if another backup is being written to
 /// the same path.
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
-    let store: &dyn DynStore = store;
+    write_store(BackupTarget::create(file)?, store, None)
+}
+
+pub(super) fn write_store(
+    target: BackupTarget, store: &dyn DynStore, group: Option<GroupID>,
+) -> io::Result<()> {
     store.check_complete()?;
-    let target = BackupTarget::create(file)?;
     let written = Encoder::try_both(|encoder| {
         let writer = store.snapshot()?;
-        with_large_stack(|| write_from(&target.file, writer, encoder, &Meters::default()))?
+        with_large_stack(|| write_from(&target.file, group, writer, encoder, &Meters::default()))?
     });
     written.map_err(|error| target.explain(error))?;
     target.finish()
@@ -93,16 +98,14 @@ pub(crate) fn encode_in_memory(
 /// Replaces the file's content. The calling thread needs a large stack, unless the view is encoded
 /// already.
 pub(crate) fn write_from(
-    file: &File, writer: SnapshotWriter, encoder: Encoder, meters: &Meters,
+    file: &File, group: Option<GroupID>, writer: SnapshotWriter, encoder: Encoder, meters: &Meters,
 ) -> io::Result<()> {
     let meter = meters.start(SnapshotTask::BackingUp, None);
-    let info = BackupInfo { taken_at: unix_time(), version: writer.version };
-    let info = encode_sized(&info)?;
-    let checksum = crc32fast::hash(&info).to_le_bytes();
+    let header = Header::new(group, writer.version).encode()?;
     let mut to = file.try_clone()?;
     to.set_len(0)?;
     to.rewind()?;
-    to.write_all(&[format!("{MAGIC} 1\n").as_bytes(), &info, &checksum].concat())?;
+    to.write_all(&header)?;
     let check = || check_reserve(file.space());
     write_to_file(writer, encoder, meter, &mut Paced::new(&mut to, &check)).map(drop)
 }
@@ -138,8 +141,15 @@ pub fn copy(mut from: impl Read, to: &Path) -> io::Result<()> {
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or any error of the disk.
 pub fn verify(file: impl AsRef<Path>) -> io::Result<BackupInfo> {
-    let (info, data) = open_with_info(file.as_ref())?;
-    data.restore(&Meters::default(), IF_CORRUPT, |_| Ok(info))
+    let (header, data) = open_with_header(file.as_ref())?;
+    data.restore(&Meters::default(), IF_CORRUPT, |_| Ok(header.info))
+}
+
+/// Whether this is a backup that records the group that it was taken of.
+pub fn is_of_a_group(file: &Path) -> bool {
+    // Pipes and devices have no length, and opening one could block.
+    files().metadata(file).is_ok_and(|metadata| metadata.len > 0)
+        && open_with_header(file).is_ok_and(|(header, _)| header.has_origin())
 }
 
 /// Verifies a backup, and then streams it into a new store with [`Store::restore_backup`]. Do that
@@ -193,24 +203,16 @@ pub fn read_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 
 /// Opens a backup without verifying its checksum.
 pub(crate) fn open(path: &Path) -> io::Result<SnapshotData> {
-    open_with_info(path).map(|(_, data)| data)
+    open_with_header(path).map(|(_, data)| data)
 }
 
-/// Decodes the `BackupInfo`, and returns it with the bytes after it. `None` if the info is damaged.
-fn take_info(bytes: &[u8]) -> Option<(BackupInfo, &[u8])> {
-    let (info, rest) = postcard::take_from_bytes(bytes).ok()?;
-    let checksum = crc32fast::hash(&bytes[..bytes.len() - rest.len()]);
-    Some((info, rest.strip_prefix(&checksum.to_le_bytes())?))
-}
-
-fn open_with_info(path: &Path) -> io::Result<(BackupInfo, SnapshotData)> {
+fn open_with_header(path: &Path) -> io::Result<(Header, SnapshotData)> {
     let open = || {
         let mut file = files().open(path, Access::Read)?;
-        let header = read_header(&mut file)?;
-        let Ok(rest) = strip_format_line(&header, MAGIC, path) else { return Ok(None) };
-        let Some((info, rest)) = take_info(rest) else { return Ok(None) };
-        let data = SnapshotData::in_file(file, path, header.len() - rest.len(), drop)?;
-        Ok(data.map(|data| (info, data)))
+        let beginning = read_header(&mut file)?;
+        let Some((header, rest)) = Header::decode(&beginning, path) else { return Ok(None) };
+        let data = SnapshotData::in_file(file, path, beginning.len() - rest.len(), drop)?;
+        Ok(data.map(|data| (header, data)))
     };
     open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
         let path = path.display();

@@ -5,10 +5,12 @@
 //! longer run, [`inspect()`] tells you what each replica has, and [`recover()`] rebuilds the state
 //! from their directories.
 
-// `file` writes and reads backups, `target` moves a new backup into place, `recover` rebuilds a
-// state from the logs of stopped replicas, and `inspect` describes one such replica.
+// `file` writes and reads backups, `header` says whose they are, `target` moves a new backup into
+// place, `recover` rebuilds a state from the logs of stopped replicas, and `inspect` describes one
+// such replica.
 
 pub(crate) mod file;
+mod header;
 pub(crate) mod inspect;
 pub(crate) mod recover;
 pub(crate) mod target;
@@ -20,4 +22,7 @@ pub use recover::{Recovered, Recovery, recover};
 
 // Not part of the public API. The commands of kv and `little_raft_admin` use these.
 #[doc(hidden)]
-pub use {file::check_beginning, file::copy, little_raft_system::scratch, target::BackupTarget};
+pub use {
+    file::check_beginning, file::copy, file::is_of_a_group, little_raft_system::scratch,
+    target::BackupTarget,
+};

@@ -3,7 +3,8 @@
 //! This is an election among directories (§5.4.1). Every committed entry is on a quorum, so the
 //! most up-to-date log of any quorum has every committed entry, or has compacted it.
 
-use super::file::unreadable;
+use super::file::{unreadable, write_store};
+use super::target::BackupTarget;
 use crate::api::address::check_group_name;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult, to_io};
@@ -11,7 +12,7 @@ use crate::api::progress::Meters;
 use crate::api::store::{Owner, Position, Store};
 use crate::protocol::commands::queued_size;
 use crate::protocol::entry::{Transition, contains, last_entry};
-use crate::protocol::meta::{MemberMeta, ReplicaMeta};
+use crate::protocol::meta::{GroupID, MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::{AppliedFile, AppliedRecord};
 use crate::storage::crash_marker::{CommandPlace, CrashMarker};
@@ -41,6 +42,23 @@ pub struct Recovered<S> {
     pub state: S,
     /// The last entry of the log that was applied.
     pub last: LogId,
+    group: GroupID,
+}
+
+impl<S: Store> Recovered<S> {
+    /// Writes the state to a file, as a backup of the group that it was recovered from.
+    ///
+    /// # Errors
+    /// As for [`Handle::write_backup`](crate::Handle::write_backup).
+    pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
+        self.write_backup_to(BackupTarget::create(file)?)
+    }
+
+    /// Not part of the public API. The commands of kv and `little_raft_admin` use this.
+    #[doc(hidden)]
+    pub fn write_backup_to(&self, target: BackupTarget) -> io::Result<()> {
+        write_store(target, &self.state, Some(self.group))
+    }
 }
 
 /// Which writes [`recover`] may give up, and whose state it uses.
@@ -147,7 +165,7 @@ pub fn recover<S: Store>(
         })?;
         let mut state = open(dir).map_err(to_io)?;
         if winner.rebuild(&survivors, source, &source.snapshot()?, fatal, &mut state)? {
-            return Ok(Recovered { state, last: winner.last });
+            return Ok(Recovered { state, group: winner.member_meta.group, last: winner.last });
         }
         return Err(refuse(
             "has lost its state, or lacks entries that the other replicas have deleted. In the \
@@ -163,7 +181,7 @@ pub fn recover<S: Store>(
         };
         let mut state = open(&source.host_dir).map_err(to_io)?;
         if winner.rebuild(&survivors, source, &snapshot, fatal, &mut state)? {
-            return Ok(Recovered { state, last: winner.last });
+            return Ok(Recovered { state, group: winner.member_meta.group, last: winner.last });
         }
     }
     if winner.has_diverged() {

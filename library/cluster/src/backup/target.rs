@@ -1,16 +1,14 @@
 //! Puts a new backup in its place, and harms nothing else.
 
+use super::header::{Header, MAGIC};
 use crate::storage::files::{open_patiently, rename_open, sync_dir};
 use crate::storage::format::read_header;
 use little_raft_system::files;
 use little_raft_system::files::{Access, File, Metadata};
 use little_raft_system::scratch::Listed;
 use std::fs::TryLockError;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf, absolute};
-
-/// How each backup begins.
-pub(super) const MAGIC: &str = "little_raft_cluster backup";
 
 /// A backup that is being written, for a tool that gets its bytes from another process.
 ///
@@ -22,6 +20,7 @@ pub struct BackupTarget {
     path: PathBuf,
     partial: Listed,
     pub(crate) file: File,
+    may_overwrite: bool,
 }
 
 impl BackupTarget {
@@ -34,9 +33,16 @@ impl BackupTarget {
     pub fn create(file: impl AsRef<Path>) -> io::Result<BackupTarget> {
         let path = absolute(file)?;
         let partial_path = path.with_added_extension("little-raft-partial");
-        let file = check_replaceable(&path).and_then(|()| create_locked(&partial_path));
+        let file = find_earlier(&path).and_then(|_| create_locked(&partial_path));
         let file = file.map_err(|error| explain(error, "write", &path))?;
-        Ok(BackupTarget { path, partial: Listed::new(partial_path), file })
+        Ok(BackupTarget { path, partial: Listed::new(partial_path), file, may_overwrite: false })
+    }
+
+    /// Sets whether we may also replace the backup of an unrelated group.
+    #[must_use]
+    pub fn overwriting(mut self, may_overwrite: bool) -> BackupTarget {
+        self.may_overwrite = may_overwrite;
+        self
     }
 
     /// The temporary file, which you can open for [`Handle::write_backup_to`](crate::Handle::write_backup_to).
@@ -47,16 +53,33 @@ impl BackupTarget {
     /// Makes the backup durable under its final name.
     ///
     /// # Errors
-    /// If the disk fails, or something that is not a backup has taken that name in the meantime.
+    /// [`ErrorKind::AlreadyExists`] if the backup of an unrelated group has that name, or
+    /// something that is not a backup has taken it in the meantime. Any error of the disk.
     pub fn finish(self) -> io::Result<()> {
         let finish = || {
             self.file.sync_all()?;
-            check_replaceable(&self.path)?;
+            if let Some(earlier) = find_earlier(&self.path)? {
+                self.check_related(&earlier)?;
+            }
             rename_open(&self.file, self.partial_path(), &self.path)?;
             // Without this fsync, a power loss could undo the rename.
             sync_dir(self.path.parent().unwrap_or(&self.path))
         };
         finish().map_err(|error| self.explain(error))
+    }
+
+    /// We read our own header back, because another process may have written it.
+    fn check_related(&self, earlier: &Header) -> io::Result<()> {
+        let mut file = self.file.try_clone()?;
+        file.rewind()?;
+        let beginning = read_header(&mut file)?;
+        let own = Header::decode(&beginning, self.partial_path());
+        if self.may_overwrite || own.is_none_or(|(own, _)| own.may_replace(earlier)) {
+            return Ok(());
+        }
+        let text = "a backup of another group has this name. If this group was created by mistake, \
+             restore that backup. Otherwise choose another name, or pass `--overwrite`";
+        Err(io::Error::new(ErrorKind::AlreadyExists, text))
     }
 
     pub(crate) fn explain(&self, error: io::Error) -> io::Error {
@@ -83,21 +106,22 @@ impl Drop for BackupTarget {
     }
 }
 
-/// A mistyped path must not destroy a log, or anything else.
-fn check_replaceable(path: &Path) -> io::Result<()> {
+/// Returns the header of the backup at `path`, if there is one that we can read. Fails if there is
+/// something else, because a mistyped path must not destroy a log.
+fn find_earlier(path: &Path) -> io::Result<Option<Header>> {
     let refuse = |text| Err(io::Error::new(ErrorKind::AlreadyExists, text));
     if files().is_link(path) {
         return refuse("that is a symbolic link, which we would replace: name its target instead");
     }
     let metadata = match files().metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         metadata => metadata?,
     };
     // Pipes and devices have no length, and opening one could block.
     if metadata.len > 0 && !metadata.is_dir {
-        let header = read_header(&mut files().open(path, Access::Read)?)?;
-        if header.starts_with(MAGIC.as_bytes()) {
-            return Ok(());
+        let beginning = read_header(&mut files().open(path, Access::Read)?)?;
+        if beginning.starts_with(MAGIC.as_bytes()) {
+            return Ok(Header::decode(&beginning, path).map(|(header, _)| header));
         }
     }
     refuse("a file that is not a backup already has this name: choose another name")

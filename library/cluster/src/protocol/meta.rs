@@ -118,8 +118,12 @@ impl GroupID {
     /// Whether an operator may have meant this group to replace `other`. A group that was not
     /// restored may be an empty group that wiped disks have created by accident.
     pub(crate) fn may_succeed(self, other: GroupID) -> bool {
+        self.is_restored() && self > other
+    }
+
+    pub(crate) fn is_restored(self) -> bool {
         let GroupID(bits) = self;
-        bits & 1 == 1 && self > other
+        bits & 1 == 1
     }
 
     /// When the group was bootstrapped, in milliseconds since 1970.
