@@ -48,7 +48,8 @@ pub struct Health {
     /// The index at which the replica's log begins. It has compacted the entries before that, although
     /// it may keep some on disk for a member that is behind.
     pub log_start: Index,
-    /// The size of the log's files, in bytes. `None` if the replica has none, or has only just started.
+    /// The size of the log's files, in bytes. `None` if the replica is not a member yet, or has only
+    /// just started.
     pub log_bytes: Option<u64>,
     /// The voters and learners, in the order of their addresses. They include any change that has
     /// returned `Ok` at this replica. The details about each are what the leader saw a moment ago.

@@ -3,7 +3,8 @@
 //! replica that restores it.
 //!
 //! A snapshot can be larger than memory, so a [`SnapshotData`] only refers to its bytes, which are
-//! in a file unless the replica has no disk. In two cases, a `SnapshotData` has no bytes at all:
+//! in a file. Only a backup that is on its way to its file and the audit of a test keep them in
+//! memory. In two cases, a `SnapshotData` has no bytes at all:
 //!
 //! * In a message, it only announces the size and the checksum, and the follower fetches the bytes.
 //! * A store that keeps its own position need not write out its data to compact the log. Such a

@@ -259,7 +259,7 @@ impl SnapshotSender {
         to_repair: &[ReplicaID], now: Instant,
     ) {
         self.base = base;
-        self.start = self.wal.with(|wal| wal.start()).flatten().unwrap_or(base).min(base);
+        self.start = self.wal.with(|wal| wal.start()).unwrap_or(base).min(base);
         self.update_followers(peers, to_repair, now);
         self.update_offer(peers, supply, now);
         self.choose_routes(supply, now);
@@ -376,7 +376,7 @@ impl SnapshotSender {
                 && !follower.prefers_snapshot()
                 && compacted.contains(&after)
                 && has_room(*id)
-                && let Some(read) = self.wal.with(|wal| wal.read_after(after)).flatten()
+                && let Some(read) = self.wal.with(|wal| wal.read_after(after))
             {
                 let (prev, entries) = read.inspect_err(|_| self.has_found_damage = true)?;
                 follower.batches.push_back(Batch { last: prev.index + entries.len(), sent_at });
@@ -491,11 +491,16 @@ mod tests {
         );
     }
 
-    fn compacted_log(dir: &Path) -> GroupStorage {
+    fn empty_log(dir: &Path) -> GroupStorage {
         let identity = Identity { cluster: 1.into(), replica: 1 };
         DiskStorage::create(dir, identity).unwrap();
         let mut storage = GroupStorage::open(LogDir { path: dir.into(), identity }, 0).unwrap();
         storage.load().unwrap();
+        storage
+    }
+
+    fn compacted_log(dir: &Path) -> GroupStorage {
+        let mut storage = empty_log(dir);
         for (base, first) in [(LogId::default(), 1), (BASE, 5)] {
             let entries = vec![Entry { term: 1, transitions: Arc::default(), membership: None }; 4];
             let membership = Arc::default();
@@ -543,7 +548,8 @@ mod tests {
     #[test]
     fn a_follower_that_dies_is_forgotten_and_its_snapshot_is_dropped() {
         let now = Instant::now();
-        let mut sender = SnapshotSender::new(WalHandle::default(), &Config::for_tests(2));
+        let dir = tempfile::tempdir().unwrap();
+        let mut sender = SnapshotSender::new(empty_log(dir.path()).wal(), &Config::for_tests(2));
         reject(&mut sender, Duration::ZERO, now);
         assert!(sender.needs_snapshot());
         let snapshot = snapshot_at(BASE, SnapshotData::in_memory(vec![1]));

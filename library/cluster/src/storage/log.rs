@@ -4,13 +4,14 @@ use super::group_dir::LogDir;
 use super::snapshot_files::SnapshotFiles;
 use super::wal::index::{Keep, Retention};
 use super::wal::log::Wal;
-use crate::protocol::entry::{Transition, with_snapshot};
+use crate::protocol::entry::{Transition, snapshot_at, with_snapshot};
+use crate::protocol::meta::{MemberMeta, ORIGIN};
 use crate::protocol::snapshot::SnapshotData;
-use little_raft::{Index, LogUpdate, Snapshot, Storage};
+use little_raft::{Index, LogUpdate, Membership, Snapshot, Storage};
 use little_raft_system::Limit;
 use little_raft_system::sync::Mutex;
 use std::io;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 /// Space is freed a segment at a time, so we make a segment as large as the log between two
 /// snapshots, within these limits. Each new segment costs an fsync of the directory, and is read
@@ -21,20 +22,23 @@ const MAX_SEGMENT_BYTES: Limit = Limit::new("largest segment", 64 << 20, 2048);
 /// A group's write-ahead log never stores a snapshot, so its type for snapshot data is `()`.
 type GroupWal = Wal<Transition, ()>;
 
-/// Lets the replica's thread use the write-ahead log, although the core owns the log. For a replica
-/// in memory, the handle refers to nothing, and has no entries.
-#[derive(Clone, Default)]
-pub(crate) struct WalHandle(Weak<Mutex<GroupWal>>);
+/// A [`GroupStorage`], which a test may have wrapped.
+pub(crate) type AnyStorage = Box<dyn Storage<Transition, SnapshotData>>;
+
+/// Lets the replica's thread use the write-ahead log, although the core owns the log. The log's
+/// directory stays locked until the last handle is dropped.
+#[derive(Clone)]
+pub(crate) struct WalHandle(Arc<Mutex<GroupWal>>);
 
 impl WalHandle {
-    pub(crate) fn with<R>(&self, use_it: impl FnOnce(&mut GroupWal) -> R) -> Option<R> {
+    pub(crate) fn with<R>(&self, use_it: impl FnOnce(&mut GroupWal) -> R) -> R {
         let WalHandle(wal) = self;
-        wal.upgrade().map(|wal| use_it(&mut wal.lock()))
+        use_it(&mut wal.lock())
     }
 
     /// About how many bytes it takes to send the entries after an index.
     pub(crate) fn bytes_after(&self, index: Index) -> u64 {
-        self.with(|wal| wal.bytes_after(index)).unwrap_or(0)
+        self.with(|wal| wal.bytes_after(index))
     }
 }
 
@@ -55,12 +59,35 @@ impl GroupStorage {
         Ok(GroupStorage { wal: Arc::new(Mutex::new(wal)), snapshots, snapshot_bytes })
     }
 
+    /// Gives an empty log the initial state as its first snapshot, with the initial members as
+    /// voters.
+    pub(crate) fn begin(
+        &mut self, member_meta: &MemberMeta,
+        write_snapshot: impl FnOnce(SnapshotFiles) -> io::Result<SnapshotData>,
+    ) -> io::Result<()> {
+        if self.load()?.is_some() {
+            return Ok(());
+        }
+        let mut membership = Membership::default();
+        membership.voters.extend(member_meta.joined_in.members.keys());
+        let snapshot = snapshot_at(ORIGIN, write_snapshot(self.snapshots())?);
+        self.persist(LogUpdate {
+            term: member_meta.group.initial_term(),
+            voted_for: None,
+            base: ORIGIN,
+            membership: Arc::new(membership),
+            first: ORIGIN.index + 1,
+            entries: Vec::new(),
+            snapshot: Some(snapshot),
+        })
+    }
+
     pub(crate) fn snapshots(&self) -> SnapshotFiles {
         self.snapshots.clone()
     }
 
     pub(crate) fn wal(&self) -> WalHandle {
-        WalHandle(Arc::downgrade(&self.wal))
+        WalHandle(self.wal.clone())
     }
 
     fn size_segments(&mut self, snapshot: Option<&Snapshot<SnapshotData>>) {

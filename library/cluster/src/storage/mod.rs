@@ -24,7 +24,6 @@
 // * `log`: combines `wal` and `snapshot_files` into the `Storage` of a group.
 // * `deleter`: frees old segments and snapshots in the background.
 // * `applied`, `crash_marker`: the files `applied` and `applying`.
-// * `replica_storage`: hides whether a replica is on disk or, in a test, in memory.
 // * `disk_storage`, `memory`, `updates`: the public storages, and the rule for merging updates.
 // * `files`, `format`, `paced`: helpers for durable writes, file headers and large files.
 // * `space`: checks for free disk space and file descriptors.
@@ -40,7 +39,6 @@ pub(crate) mod group_dir;
 pub(crate) mod log;
 pub(crate) mod memory;
 pub(crate) mod paced;
-pub(crate) mod replica_storage;
 pub(crate) mod snapshot_files;
 pub(crate) mod space;
 pub(crate) mod updates;

@@ -1,14 +1,14 @@
 //! A whole cluster in one process, for testing your state, your store or your state machine.
 //!
-//! A [`TestCluster`] needs no ports or directories. It lets you crash and partition its replicas,
-//! and it checks that your commands are deterministic and your snapshots complete. If you implement
-//! the core's `StateMachine` instead, take a [`ReplicaCluster`].
+//! A [`TestCluster`] needs no ports, and cleans up its own files. It lets you crash and partition
+//! its replicas, and it checks that your commands are deterministic and your snapshots complete. If
+//! you implement the core's `StateMachine` instead, take a [`ReplicaCluster`].
 //!
 //! This module needs the feature `testing`, which `little_raft_testkit` switches on for you.
 
-// This file has the typed API. `harness` runs the replicas, and `audit` looks for mistakes in the
-// user's store. `replicas` and `link` are for the two traits, and use neither `harness` nor
-// `audit`.
+// This file has the typed API. `harness` runs the replicas, each in a `replica_dir`, and `audit`
+// looks for mistakes in the user's store. `replicas` and `link` are for the two traits, and use
+// neither `harness` nor `audit`.
 
 // Not part of the public API. `little_raft_methods` feeds the audit with generated commands.
 #[doc(hidden)]
@@ -18,6 +18,8 @@ mod files;
 pub mod formats;
 mod harness;
 mod link;
+#[doc(hidden)]
+pub mod replica_dir;
 mod replicas;
 
 pub use link::Link;
@@ -36,11 +38,16 @@ use std::fmt::{self, Debug};
 use std::path::Path;
 use std::thread;
 
-/// A cluster in one process, for tests. Each replica runs on its own thread, talks to the others
-/// over a [`ChannelNetwork`], and has an in-memory storage that survives a simulated crash.
+/// A cluster in one process, for tests. Each replica runs the same code as on a
+/// [`Host`](crate::Host), but talks to the others over a [`ChannelNetwork`].
 ///
-/// Unlike on a [`Host`](crate::Host), you choose the IDs here, and a replica's address is its ID as
-/// text, such as `"2"`.
+/// A replica keeps its log and its snapshots in a temporary directory, which survives a simulated
+/// crash, and is removed when you drop the cluster. We skip the fsyncs there, and use `/dev/shm` if
+/// it has 1 GiB free. Each replica keeps up to ten files open, so if you run many clusters at once,
+/// you may have to raise `ulimit -n`.
+///
+/// Unlike on a `Host`, you choose the IDs here, and a replica's address is its ID as text, such as
+/// `"2"`.
 ///
 /// Commands and snapshots are serialized and read back as in production, so a test fails if your
 /// types cannot be stored.
@@ -75,7 +82,7 @@ use std::thread;
 /// pass an id that the cluster never had, or if they find that a replica has panicked or failed.
 /// Dropping the cluster checks for failed replicas one last time.
 ///
-/// See the [front page](crate#a-test) for an example.
+/// See the [front page](crate#how-to-test-it) for an example.
 pub struct TestCluster<S: Store> {
     /// Ordered by ID. A map would be much more code to compile for each store.
     running: Vec<Handle<S>>,
@@ -312,15 +319,16 @@ impl<S: Store> TestCluster<S> {
         self.harness.network.heal();
     }
 
-    /// Stops a replica between two iterations of its loop, leaving only its storage. If the replica
-    /// was running, returns its handle so that you can take a last look at its state. Drop the
-    /// handle and its clones before a restart if your store can only be opened once.
+    /// Stops a replica between two iterations of its loop, leaving only its files. Unlike
+    /// [`Handle::stop`], this does not save the state first. If the replica was running, returns
+    /// its handle so that you can take a last look at its state. Drop the handle and its clones
+    /// before a restart if your store can only be opened once.
     pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S>> {
         self.harness.crash(id);
         Some(self.running.remove(self.find(id).ok()?))
     }
 
-    /// Starts a replica from its storage, crashing it first if necessary.
+    /// Starts a replica from its files, crashing it first if necessary.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
         self.start_replica(id);
@@ -337,7 +345,7 @@ impl<S: Store> TestCluster<S> {
         }
     }
 
-    /// Starts a replica with an empty storage, adds it as a learner, and makes it a voter when it
+    /// Starts a replica with an empty directory, adds it as a learner, and makes it a voter when it
     /// has caught up. After an error, the call can be repeated.
     ///
     /// # Errors

@@ -76,7 +76,10 @@ fn a_partitioned_replica_answers_no_read_until_it_is_back() {
 
 #[test]
 fn a_snapshot_that_may_contain_a_command_leaves_its_outcome_unknown() {
-    let cluster = TestCluster::start(calm(3), Sum::default());
+    let mut config = calm(3);
+    // Otherwise the follower would catch up with old entries instead of a snapshot.
+    config.catch_up_bytes = 0;
+    let cluster = TestCluster::start(config, Sum::default());
     let leader = cluster.at_leader().unwrap();
     let follower = follower_of(&cluster);
     follower.read(|_| ()).wait().unwrap();

@@ -86,9 +86,9 @@ fn a_change_that_cannot_work_is_refused_with_the_reason() {
     assert_eq!(too_few.wait(), Err(Error::NotReady(None)));
 }
 
-/// Starts replica 4, which cannot catch up while its storage is closed.
-fn newcomer(cluster: &TestCluster<Sum>, storage: &Stalling) -> Handle<Sum> {
-    Handle::start(calm(3), cluster.network().endpoint(4), storage.clone(), Sum::default()).unwrap()
+/// Starts replica 4, which cannot catch up while the gate of its disk is closed.
+fn newcomer(cluster: &TestCluster<Sum>, disk: &TestDisk) -> Handle<Sum> {
+    disk.start(calm(3), cluster.network().endpoint(4), Sum::default())
 }
 
 #[test]
@@ -96,9 +96,9 @@ fn a_new_member_gets_no_vote_before_it_has_caught_up() {
     let mut config = Config::for_tests(3);
     config.call_timeout = Duration::from_secs(2);
     let cluster = TestCluster::start(config, Sum::default());
-    let storage = Stalling::default();
-    let _newcomer = newcomer(&cluster, &storage);
-    let _gate = storage.close();
+    let disk = TestDisk::new();
+    let _newcomer = newcomer(&cluster, &disk);
+    let _gate = disk.close();
     wait_until("a learner", || {
         assert!(cluster.replica(1).add_voter("4").wait().is_err());
         cluster.replica(1).status().unwrap().membership.members().contains(&4)
@@ -109,9 +109,9 @@ fn a_new_member_gets_no_vote_before_it_has_caught_up() {
 #[test]
 fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
     let cluster = TestCluster::start(calm(3), Sum::default());
-    let storage = Stalling::default();
-    let _newcomer = newcomer(&cluster, &storage);
-    let _gate = storage.close();
+    let disk = TestDisk::new();
+    let _newcomer = newcomer(&cluster, &disk);
+    let _gate = disk.close();
     let replica = cluster.at_leader().unwrap();
     let adding = replica.add_voter("4");
     wait_for_status(replica, |status| status.membership.learners.contains(&4));
@@ -128,14 +128,13 @@ fn a_removal_that_times_out_in_the_log_is_unknown_and_still_happens() {
     config.consistency_check_interval = None;
     config.snapshot_bytes = usize::MAX;
     let network = ChannelNetwork::default();
-    let start = |id, storage| {
-        Handle::start(config.clone(), network.endpoint(id), storage, Sum::default()).unwrap()
-    };
-    let storage = Stalling::default();
-    let one = start(1, storage.clone());
-    let _two = start(2, Stalling::default());
+    let start =
+        |id, disk: &TestDisk| disk.start(config.clone(), network.endpoint(id), Sum::default());
+    let disk = TestDisk::new();
+    let one = start(1, &disk);
+    let _two = start(2, &TestDisk::new());
     insist(|| one.add_learner("2").wait());
-    let gate = storage.close();
+    let gate = disk.close();
     assert_eq!(one.remove_member("2").wait(), Err(Error::OutcomeUnknown));
     drop(gate);
     wait_until_eq(|| one.members().len(), 1);
@@ -182,7 +181,7 @@ fn a_crashed_leader_is_replaced_without_an_election_timeout() {
     let start = |id, election_timeout| {
         let mut config = Config::for_tests(3);
         config.election_timeout_range = (election_timeout, 2 * election_timeout);
-        Handle::start(config, network.endpoint(id), Memory::default(), Sum::default()).unwrap()
+        TestDisk::new().start(config, network.endpoint(id), Sum::default())
     };
     let mut replicas = Vec::from([2, 3].map(|id| start(id, Duration::from_secs(64))));
     replicas.push(start(1, Duration::from_millis(200)));

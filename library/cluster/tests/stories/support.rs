@@ -1,8 +1,10 @@
 //! States, storages and clusters for the tests, and the log lines that they produce.
 
 use little_raft::{LogUpdate, Storage};
+use little_raft_cluster::endpoint::Endpoint;
 use little_raft_cluster::health::{MemberHealth, Phase, Status};
-use little_raft_cluster::storage::{ClusterID, Identity, MemoryStorage};
+use little_raft_cluster::storage::{ClusterID, Identity};
+use little_raft_cluster::testing::replica_dir::ReplicaDir;
 use little_raft_cluster::transport::ChannelNetwork;
 use little_raft_cluster::{Config, Error, Handle, Host, SnapshotData, State, Store, Transition};
 use log::{LevelFilter, Log, Metadata, Record};
@@ -23,7 +25,7 @@ pub(crate) use test_support::{DEADLINE, insist, wait_until, wait_until_eq};
 
 pub(crate) const CLUSTER: &str = "test";
 
-pub(crate) type Memory = MemoryStorage<Transition, SnapshotData>;
+pub(crate) type AnyStorage = Box<dyn Storage<Transition, SnapshotData>>;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Sum {
@@ -66,10 +68,8 @@ pub(crate) fn calm(voters: usize) -> Config {
 }
 
 /// Starts a group that has only one replica.
-pub(crate) fn alone<S: State + Default>(
-    config: Config, storage: impl Storage<Transition, SnapshotData> + 'static,
-) -> io::Result<Handle<S>> {
-    Handle::start(config, ChannelNetwork::default().endpoint(1), storage, S::default())
+pub(crate) fn alone<S: State + Default>(config: Config) -> Handle<S> {
+    TestDisk::new().start_alone(config)
 }
 
 /// Returns the first status of a replica that meets a condition.
@@ -113,15 +113,34 @@ impl Wake for Signal {
     }
 }
 
-/// A storage whose writes hang while the test holds its gate.
-#[derive(Clone, Default)]
-pub(crate) struct Stalling {
-    memory: Memory,
+/// The directory of one replica, whose writes to the log hang while the test holds its gate. The
+/// replica has a clone, so the directory lasts for as long as the replica runs.
+#[derive(Clone)]
+pub(crate) struct TestDisk {
+    dir: Arc<ReplicaDir>,
     gate: Arc<Mutex<()>>,
     is_writing: Arc<AtomicBool>,
 }
 
-impl Stalling {
+impl TestDisk {
+    pub(crate) fn new() -> TestDisk {
+        let dir = Arc::new(ReplicaDir::new().unwrap());
+        TestDisk { dir, gate: Arc::default(), is_writing: Arc::default() }
+    }
+
+    /// Starts a replica, which does not save its state when it stops.
+    pub(crate) fn start<S: Store>(
+        &self, config: Config, endpoint: Endpoint, state: S,
+    ) -> Handle<S> {
+        let disk = self.clone();
+        let wrap_log = |log| Box::new(GatedLog { log, disk }) as AnyStorage;
+        Handle::start(config, endpoint, &self.dir, wrap_log, state).unwrap()
+    }
+
+    pub(crate) fn start_alone<S: State + Default>(&self, config: Config) -> Handle<S> {
+        self.start(config, ChannelNetwork::default().endpoint(1), S::default())
+    }
+
     /// Makes all writes hang from now on.
     pub(crate) fn close(&self) -> MutexGuard<'_, ()> {
         self.gate.lock()
@@ -136,16 +155,21 @@ impl Stalling {
     }
 }
 
-impl Storage<Transition, SnapshotData> for Stalling {
+struct GatedLog {
+    log: AnyStorage,
+    disk: TestDisk,
+}
+
+impl Storage<Transition, SnapshotData> for GatedLog {
     fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
-        self.memory.load()
+        self.log.load()
     }
 
     fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
-        self.is_writing.store(true, SeqCst);
-        let _gate = self.gate.lock();
-        self.is_writing.store(false, SeqCst);
-        self.memory.persist(update)
+        self.disk.is_writing.store(true, SeqCst);
+        let _gate = self.disk.gate.lock();
+        self.disk.is_writing.store(false, SeqCst);
+        self.log.persist(update)
     }
 }
 

@@ -309,7 +309,7 @@ impl State for Gated {
 fn a_snapshot_makes_no_second_copy_of_a_state_that_is_being_compared() {
     let mut config = calm(1);
     config.snapshot_bytes = usize::MAX;
-    let replica = alone::<Gated>(config, Memory::default()).unwrap();
+    let replica = alone::<Gated>(config);
     replica.submit(()).wait().unwrap();
     let gate = GATE.lock();
     replica.submit(()).wait().unwrap();

@@ -4,6 +4,7 @@ use crate::support::{wait_for_status, *};
 use little_raft::{LogUpdate, Storage};
 use little_raft_cluster::health::Phase;
 use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::testing::replica_dir::ReplicaDir;
 use little_raft_cluster::transport::ChannelNetwork;
 use little_raft_cluster::{Config, Error, Handle, SnapshotData, State, Transition};
 use parking_lot::Mutex;
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 #[test]
 fn a_panic_in_a_closure_reaches_its_caller_and_the_replica_carries_on() {
-    let replica: Handle<Sum> = alone(Config::for_tests(1), Memory::default()).unwrap();
+    let replica: Handle<Sum> = alone(Config::for_tests(1));
     assert!(
         catch_unwind(AssertUnwindSafe(|| replica.read(|_| panic!("in a read")).wait())).is_err()
     );
@@ -32,7 +33,7 @@ fn a_panic_in_a_closure_reaches_its_caller_and_the_replica_carries_on() {
 
 #[test]
 fn a_closure_may_call_its_replica_and_even_stop_it() {
-    let replica: Handle<Sum> = alone(Config::for_tests(1), Memory::default()).unwrap();
+    let replica: Handle<Sum> = alone(Config::for_tests(1));
     replica.submit(1).wait().unwrap();
     let stop_during_a_write = |_: &Sum| {
         let write = replica.submit(1);
@@ -46,7 +47,7 @@ fn a_closure_may_call_its_replica_and_even_stop_it() {
 
 #[test]
 fn a_slow_read_does_not_hold_up_other_reads() {
-    let replica: Handle<Sum> = alone(Config::for_tests(1), Memory::default()).unwrap();
+    let replica: Handle<Sum> = alone(Config::for_tests(1));
     assert_eq!(replica.read(|_| replica.read(|sum| sum.value).wait()).wait(), Ok(Ok(0)));
 }
 
@@ -70,7 +71,7 @@ fn an_awaited_read_does_not_block_its_thread_while_apply_hangs() {
 
     let mut config = Config::for_tests(1);
     config.call_timeout = Duration::from_secs(2);
-    let replica: Handle<Hanging> = alone(config, Memory::default()).unwrap();
+    let replica: Handle<Hanging> = alone(config);
     insist(|| replica.read(|_| ()).wait());
     let [mut first, mut second, last] = [(); 3].map(|()| replica.read(|_| ()));
     // Reads get their permission in order, so the other two now only need the state.
@@ -98,7 +99,7 @@ fn an_awaited_read_does_not_block_its_thread_while_apply_hangs() {
 #[test]
 fn a_panic_in_apply_stops_the_replica_hides_its_state_and_is_reported() {
     keep_warnings();
-    let replica: Handle<Sum> = alone(Config::for_tests(1), Memory::default()).unwrap();
+    let replica: Handle<Sum> = alone(Config::for_tests(1));
     assert_eq!(replica.submit(13).wait(), Err(Error::OutcomeUnknown));
     assert!(replica.wait_until_stopped().unwrap_err().to_string().contains("panics at 13"));
     assert!(warnings_with("replica 1 stopped: its state machine or storage panicked") > 0);
@@ -122,14 +123,17 @@ fn a_storage_that_cannot_load_fails_the_start() {
         }
     }
 
-    let error = alone::<Sum>(Config::for_tests(1), Broken).unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+    let endpoint = ChannelNetwork::default().endpoint(1);
+    let dir = ReplicaDir::new().unwrap();
+    let break_log = |_| Box::new(Broken) as AnyStorage;
+    let result = Handle::start(Config::for_tests(1), endpoint, &dir, break_log, Sum::default());
+    assert_eq!(result.unwrap_err().kind(), io::ErrorKind::InvalidData);
 }
 
 #[test]
 fn callers_are_released_when_the_replica_stops() {
     // An initial member would have a snapshot from the start.
-    let replica: Handle<Sum> = alone(Config::new(["2", "3"]), Memory::default()).unwrap();
+    let replica: Handle<Sum> = alone(Config::new(["2", "3"]));
     let calls = [replica.add_voter("4"), replica.snapshot()];
     let write = replica.submit(1);
     let read = replica.read(|_| ());
@@ -144,11 +148,11 @@ fn calls_time_out_while_the_disk_hangs_and_say_whether_they_can_still_take_effec
     let mut config = Config::for_tests(1);
     config.call_timeout = Duration::from_millis(500);
     config.snapshot_bytes = usize::MAX;
-    let storage = Stalling::default();
-    let replica: Handle<Sum> = alone(config, storage.clone()).unwrap();
+    let disk = TestDisk::new();
+    let replica: Handle<Sum> = disk.start_alone(config);
     insist(|| replica.read(|_| ()).wait());
     let mut sent = None;
-    let gate = storage.stall(|| sent = Some(replica.submit(1)));
+    let gate = disk.stall(|| sent = Some(replica.submit(1)));
     let unsent = replica.submit(20);
     let read = replica.read(|_| ());
     let change = replica.add_voter("2");
@@ -161,24 +165,21 @@ fn calls_time_out_while_the_disk_hangs_and_say_whether_they_can_still_take_effec
     assert_eq!(replica.status().unwrap().membership.members(), [1].into());
 }
 
-fn stalling_cluster<S: State + Default>(config: Config) -> ([Stalling; 3], [Handle<S>; 3]) {
+fn stalling_cluster<S: State + Default>(config: Config) -> ([TestDisk; 3], [Handle<S>; 3]) {
     let network = ChannelNetwork::default();
-    let storages: [Stalling; 3] = Default::default();
-    let start = |id: usize| {
-        let storage = storages[id - 1].clone();
-        Handle::start(config.clone(), network.endpoint(id), storage, S::default()).unwrap()
-    };
+    let disks = [(); 3].map(|()| TestDisk::new());
+    let start = |id: usize| disks[id - 1].start(config.clone(), network.endpoint(id), S::default());
     let replicas = [1, 2, 3].map(start);
-    (storages, replicas)
+    (disks, replicas)
 }
 
 #[test]
 fn a_leader_whose_disk_hangs_says_so_and_no_longer_claims_to_lead() {
     keep_warnings();
-    let (storages, replicas) = stalling_cluster::<Sum>(calm(3));
+    let (disks, replicas) = stalling_cluster::<Sum>(calm(3));
     make_leader(&replicas[2]);
     let mut subscription = replicas[2].subscribe();
-    let _gate = storages[2].stall(|| drop(replicas[2].submit(1)));
+    let _gate = disks[2].stall(|| drop(replicas[2].submit(1)));
     wait_for_status(&replicas[2], |status| status.leader.is_none());
     while subscription.changed().wait().unwrap().leader.is_some() {}
     wait_for_warning("replica 3 is stuck");
@@ -216,7 +217,7 @@ fn a_leader_goes_on_committing_while_its_state_is_being_cloned() {
     // The followers must not clone their states too.
     config.consistency_check_interval = None;
     config.snapshot_bytes = 1 << 20;
-    let (_storages, [leader, follower, _other]) = stalling_cluster::<Large>(config);
+    let (_disks, [leader, follower, _other]) = stalling_cluster::<Large>(config);
     make_leader(&leader);
     assert_eq!(leader.submit(1).wait(), Ok(1));
     let term = leader.status().unwrap().term;
@@ -233,11 +234,11 @@ fn a_leader_goes_on_committing_while_its_state_is_being_cloned() {
 
 #[test]
 fn a_probe_finds_a_disk_that_has_hung_in_an_idle_group() {
-    let (storages, replicas) = stalling_cluster::<Sum>(calm(3));
+    let (disks, replicas) = stalling_cluster::<Sum>(calm(3));
     make_leader(&replicas[0]);
     insist(|| replicas[1].probe_voters().wait());
     let mut probe = None;
-    let gate = storages[2].stall(|| probe = Some(replicas[1].probe_voters()));
+    let gate = disks[2].stall(|| probe = Some(replicas[1].probe_voters()));
     assert_eq!(probe.unwrap().wait(), Err(Error::OutcomeUnknown));
     drop(gate);
     insist(|| replicas[1].probe_voters().wait());
@@ -246,9 +247,9 @@ fn a_probe_finds_a_disk_that_has_hung_in_an_idle_group() {
 #[test]
 fn a_follower_whose_disk_hangs_drops_what_it_cannot_hold_and_catches_up_later() {
     keep_warnings();
-    let (storages, replicas) = stalling_cluster::<Text>(calm(3));
+    let (disks, replicas) = stalling_cluster::<Text>(calm(3));
     make_leader(&replicas[0]);
-    let gate = storages[1].stall(|| drop(replicas[0].submit(String::new())));
+    let gate = disks[1].stall(|| drop(replicas[0].submit(String::new())));
     // In all, this is 20 MiB.
     for _ in 0..40 {
         insist(|| replicas[0].submit("x".repeat(512 << 10)).wait());

@@ -69,7 +69,9 @@ fn start(board: &Switchboard, id: usize, transport: Transport) -> Handle<Sum> {
     let endpoint = network.endpoint("recorded", 91..=93).unwrap();
     let mut config = calm(3);
     config.seeds = Vec::from_iter((91..=93).map(|id| id.to_string()));
-    Handle::start(config, endpoint, Memory::default(), Sum { value: 30 }).unwrap()
+    // Otherwise a follower that is behind would get old entries instead of a snapshot.
+    config.catch_up_bytes = 0;
+    TestDisk::new().start(config, endpoint, Sum { value: 30 })
 }
 
 /// Takes a replica's high-water mark out of each packet of a connection. The mark describes the

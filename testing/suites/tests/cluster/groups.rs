@@ -3,7 +3,7 @@
 use crate::streams::Switchboard;
 use crate::support::*;
 use little_raft_cluster::error::NotMemberReason;
-use little_raft_cluster::{Error, Handle, Host};
+use little_raft_cluster::{Error, Host};
 use std::fs;
 use std::io::ErrorKind;
 
@@ -36,16 +36,16 @@ fn a_group_whose_disk_hangs_does_not_hold_up_the_others() {
     keep_warnings();
     let board = Switchboard::default();
     let networks = [1, 2, 3].map(|id| board.numbered(id, board.transport()));
-    let start = |name, index: usize, storage| {
+    let start = |name, index: usize, disk: &TestDisk| {
         let endpoint = networks[index].endpoint(name, 1..=3).unwrap();
-        Handle::start(calm(3), endpoint, storage, Text::default()).unwrap()
+        disk.start(calm(3), endpoint, Text::default())
     };
-    let storages: [Stalling; 3] = Default::default();
-    let slow = [0, 1, 2].map(|index| start("slow", index, storages[index].clone()));
+    let disks = [(); 3].map(|()| TestDisk::new());
+    let slow = [0, 1, 2].map(|index| start("slow", index, &disks[index]));
     // Without replica 2, this group needs the connections to the process whose other group hangs.
-    let quick = [0, 2].map(|index| start("quick", index, Stalling::default()));
+    let quick = [0, 2].map(|index| start("quick", index, &TestDisk::new()));
     make_leader(&slow[0]);
-    let _gate = storages[2].stall(|| drop(slow[0].submit(String::new())));
+    let _gate = disks[2].stall(|| drop(slow[0].submit(String::new())));
     wait_until("a full mailbox", || {
         insist(|| slow[0].submit("x".repeat(1 << 20)).wait());
         warnings_with("replica 3 of slow is not keeping up") > 0

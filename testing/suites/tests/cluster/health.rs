@@ -97,10 +97,10 @@ fn a_store_that_hangs_is_reported_by_its_replica_and_by_the_others() {
 
 #[test]
 fn the_only_voter_is_stuck_while_its_disk_hangs() {
-    let storage = Stalling::default();
-    let replica = alone::<Sum>(Config::for_tests(1), storage.clone()).unwrap();
+    let disk = TestDisk::new();
+    let replica = disk.start_alone::<Sum>(Config::for_tests(1));
     replica.submit(1).wait().unwrap();
-    let gate = storage.stall(|| drop(replica.submit(1)));
+    let gate = disk.stall(|| drop(replica.submit(1)));
     wait_for_phase(&replica, Phase::Stuck);
     assert!(replica.health().reason.contains("a write to this replica's log"));
     drop(gate);

@@ -27,6 +27,7 @@ mod secrets;
 mod stores;
 mod streams;
 mod tcp;
+mod test_clusters;
 mod tls;
 mod traits_under_load;
 mod transfers;

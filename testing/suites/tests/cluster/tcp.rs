@@ -37,7 +37,7 @@ fn cluster(filter: Arc<Filter>) -> [Handle<Text>; 3] {
     [1, 2, 3].map(|id| {
         let network = board.numbered(id, board.filtering("1", filter.clone()));
         let endpoint = network.endpoint("main", 1..=3).unwrap();
-        Handle::start(calm(3), endpoint, Memory::default(), Text::default()).unwrap()
+        TestDisk::new().start(calm(3), endpoint, Text::default())
     })
 }
 

@@ -87,16 +87,16 @@ fn a_command_can_be_deleted_after_a_clean_stop() {
 
 #[test]
 fn a_snapshot_is_in_the_storage_when_its_call_returns() {
-    let storage = Stalling::default();
-    let old: Handle<first::Account> = alone(Config::new(["1"]), storage.clone()).unwrap();
+    let disk = TestDisk::new();
+    let old: Handle<first::Account> = disk.start_alone(Config::new(["1"]));
     old.submit(first::Change::Bonus).wait().unwrap();
     let mut snapshot = None;
-    let gate = storage.stall(|| snapshot = Some(old.snapshot()));
+    let gate = disk.stall(|| snapshot = Some(old.snapshot()));
     assert!(format!("{snapshot:?}").contains("is_done: false"));
     drop(gate);
     snapshot.unwrap().wait().unwrap();
     drop(old);
-    let new: Handle<second::Account> = alone(Config::new(["1"]), storage).unwrap();
+    let new: Handle<second::Account> = disk.start_alone(Config::new(["1"]));
     assert_eq!(new.read(|account| account.balance).wait(), Ok(1));
 }
 
