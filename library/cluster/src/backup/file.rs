@@ -1,6 +1,6 @@
 //! Gets a state out of a group, so that it can become the initial state of a new group.
 
-use super::header::{Header, MAGIC};
+use super::header::{BackupInfo, Header, MAGIC};
 use super::target::{BackupTarget, explain};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::READS_THE_MACHINE;
@@ -19,23 +19,10 @@ use crate::util::stack::with_large_stack;
 use little_raft_codec::{decode, decode_exactly};
 use little_raft_system::files;
 use little_raft_system::files::{Access, File};
-use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
-use std::time::Duration;
 
 pub(crate) const IF_CORRUPT: &str = "use another backup";
-
-/// The metadata of a backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct BackupInfo {
-    /// When the backup was started, in whole seconds since 1970 by the clock of the machine that
-    /// wrote it.
-    pub taken_at: Duration,
-    /// The [version](SnapshotWriter::with_version) of the backup's data, if the store has one.
-    pub version: Option<u32>,
-}
 
 /// Writes a state or a store to a file, and blocks until the file is durable. This backup belongs
 /// to no group, and atomically replaces any other backup. For a running replica,

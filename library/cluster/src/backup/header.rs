@@ -8,7 +8,6 @@
 //! keep the time to the second, and put the [`Origin`] where the nanoseconds would be. Real
 //! nanoseconds never have the top bit set, which is how we recognize a backup without an origin.
 
-use super::file::BackupInfo;
 use crate::protocol::meta::GroupID;
 use crate::protocol::packet::encode_sized;
 use crate::storage::format::strip_format_line;
@@ -25,6 +24,18 @@ const HAS_ORIGIN: u32 = 1 << 31;
 const IS_RESTORED: u32 = 1 << 30;
 const VALUE_MASK: u32 = IS_RESTORED - 1;
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
+
+/// The metadata of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BackupInfo {
+    /// When the backup was started, in whole seconds since 1970 by the clock of the machine that
+    /// wrote it.
+    pub taken_at: Duration,
+    /// The [version](crate::SnapshotWriter::with_version) of the backup's data, if the store has
+    /// one.
+    pub version: Option<u32>,
+}
 
 /// The group that a backup comes from, in as much detail as fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

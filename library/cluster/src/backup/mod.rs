@@ -16,7 +16,8 @@ pub(crate) mod recover;
 pub(crate) mod target;
 
 pub use crate::storage::crash_marker::CommandPlace;
-pub use file::{BackupInfo, read, read_exactly, restore, verify, write};
+pub use file::{read, read_exactly, restore, verify, write};
+pub use header::BackupInfo;
 pub use inspect::{Inspection, has_data, inspect, list_groups};
 pub use recover::{Recovered, Recovery, recover};
 
