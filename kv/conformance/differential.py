@@ -396,7 +396,7 @@ def new_cluster(source):
         code, said = kv("backup", backup, nodes=[node()])
     down(*NODES)
     if source == "recover":
-        code, said = kv("recover", data(rng.choice(NODES)), backup)
+        code, said = kv("recover", "--accept-loss", data(rng.choice(NODES)), backup)
     if source == "import":
         code, said = kv("import", backup, "--from", web(E))
         jumps.clear()

@@ -183,8 +183,8 @@ enum Command {
     /// Make a backup from the data directories of stopped nodes, for a cluster that cannot run
     #[command(after_help = "\
             Examples:\n\
-            \x20 kv recover data/node1 last.backup                       the quorum is lost\n\
-            \x20 kv recover --quorum data/node1 data/node2 last.backup   it has new addresses\n\n\
+            \x20 kv recover --accept-loss data/node1 last.backup   the quorum is lost\n\
+            \x20 kv recover data/node1 data/node2 last.backup      it has new addresses\n\n\
             Name all directories that you still have, and the most up-to-date one is used. Then \
             start empty nodes, and run `kv bootstrap --from`.")]
     Recover(offline::Recover),

@@ -82,14 +82,17 @@ pub(crate) struct Recover {
     dirs: Vec<PathBuf>,
     /// The backup file to write
     file: PathBuf,
-    /// Fail unless the directories are a quorum, and so have every acknowledged write
+    /// Recover without a quorum, and lose the writes that only reached the other nodes
     #[arg(long)]
+    accept_loss: bool,
+    /// This is the default. Scripts for 0.3 still pass it
+    #[arg(long, hide = true, conflicts_with = "accept_loss")]
     quorum: bool,
     /// Leave out the command that has killed all nodes twice, and everything after it
     #[arg(long)]
     before_fatal_command: bool,
-    /// Use the keys in this one of the directories, even if they have diverged; the last resort if no
-    /// node is healthy
+    /// Use the keys in this one of the directories, even if they have diverged or are in dispute;
+    /// the last resort if no node is known to be healthy
     #[arg(long, value_name = "DIR")]
     use_state_of: Option<PathBuf>,
     /// Replace the file even if it is the backup of another cluster
@@ -100,7 +103,7 @@ pub(crate) struct Recover {
 pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
     delete_scratch_on_signal()?;
     let mut recovery =
-        if recover.quorum { Recovery::from_quorum() } else { Recovery::accepting_loss() };
+        if recover.accept_loss { Recovery::accepting_loss() } else { Recovery::from_quorum() };
     if recover.before_fatal_command {
         recovery = recovery.before_fatal_command();
     }

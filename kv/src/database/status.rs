@@ -220,7 +220,7 @@ impl Database {
             NotMemberReason::Moved { from } => format!(
                 "is not a member at this address, because its data belongs to the one at {from}; to \
                  move that member here, run `{add}`. If a quorum has new addresses, stop all nodes, \
-                 and restore what `kv recover --quorum` makes of their data directories"
+                 and restore what `kv recover` makes of their data directories"
             ),
             NotMemberReason::Unwilling { .. } | NotMemberReason::OtherInitialMembers { .. } | NotMemberReason::OtherState { .. } => {
                 format!("is empty, and cannot create the cluster: {}", self.explain_obstacle(reason))

@@ -427,15 +427,15 @@ async fn all_nodes_can_move_at_once_even_if_some_have_joined_later() {
         processes.write_config(index, 1);
         processes.spawn(index);
     }
-    wait_for_notice(&http, "`kv recover --quorum`").await;
+    wait_for_notice(&http, "what `kv recover` makes").await;
     let root = processes.dir.path().to_path_buf();
     let [first, second, backup] =
         ["old/node1", "old/node2", "backup"].map(|it| root.join(it).to_str().unwrap().to_string());
     processes.kill(0);
     processes.kill(1);
     std::fs::rename(root.join("data"), root.join("old")).unwrap();
-    run("", &["recover", "--quorum", &first, &backup]).fails(5, "not a quorum");
-    assert_eq!(run("", &["recover", "--quorum", &first, &second, &backup]).code, 0);
+    run("", &["recover", &first, &backup]).fails(5, "not a quorum");
+    assert_eq!(run("", &["recover", &first, &second, &backup]).code, 0);
     processes.spawn_all();
     assert_eq!(run(&http, &["bootstrap", "--from", &backup]).code, 0, "{}", processes.logs());
     processes.wait_until_writable(1).await;

@@ -186,7 +186,9 @@ async fn one_data_directory_is_enough_for_a_new_cluster() {
     .await;
     let backup = old.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
-    assert_eq!(run("", &["recover", dir, backup]).code, 0);
+    run("", &["recover", dir, backup]).fails(5, "--accept-loss");
+    assert!(!Path::new(backup).exists());
+    assert_eq!(run("", &["recover", "--accept-loss", dir, backup]).code, 0);
     assert!(run("", &["inspect", backup]).out.contains("an intact backup"));
     run(&restored(backup).await.addresses(), &["get", "fruit"]).prints("apple");
 }
@@ -375,8 +377,9 @@ async fn a_node_that_has_diverged_stays_up_and_serves_again_once_its_data_is_rep
     cluster.wait(0);
     let [dir, backup] =
         ["data/node1", "backup"].map(|it| cluster.dir.path().join(it).display().to_string());
-    run("", &["recover", &dir, &backup]).fails(5, "has diverged");
-    assert_eq!(run("", &["recover", &dir, &backup, "--use-state-of", &dir]).code, 0);
+    run("", &["recover", "--accept-loss", &dir, &backup]).fails(5, "has diverged");
+    let chosen = ["recover", "--accept-loss", &dir, &backup, "--use-state-of", &dir];
+    assert_eq!(run("", &chosen).code, 0);
     let copy = restored(&backup).await;
     assert!(send(&copy.http[0], "GET", "/kv/fruit", &[], "").await.text().starts_with("lemon"));
     cluster.spawn(0);

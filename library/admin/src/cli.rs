@@ -99,8 +99,8 @@ enum Command {
         /// Leaves out the command that kills every replica, and all later commands
         #[arg(long)]
         before_fatal_command: bool,
-        /// Uses the state in this one of the directories, even if it has diverged. That state may
-        /// contradict answers that clients have received
+        /// Uses the state in this one of the directories, even if it has diverged, is in dispute,
+        /// or misses an agreed digest. That state may contradict answers that clients have received
         #[arg(long, value_name = "DIR")]
         use_state_of: Option<PathBuf>,
         /// Replaces the file even if it is the backup of another group

@@ -2,6 +2,10 @@
 //!
 //! This is an election among directories (§5.4.1). Every committed entry is on a quorum, so the
 //! most up-to-date log of any quorum has every committed entry, or has compacted it.
+//!
+//! The logs also hold the results of the consistency check, and nobody will compare our state with
+//! another one afterwards. So we refuse if the replicas were in dispute, and we compare our state
+//! with the latest agreed digest as the replay passes it.
 
 use super::file::{unreadable, write_store};
 use super::target::BackupTarget;
@@ -10,6 +14,7 @@ use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult, to_io};
 use crate::api::progress::Meters;
 use crate::api::store::{Owner, Position, Store};
+use crate::protocol::check::{CheckResult, Finding, Hashing};
 use crate::protocol::commands::queued_size;
 use crate::protocol::entry::{Transition, contains, last_entry};
 use crate::protocol::meta::{GroupID, MemberMeta, ReplicaMeta};
@@ -22,7 +27,7 @@ use crate::storage::snapshot_files::SnapshotFiles;
 use crate::storage::wal::identity::check_owner;
 use crate::storage::wal::log::Wal;
 use crate::util::stack::with_large_stack;
-use little_raft::{LogId, LogUpdate, Membership, Snapshot};
+use little_raft::{Entry, Index, LogId, LogUpdate, Membership, Snapshot};
 use std::io::{self, ErrorKind, Read};
 use std::mem::take;
 use std::path::{Path, PathBuf};
@@ -98,10 +103,11 @@ impl Recovery {
 
     /// Uses the state in `dir`, **even if that state has [diverged](Error::Diverged),** and never
     /// falls back to another directory. `dir` must be spelled like one of the directories that you
-    /// give to [`recover`]. The rest of the log is applied as usual.
+    /// give to [`recover`]. The rest of the log is applied as usual, but we don't compare the
+    /// result with any digest.
     ///
-    /// This is for a group without a healthy member, and for a replica that is right although the
-    /// others have outvoted it. The result may contradict answers that callers have received.
+    /// This is for a group without a healthy member, for replicas in a dispute, and for a replica
+    /// that is right although the others have outvoted it. The result may contradict answers that callers have received.
     #[must_use]
     pub fn with_state_of(self, dir: impl Into<PathBuf>) -> Recovery {
         Recovery { state_dir: Some(dir.into()), ..self }
@@ -128,8 +134,11 @@ pub(super) struct Survivor {
 /// `open` gets one of the directories, and returns the store that goes with it. If that store
 /// does not fit the log, we try another directory. If `open` fails, so does this call, and you can
 /// [choose another directory](Recovery::with_state_of). We use the log of a replica that has
-/// [diverged](Error::Diverged), but not its state, unless you choose it. Run the build that the group
-/// ran last, because nothing checks the result.
+/// [diverged](Error::Diverged), but not its state, unless you choose it.
+///
+/// You also have to choose if the replicas' states differed and no quorum has agreed since, or if
+/// our replay misses the latest digest that a quorum has agreed on. Run the build that the group ran
+/// last, because no digest covers the last few seconds of the log.
 ///
 /// For a [`State`](crate::State), `open` may return any value. **We apply the rest of the log to the
 /// store that we get,** so if the store keeps a position, its old replica can no longer use it. Give
@@ -143,7 +152,7 @@ pub(super) struct Survivor {
 ///
 /// # Errors
 /// * [`ErrorKind::InvalidInput`] if the directories don't meet the demands of `recovery`, belong to
-///   different groups, or if only replicas that have diverged have a state.
+///   different groups, or if you have to choose a state.
 /// * [`ErrorKind::NotFound`] if one of the directories lacks the group, or none has a state.
 /// * [`ErrorKind::ResourceBusy`] if a replica is running.
 /// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
@@ -164,7 +173,7 @@ pub fn recover<S: Store>(
             refuse("has no data, or is not in the list of directories with the same spelling")
         })?;
         let mut state = open(dir).map_err(to_io)?;
-        if winner.rebuild(&survivors, source, &source.snapshot()?, fatal, &mut state)? {
+        if winner.rebuild(&survivors, source, &source.snapshot()?, fatal, None, &mut state)? {
             return Ok(Recovered { state, group: winner.member_meta.group, last: winner.last });
         }
         return Err(refuse(
@@ -172,6 +181,7 @@ pub fn recover<S: Store>(
              latter case, you can recover from that directory alone, which loses the later writes",
         ));
     }
+    let agreed = find_agreement(&survivors)?;
     // The winner's own store may have been deleted, or may have diverged.
     let others = survivors.iter().filter(|survivor| !ptr::eq(*survivor, winner));
     for source in [winner].into_iter().chain(others).filter(|it| !it.has_diverged()) {
@@ -180,7 +190,7 @@ pub fn recover<S: Store>(
             result => result?,
         };
         let mut state = open(&source.host_dir).map_err(to_io)?;
-        if winner.rebuild(&survivors, source, &snapshot, fatal, &mut state)? {
+        if winner.rebuild(&survivors, source, &snapshot, fatal, agreed, &mut state)? {
             return Ok(Recovered { state, group: winner.member_meta.group, last: winner.last });
         }
     }
@@ -227,6 +237,58 @@ fn elect<'a>(
         check_quorum(newest, survivors)?;
     }
     Ok(newest)
+}
+
+/// Returns the latest round on which a quorum has agreed, and fails if a dispute came after it. A
+/// result describes a committed entry, so it holds whichever log it is in.
+fn find_agreement(survivors: &[Survivor]) -> io::Result<Option<CheckResult>> {
+    let latest = survivors.iter().filter_map(Survivor::verdict).max_by_key(|result| result.round);
+    if let Some(CheckResult { round, finding: Finding::Disputed, .. }) = latest {
+        let text = format!(
+            "the replicas had different states at log index {round}, and no quorum has agreed \
+             since: name the directory that you trust with `--use-state-of`"
+        );
+        return Err(io::Error::new(ErrorKind::InvalidInput, text));
+    }
+    Ok(latest)
+}
+
+/// The last round that ended in an agreement or a dispute. No other finding settles a dispute,
+/// because the replica that differs may only have been down.
+fn last_verdict(entries: &[Entry<Transition>]) -> Option<CheckResult> {
+    let transitions = entries.iter().flat_map(|entry| entry.transitions.iter());
+    transitions.rev().find_map(|transition| {
+        let Transition::VerifyHash(result) = transition else { return None };
+        matches!(result.finding, Finding::Agreed(_) | Finding::Disputed).then_some(*result)
+    })
+}
+
+/// Whether a store at `position` still has the state that was hashed in an earlier `round`.
+fn is_unchanged_since(log: &Log, round: Index, position: Position) -> bool {
+    let Some(skipped) = round.checked_sub(log.base.index) else { return false };
+    let Some(count) = position.last.index.checked_sub(round) else { return false };
+    let between = log.entries.iter().skip(skipped).take(count);
+    let transitions = between.flat_map(|entry| entry.transitions.iter());
+    position.commands == 0 && transitions.flat_map(Transition::commands).next().is_none()
+}
+
+/// Fails unless the store has the agreed digest, or has no digests at all.
+fn compare(store: &dyn DynStore, agreed: CheckResult) -> io::Result<()> {
+    let digest = if store.is_value() && agreed.hashing == Hashing::Direct {
+        store.scan_directly(true)?.map(|scan| scan.run(&|| false)).transpose()?
+    } else {
+        store.digest_or_scan()?
+    };
+    if digest.is_some_and(|digest| Finding::Agreed(digest) != agreed.finding) {
+        let text = format!(
+            "the recovered state differs from the one that a quorum agreed on at log index {}: \
+             use the build that the group ran last, or name the directory that you trust with \
+             `--use-state-of`",
+            agreed.round
+        );
+        return Err(io::Error::new(ErrorKind::InvalidInput, text));
+    }
+    Ok(())
 }
 
 /// Makes `log` reach back to the entry `start` if possible, with the entries that the survivors still
@@ -302,7 +364,7 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
     let missing = missing.filter_map(|id| newest.member_meta.addresses.get(&id));
     let text = format!(
         "these directories are not a quorum, so they may lack acknowledged writes: add a current \
-         directory from {:?}, or accept the loss",
+         directory from {:?}, or accept the loss with `--accept-loss`",
         Vec::from_iter(missing)
     );
     Err(io::Error::new(ErrorKind::InvalidInput, text))
@@ -362,11 +424,20 @@ impl Survivor {
         self.member_meta.check.diverged_at.is_some()
     }
 
+    /// A busy group compacts its log between two rounds, so we may have to look at the compacted
+    /// entries that are still on disk. The replica can do without those, and so can we.
+    fn verdict(&self) -> Option<CheckResult> {
+        last_verdict(&self.log.as_ref()?.entries).or_else(|| {
+            let (_, entries) = Wal::<Transition, ()>::read_with_compacted(&self.dir.path).ok()?;
+            last_verdict(&entries)
+        })
+    }
+
     /// Brings the store of `source` to the end of our log. Returns false if the `survivors` lack the
     /// entries that follow that store, and also those that follow the `snapshot` of `source`.
     fn rebuild(
         &self, survivors: &[Survivor], source: &Survivor, snapshot: &Snapshot<SnapshotData>,
-        fatal: Option<&CommandPlace>, store: &mut dyn DynStore,
+        fatal: Option<&CommandPlace>, agreed: Option<CheckResult>, store: &mut dyn DynStore,
     ) -> io::Result<bool> {
         // Right after a bootstrap from a backup, the store has no position in the group yet.
         let position = store.position()?.filter(|position| position.is_in_group());
@@ -395,7 +466,13 @@ impl Survivor {
                 snapshot.data.restore(&Meters::default(), "use another replica", restore)?;
             }
             let start = position.unwrap_or(Position::after(owner, snapshot.last()));
-            self.apply_after(log, start, fatal, store).map(|()| true)
+            // A state that has lost something in its snapshot only matches after a round trip.
+            let is_lossy = store.is_value() && snapshot.data.loss_mark()?.is_some();
+            let agreed = agreed.filter(|it| !is_lossy || it.hashing == Hashing::AfterRoundTrip);
+            if let Some(agreed) = agreed.filter(|it| is_unchanged_since(log, it.round, start)) {
+                compare(store, agreed)?;
+            }
+            self.apply_after(log, start, fatal, agreed, store).map(|()| true)
         })?;
         result.map_err(|error| match Error::inside(&error) {
             Some(Error::Outdated(reason)) => unreadable(reason, &self.dir.path),
@@ -411,7 +488,8 @@ impl Survivor {
     }
 
     fn apply_after(
-        &self, log: &Log, applied: Position, fatal: Option<&CommandPlace>, store: &mut dyn DynStore,
+        &self, log: &Log, applied: Position, fatal: Option<&CommandPlace>,
+        agreed: Option<CheckResult>, store: &mut dyn DynStore,
     ) -> io::Result<()> {
         let owner = self.recovery_owner();
         let entries = log.entries.iter().skip(applied.last.index - log.base.index);
@@ -428,10 +506,14 @@ impl Survivor {
                     batch.push((command, entry.term));
                 }
             }
-            if bytes >= BATCH_BYTES {
+            let agreed_here = agreed.filter(|it| it.round == index);
+            if bytes >= BATCH_BYTES || agreed_here.is_some() {
                 let position = Position::after(owner, LogId { term: entry.term, index });
                 store.apply_all(&take(&mut batch), position, &mut drop)?;
                 bytes = 0;
+            }
+            if let Some(agreed) = agreed_here {
+                compare(store, agreed)?;
             }
         }
         store.apply_all(&batch, Position::after(owner, self.last), &mut drop)?;

@@ -17,11 +17,11 @@ use crate::os::{self, disk, network};
 use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use crate::workload::clients::{Client, backup_path};
 use crate::workload::database::{for_release, store_dir};
-use crate::workload::ledger::{Ledger, Release};
+use crate::workload::ledger::{Ledger, ROTS_ON, Release};
 use crate::workload::program::{self, CLUSTER, group_dir};
 use little_raft::LogId;
 use little_raft_cluster::Error;
-use little_raft_cluster::backup::Recovery;
+use little_raft_cluster::backup::{Recovered, Recovery};
 use little_raft_cluster::error::NotMemberReason;
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -86,9 +86,11 @@ pub(crate) fn begin_recovery_from(machines: Vec<MachineID>, group: GroupID) {
     let (volume, dirs) = gather(&machines, group, Volume::after_power_cut);
     let applied = history::with(group, |history| history.applied);
     let must_succeed = are_healthy_quorum(&machines, group);
+    let healthy = machines.iter().filter(|machine| !replicas::dir(group, **machine).is_rotten);
+    let healthy = Vec::from_iter(healthy.copied().map(copy_of));
     run_on_spare(move || {
         disk::with(machine(), |disk| disk.volume = volume);
-        match for_release!(true, recover(&dirs, group, Recovery::from_quorum())) {
+        match for_release!(true, recover(&dirs, Some(&healthy), group, Recovery::from_quorum())) {
             Ok((state, last)) => {
                 check_recovered(group, state, last);
                 demand!(last >= committed, QUORUM_RECOVERY, "{last:?} is before {committed:?}");
@@ -116,14 +118,37 @@ fn are_healthy_quorum(machines: &[MachineID], group: GroupID) -> bool {
 
 /// Recovers the first group from copies of all disks. `None` if that fails.
 pub(crate) fn recover_from_all(recovery: Recovery) -> Option<Summary> {
+    with_copies_of_all(move |dirs| {
+        let result = for_release!(true, recover(dirs, None, 0, recovery));
+        trace!("recovers {result:?}");
+        result.ok().map(|(state, _)| state)
+    })
+}
+
+/// Recovers the first group with a release that changes the state. Call this once a quorum has
+/// agreed on the result of every command.
+pub(crate) fn recover_with_bad_release() {
+    with_copies_of_all(|dirs| {
+        ROTS_ON.set(Some(machine()));
+        let result = for_release!(true, recover(dirs, None, 0, Recovery::from_quorum()));
+        if ROTS_ON.take().is_none() {
+            count("recoveries with a bad release");
+            check!(result.is_err(), MISTAKES, "we recover a state that no quorum has agreed on");
+        }
+        None
+    });
+}
+
+/// Runs `recover` on a spare machine, which has copies of the first group's directories.
+fn with_copies_of_all(
+    recover: impl FnOnce(&[String]) -> Option<Summary> + 'static,
+) -> Option<Summary> {
     let (volume, dirs) = gather(&Vec::from_iter(scenario().machines()), 0, Volume::clone);
     let recovered = Rc::new(Cell::new(None));
     let slot = recovered.clone();
     run_on_spare(move || {
         disk::with(machine(), |disk| disk.volume = volume);
-        let result = for_release!(true, recover(&dirs, 0, recovery));
-        trace!("recovers {result:?}");
-        slot.set(result.ok().map(|(state, _)| state));
+        slot.set(recover(&dirs));
     });
     while Rc::strong_count(&recovered) > 1 {
         scheduler::sleep(scenario().election_timeout());
@@ -152,10 +177,37 @@ fn gather(
     (volume, dirs)
 }
 
+/// Recovers as an operator would. If the replicas have given `recover` a reason to refuse, we name
+/// one of the `healthy` directories, and the result has to pass the same checks as any other.
+fn recover_or_choose<S: Release>(
+    dirs: &[String], healthy: &[String], group: GroupID, recovery: &Recovery, is_new: bool,
+) -> io::Result<Recovered<S>> {
+    let error = match S::recover(dirs, group, recovery.clone(), is_new) {
+        Ok(recovered) => {
+            rules::with(group, |evidence| evidence.check_undisputed(recovered.last));
+            return Ok(recovered);
+        }
+        Err(error) => error,
+    };
+    let is_in_doubt = rules::with(group, |evidence| evidence.may_be_in_doubt());
+    if error.kind() != ErrorKind::InvalidInput || !is_in_doubt {
+        return Err(error);
+    }
+    let choose = |dir| S::recover(dirs, group, recovery.clone().with_state_of(dir), is_new).ok();
+    let recovered = healthy.iter().find_map(choose).ok_or(error)?;
+    count("recoveries that needed a choice");
+    Ok(recovered)
+}
+
+/// With `healthy` directories, we [may choose](recover_or_choose) among them. Without, `recovery`
+/// has the last word.
 fn recover<S: Release>(
-    dirs: &[String], group: GroupID, recovery: Recovery,
+    dirs: &[String], healthy: Option<&[String]>, group: GroupID, recovery: Recovery,
 ) -> io::Result<(Summary, LogId)> {
-    let recovered = S::recover(dirs, group, recovery, true)?;
+    let recovered = match healthy {
+        Some(healthy) => recover_or_choose::<S>(dirs, healthy, group, &recovery, true)?,
+        None => S::recover(dirs, group, recovery, true)?,
+    };
     let is_diverged =
         recovered.state.is_rotten() && scenario().situation == Some(Situation::BadRelease);
     check!(!is_diverged, FOLLOWS_LOG, "we recover a state that is known to have diverged");
@@ -215,7 +267,10 @@ impl Audit {
 
     fn recover<S: Release>(&self) -> io::Result<()> {
         let recovery = Recovery::accepting_loss();
-        let recovered = match S::recover(&[DATA.into()], self.group, recovery, self.is_new) {
+        let dirs = [DATA.to_string()];
+        let healthy: &[String] = if self.dir.is_rotten { &[] } else { &dirs };
+        let result = recover_or_choose::<S>(&dirs, healthy, self.group, &recovery, self.is_new);
+        let recovered = match result {
             Err(it) if it.kind() == ErrorKind::NotFound && self.floors.shown == 0 => return Ok(()),
             // It refuses a replica that has diverged.
             Err(it) if it.kind() == ErrorKind::InvalidInput && self.dir.is_rotten => return Ok(()),

@@ -128,6 +128,16 @@ impl Logs {
         (logged_at <= index).then_some(digest)
     }
 
+    /// The round of the last dispute in the entries after `start` and up to `last`, if there is one.
+    pub(crate) fn last_dispute(&self, start: Index, last: LogId) -> Option<Index> {
+        let ids = self.ancestry(last).take_while(|id| id.index > start);
+        let entries = ids.filter_map(|id| self.entries.get(&id));
+        entries.flat_map(|entry| entry.transitions.iter().rev()).find_map(|transition| {
+            let Transition::VerifyHash(result) = transition else { return None };
+            (result.finding == Finding::Disputed).then_some(result.round)
+        })
+    }
+
     pub(crate) fn committed_at(&self, index: Index) -> Option<LogId> {
         self.committed.get(index).copied()
     }

@@ -7,6 +7,7 @@
 //!
 //! `logs` only learns of new entries at the end of an iteration, so most checks wait until then.
 
+use crate::checks::history::MISTAKES;
 use crate::checks::logs::{self, Logs, Persisted, Raft};
 use crate::checks::replicas::{self, machine_of};
 use crate::faults::moments::{self, Moment};
@@ -100,6 +101,10 @@ pub(crate) struct Evidence {
     reports: BTreeMap<Index, Vec<(MachineID, u64)>>,
     /// The digests of healthy replicas, by the hash of their ledger.
     digests: BTreeMap<u64, u64>,
+    /// The latest round in which a leader has found an agreement.
+    agreed_round: Index,
+    /// The end of the latest snapshot of any replica. Every log still has the entries after it.
+    newest_snapshot: Index,
     /// Whether too few healthy voters are running to outvote the one that we have made diverge.
     pub(crate) may_spread: bool,
 }
@@ -395,6 +400,7 @@ impl Evidence {
 
     fn check_update(&mut self, logs: &Logs, raft: &Raft, update: &Update) {
         if let Some(snapshot) = &update.snapshot {
+            self.newest_snapshot = self.newest_snapshot.max(snapshot.last().index);
             let is_installed = snapshot.last() == update.base
                 && self.own().delivered.contains(&(update.base, snapshot.data.checksum));
             let rule = if is_installed { INSTALLED } else { STORED };
@@ -439,6 +445,7 @@ impl Evidence {
             demand!(differ, DISPUTE, "nobody has differed in {result:?}");
         }
         if let Finding::Agreed(digest) = result.finding {
+            self.agreed_round = self.agreed_round.max(result.round);
             let agrees =
                 |id| machine_of(self.group, id).is_some_and(|it| reports.contains(&(it, digest)));
             demand!(
@@ -464,6 +471,24 @@ impl Evidence {
         if let Some(state) = logs::with(self.group, |logs| logs.state_after(self.own().snapshot)) {
             demand!(state.count >= shown, SNAPSHOT_CALL, "{state:?} lacks some of {shown}");
         }
+    }
+
+    /// Whether digests have differed with no quorum to settle it, or a quorum may have been wrong.
+    pub(crate) fn may_be_in_doubt(&self) -> bool {
+        let is_settled =
+            |round| logs::with(self.group, |logs| logs.agreed_digest(round, Index::MAX).is_some());
+        let has_open_difference = self.reports.iter().any(|(round, reports)| {
+            let digests = BTreeSet::from_iter(reports.iter().map(|(_, digest)| digest));
+            digests.len() > 1 && !is_settled(*round)
+        });
+        self.may_spread || has_open_difference
+    }
+
+    /// `recover` has picked a state by itself, with a log that ends at `last`.
+    pub(crate) fn check_undisputed(&self, last: LogId) {
+        let dispute = logs::with(self.group, |logs| logs.last_dispute(self.newest_snapshot, last));
+        let is_settled = dispute.is_none_or(|round| round < self.agreed_round);
+        check!(is_settled, MISTAKES, "we recover a state after the dispute of round {dispute:?}");
     }
 
     pub(crate) fn check_recovered(&self, last: LogId) {

@@ -98,6 +98,7 @@ pub(crate) fn dispute() {
         rot(2);
     }
     scheduler::sleep(dice::up_to(seconds(10)));
+    audit::begin_recovery_from(vec![1, 2], 0);
     switch_on(3);
     keep_writing(2, seconds(20));
     expect(MISTAKES, || {

@@ -151,6 +151,7 @@ pub(crate) fn bad_release_everywhere() {
     time_of_write(1);
     scheduler::sleep(seconds(12));
     (1..=3).for_each(switch_off);
+    audit::recover_with_bad_release();
     rules::with(0, |evidence| evidence.may_spread = true);
     for machine in [3, 2, 1] {
         replicas::with(0, |replicas| replicas.dir(machine).is_rotten = true);

@@ -137,6 +137,7 @@ fn survive_once(situation: Situation, seed: u64) -> Vec<&'static str> {
 #[test]
 fn a_laggard_catches_up_during_a_dispute_without_deciding_it_for_its_sender() {
     let events = survive(Situation::Dispute, 6);
+    assert!(events.contains("recoveries that needed a choice"));
     assert!(events.contains("rule: a dispute takes two digests that differ"));
 }
 
@@ -453,6 +454,7 @@ fn a_bad_release_spreads_nothing_and_leaves_nobody_stuck() {
     survive(Situation::BadRelease, 2);
     let events = survive(Situation::BadReleaseEverywhere, 8);
     assert!(events.contains("diverged states that were recovered"));
+    assert!(events.contains("recoveries with a bad release"));
     assert!(events.contains("stops of a replica that differs, while it verifies"));
     survive(Situation::PanicAfterDivergence, 2);
     assert!(survive(Situation::RetiredCommands, 8).contains("clean stops"));

@@ -335,6 +335,54 @@ fn a_recovery_only_uses_a_diverged_state_that_it_is_told_to_use() {
 }
 
 #[test]
+fn a_recovery_after_a_dispute_needs_to_be_told_whose_state_to_use() {
+    let bank = Bank::on_disk(3);
+    let [first, second, third] = bank.open();
+    drop(third);
+    let second = bank.restart(2, second, Release::HigherFee);
+    assert_eq!(first.submit(100).wait(), Ok(198));
+    wait_until("the dispute", || {
+        let members = first.health().members;
+        members.iter().any(|it| it.last_check.is_some_and(|check| check.differs))
+    });
+    drop([first, second]);
+    let dirs = [1, 2, 3].map(|id| bank.disks.dir(id));
+    let recover_with = |recovery| {
+        let open = |dir: &Path| {
+            let index = dirs.iter().position(|it| it == dir).unwrap();
+            Ok(bank.account(index + 1, Release::Original))
+        };
+        recover(&dirs, "main", recovery, open).map(|it| it.state.balance).map_err(|it| it.kind())
+    };
+    assert_eq!(recover_with(Recovery::from_quorum()), Err(ErrorKind::InvalidInput));
+    assert_eq!(recover_with(Recovery::accepting_loss()), Err(ErrorKind::InvalidInput));
+    assert_eq!(recover_with(Recovery::from_quorum().with_state_of(&dirs[0])), Ok(198));
+}
+
+#[test]
+fn a_recovery_refuses_a_build_that_misses_the_agreed_digest_unless_it_is_told_to_go_on() {
+    // The first bank replays its deposit, and the second only loads the balance.
+    for (bank, release, wrong_balance) in
+        [(Bank::large(1), Release::HigherFee, 98), (Bank::on_disk(1), Release::Misreads, 99)]
+    {
+        let [voter] = bank.open();
+        bank.disks.kill(1, voter);
+        let dir = bank.disks.dir(1);
+        let recover_with = |release, recovery| {
+            let recovered = recover([&dir], "main", recovery, |_| Ok(bank.account(1, release)));
+            recovered.map(|it| it.state.balance).map_err(|it| it.kind())
+        };
+        for _ in 0..2 {
+            let refused = recover_with(release, Recovery::from_quorum());
+            assert_eq!(refused, Err(ErrorKind::InvalidInput));
+        }
+        assert_eq!(recover_with(Release::Original, Recovery::from_quorum()), Ok(99));
+        let chosen = Recovery::from_quorum().with_state_of(&dir);
+        assert_eq!(recover_with(release, chosen), Ok(wrong_balance));
+    }
+}
+
+#[test]
 fn a_recovery_uses_the_state_of_a_healthy_learner_if_the_only_voter_has_diverged() {
     let bank = Bank::large(1);
     let learner = bank.start(2, Release::Original);
