@@ -134,7 +134,15 @@ fn a_connection_from_every_release_is_understood() {
         let follower = start(&board, 92, board.transport());
         let mut stream = board.dial_as("91", process, "92");
         stream.write_all(&sent).unwrap();
-        wait_until_eq(|| follower.read_stale(|sum| sum.value), Ok(42));
+        // A follower may decline entries while it is busy with a snapshot. A real leader would send
+        // them again, so we repeat all that came after the handshake.
+        let hello_bytes = u16::from_le_bytes(*sent[MAGIC.len()..].first_chunk().unwrap());
+        let packets = &sent[MAGIC.len() + 8 + usize::from(hello_bytes)..];
+        let repeat_and_read = || {
+            stream.write_all(packets).unwrap();
+            follower.read_stale(|sum| sum.value)
+        };
+        wait_until_eq(repeat_and_read, Ok(42));
         assert_eq!(warnings_with("replica 92 of recorded ignores"), 0);
     }
 }
