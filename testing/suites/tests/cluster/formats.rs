@@ -134,7 +134,7 @@ fn a_connection_from_every_release_is_understood() {
         let follower = start(&board, 92, board.transport());
         let mut stream = board.dial_as("91", process, "92");
         stream.write_all(&sent).unwrap();
-        // A follower may decline entries while it is busy with a snapshot. A real leader would send
+        // A follower may drop packets, depending on how they are batched. A real leader would send
         // them again, so we repeat all that came after the handshake.
         let hello_bytes = u16::from_le_bytes(*sent[MAGIC.len()..].first_chunk().unwrap());
         let packets = &sent[MAGIC.len() + 8 + usize::from(hello_bytes)..];
