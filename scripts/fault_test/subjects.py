@@ -184,7 +184,7 @@ class Library(Subject):
         # The initial members may all be gone, so a process has to find the members by itself.
         seeds = map(raft_address, INITIAL_MEMBERS)
         arguments = [self.data / str(node), http_address(node), raft_address(node), *seeds]
-        return arguments, {"SNAPSHOT_BYTES": "20000", "CATCH_UP_BYTES": "20000"}
+        return ["--bootstrap", *arguments], {"SNAPSHOT_BYTES": "20000", "CATCH_UP_BYTES": "20000"}
 
     def bootstrap(self):
         return True
