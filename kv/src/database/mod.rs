@@ -169,6 +169,8 @@ impl From<Error> for Failure {
             | Error::Fenced(_)
             | Error::Obsolete
             | Error::Diverged { .. }
+            | Error::Disputed { .. }
+            | Error::ScanFailed
             | Error::NotCurrent => Failure::NotCurrent,
             error if error.is_definite() => Failure::NotDone(error.to_string()),
             _ => Failure::OutcomeUnknown,
@@ -320,9 +322,10 @@ impl Database {
         Ok(self.replica.call(Handle::keep_group).await?)
     }
 
-    /// Whether this node's data differs from that of a quorum.
+    /// Whether this node's data differs from that of a quorum, or of another node if no quorum agrees.
     pub(crate) fn has_diverged(&self) -> bool {
-        self.node_status().is_some_and(|status| status.health.phase == Phase::Diverged)
+        let Some(NodeStatus { health, .. }) = self.node_status() else { return false };
+        health.phase == Phase::Diverged || health.is_disputed
     }
 
     /// Begins to replace this node's data with the leader's.
@@ -577,6 +580,7 @@ async fn follow_role(database: Arc<Database>, role: watch::Sender<Role>) {
             is_outsider: is_removed
                 || matches!(status.health.phase, Phase::Waiting | Phase::Diverged),
             is_current: status.health.phase != Phase::Diverged
+                && !status.health.is_disputed
                 && (old.is_current || seen.is_some_and(|update| update.applied > 0)),
         };
         role.send_if_modified(|role| {

@@ -178,6 +178,11 @@ impl Database {
                  restore was a mistake, stop it, and run `kv keep-cluster` with this node"
                     .into()
             }
+            (Phase::Waiting, _) if health.is_disputed => {
+                "has other data than another node, and no quorum says which is right; start any \
+                 node that is down, or run `kv replace-data` with the node that is wrong"
+                    .into()
+            }
             (Phase::Diverged, _) => {
                 "has diverged, which means that its data differs from that of a quorum; run `kv \
                  replace-data` with this node. If no node is healthy, restore a backup, or as a last \

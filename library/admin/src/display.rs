@@ -113,16 +113,17 @@ fn describe_promotion(member: &MemberHealth) -> Option<String> {
     ))
 }
 
-/// `None` unless a member that is serving keeps `wait` from succeeding.
+/// `None` unless the member's latest check keeps `wait` from succeeding.
 fn describe_check(member: &MemberHealth) -> Option<String> {
     let address = &member.address;
     match member.last_check {
-        _ if !member.is_ready() => None,
-        None => Some(format!("  {address} has not been compared with the others since its start")),
+        None if member.is_ready() => {
+            Some(format!("  {address} has not been compared with the others since its start"))
+        }
         Some(check) if check.differs => {
             Some(format!("  {address} has found a difference at log index {}", check.index))
         }
-        Some(_) => None,
+        _ => None,
     }
 }
 

@@ -247,7 +247,7 @@ impl Client<'_> {
     pub(crate) fn replace_data(&self) -> StoreResult<Report> {
         let mut healths = self.running_healths()?;
         if healths.len() > 1 {
-            healths.retain(|_, health| health.phase.needs_operator());
+            healths.retain(|_, health| health.phase.needs_operator() || health.is_disputed);
         }
         if healths.is_empty() {
             return Err("no group has diverged here: name the group to replace with --group".into());
@@ -257,7 +257,9 @@ impl Client<'_> {
             return Ok(Report::done(NOTHING_TO_DO.into()));
         }
         for (group, health) in &healths {
-            if health.phase == Phase::Serving && own_check(health).is_none() {
+            if (health.phase == Phase::Loading && health.is_verifying)
+                || (health.phase == Phase::Serving && own_check(health).is_none())
+            {
                 return Err(NOT_COMPARED.into());
             }
             if healthy_peer(health).is_none_or(|peer| !peer.is_voter) {
@@ -278,8 +280,10 @@ impl Client<'_> {
         let bar = Bar::new(format!("{group}: waiting"));
         let mut active_at = Instant::now();
         let mut divergence = None;
+        let mut began_at = None;
         loop {
             let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
+            let began_at = *began_at.get_or_insert(health.commit);
             show_progress(&bar, group, &health, Some(&health.address));
             if is_healthy(&health) {
                 return Ok(());
@@ -295,9 +299,15 @@ impl Client<'_> {
                 Phase::Diverged => {
                     *divergence.get_or_insert(health.reason.clone()) != health.reason
                 }
-                Phase::Serving => own_check(&health).is_some_and(|check| check.differs),
-                _ => false,
+                // The leader's report may still have a check of the old data.
+                _ => own_check(&health).is_some_and(|it| it.differs && it.index > began_at),
             };
+            if differs_again && health.is_disputed {
+                return fail(
+                    "this replica has the leader's data, but the replicas still differ: check its \
+                     build, and whether another replica needs `replace-data` too",
+                );
+            }
             if differs_again {
                 return fail("this replica's new data differs again: check its build");
             }
@@ -336,21 +346,26 @@ impl Client<'_> {
                 let status = describe_health(&group, &health);
                 return Err(format!("{} {verdict}\n{status}", member.address).into());
             }
+            if let Some(difference) = &health.order_difference {
+                return Err(format!("{group}: {}", escape(difference)).into());
+            }
         }
         Ok(Report::done("all members have the same data".into()))
     }
 
     /// Waits until the members that are serving have been compared after this index, however long
     /// their scans take. A member that is busy skips a round, and then asks for another.
-    fn compare(&self, group: &str, index: Index) -> StoreResult<Health> {
+    fn compare(&self, group: &str, mut index: Index) -> StoreResult<Health> {
         let _bar = Bar::new(format!("{group}: comparing"));
         let mut ask_at = Instant::now();
         let mut term = None;
         let mut term_began = Instant::now();
         loop {
             let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
-            // A request is lost if the leader changes, or a member restarts.
+            // A request is lost if the leader changes, or a member restarts. So is what the leader
+            // has found out about the order.
             if term.replace(health.term) != Some(health.term) {
+                index = index.max(health.commit);
                 term_began = Instant::now();
                 ask_at = term_began;
             }
@@ -513,9 +528,14 @@ fn own_check(health: &Health) -> Option<LastCheck> {
     member_at(health, Some(&health.address))?.last_check
 }
 
-/// Another member that is serving, and a voter if there is one.
+/// Another member that is serving, or only waits for the end of a dispute, and a voter if there is
+/// one.
 fn healthy_peer(health: &Health) -> Option<&MemberHealth> {
-    let peers = health.members.iter().filter(|it| it.address != health.address && it.is_ready());
+    let is_disputing = |it: &MemberHealth| {
+        it.phase == Phase::Loading && it.last_check.is_some_and(|it| it.differs)
+    };
+    let has_data = |it: &&MemberHealth| it.is_ready() || is_disputing(it);
+    let peers = health.members.iter().filter(has_data).filter(|it| it.address != health.address);
     peers.max_by_key(|peer| peer.is_voter)
 }
 

@@ -97,7 +97,7 @@ struct StopOnDrop(Arc<Shared>);
 pub struct Stopped {
     /// Whether the next start begins with the state that the replica had. If not, that start
     /// applies the latest commands again, so restart with the same build. A replica deliberately
-    /// saves nothing if it has diverged, is still verifying its state, or has not caught up. The log
+    /// saves nothing if it has diverged, is in a dispute, is still verifying its state, or has not caught up. The log
     /// says which.
     pub has_saved: bool,
 }
@@ -361,7 +361,8 @@ impl<S: Store> Handle<S> {
 
     /// Has the replicas compare their states now, with a [scan](Store::scan) if the store has one.
     /// The call resolves once the leader has the request, and the results then show in each
-    /// member's [`last_check`](crate::health::MemberHealth::last_check).
+    /// member's [`last_check`](crate::health::MemberHealth::last_check). Unlike a routine check, this
+    /// one also finds a [difference in order](Health::order_difference).
     ///
     /// # Errors
     /// The call is always safe to repeat.
@@ -371,7 +372,7 @@ impl<S: Store> Handle<S> {
 
     /// **Replaces this replica's data with the leader's.** Use this if the replica has
     /// [diverged](Error::Diverged), and going back to the previous build has not helped. It also
-    /// works if the replica's latest check has found a difference that no quorum could settle.
+    /// works in a [dispute](Error::Disputed), and if its [scan fails](Error::ScanFailed).
     /// Otherwise the call does nothing.
     ///
     /// The call resolves once the replica has begun. From then on the replica counts as diverged,
@@ -411,12 +412,13 @@ impl<S: Store> Handle<S> {
     /// until the file is durable. The replica carries on meanwhile, and shows its
     /// [progress](Health::progress).
     ///
-    /// An earlier backup of this group is replaced atomically, and so is one from before this group
-    /// was restored. We keep the backup of any other group, so that a group that was created by
+    /// An earlier backup of this group is replaced atomically, and so is one of the group that it was
+    /// restored from. We keep the backup of any other group, so that a group that was created by
     /// mistake cannot destroy the last copy of your data.
     ///
     /// If the state is in memory, the backup first waits for a snapshot, a consistency check or
-    /// another backup that has a copy of it.
+    /// another backup that has a copy of it. If the store has a [scan](Store::scan) but no digest, as
+    /// SQLite has, the backup only succeeds once the replicas have compared their data.
     ///
     /// # Errors
     /// As for [`backup::write`](crate::backup::write), or [`io::ErrorKind::AlreadyExists`] if
@@ -605,7 +607,8 @@ impl<S: Store> Handle<S> {
             drop(turn);
             self.shared.mailbox.wake();
             write_from(&file, group(), encoded?, encoder, &meters)
-        })
+        })?;
+        self.shared.confirm_backup().map_err(io::Error::other)
     }
 
     /// Takes a view of the latest state, and passes it to `write` on a thread with a large stack.
@@ -712,7 +715,7 @@ impl Shared {
         self.change(change)
     }
 
-    fn change(&self, change: Result<Change, Error>) -> Pending<()> {
+    pub(crate) fn change(&self, change: Result<Change, Error>) -> Pending<()> {
         self.call(|calls, deadline| {
             self.lifecycle().admit_change()?;
             calls.changes.begin(change?, deadline)

@@ -63,14 +63,14 @@ impl Read for Blocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{encode, encode_large};
+    use crate::{encode_large, encode_snapshot};
     use serde::Serialize;
     use serde::de::DeserializeOwned;
     use std::collections::BTreeMap;
 
     fn assert_same_bytes<V: Serialize + DeserializeOwned>(value: V) {
-        let mut blocks = encode_large(&value).unwrap();
-        let expected = encode(&value).unwrap();
+        let mut blocks = encode_large(&value, &[]).unwrap();
+        let expected = encode_snapshot(&value, &[]).unwrap().bytes;
         assert_eq!(blocks.remaining(), expected.len());
         let mut bytes = Vec::new();
         blocks.read_to_end(&mut bytes).unwrap();

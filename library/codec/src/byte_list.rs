@@ -26,6 +26,7 @@ pub(crate) fn sum_of_bytes(bytes: impl Iterator<Item: Serialize>, hashes: &[u64;
 #[cfg(test)]
 mod tests {
     use crate::inventory::{ROOT, inventory_of};
+    use crate::measure::Measure;
     use crate::structure::{Between, structure_of};
     use serde::ser::{Serialize, SerializeSeq, Serializer};
 
@@ -42,7 +43,7 @@ mod tests {
 
     fn hashes(value: &impl Serialize) -> [u64; 2] {
         let digest = structure_of(value, Between::RoundTrip, 9).unwrap().digest;
-        [digest, inventory_of(value).unwrap()[&ROOT].sum]
+        [digest, inventory_of(value, Measure::Values).unwrap()[&ROOT].sum]
     }
 
     #[test]

@@ -7,10 +7,13 @@
 //! So if another version has read the value without loss, its inventory has the same counts and
 //! sums in the same places, whatever places it has added.
 //!
-//! We take the inventory with a serializer that writes nothing.
+//! We take the inventory with a serializer that writes nothing. Its [`Measure`] says what the sums
+//! cover.
 
 use crate::byte_list::{is_byte, sum_of_bytes};
-use crate::structure::{mix, mix_bytes};
+use crate::measure::{Measure, keeps_order, names_a_lock};
+use crate::structure::{Between, mix, mix_bytes, structure_of};
+use crate::values::MAX_DEPTH;
 use serde::de::value::Error;
 use serde::ser::{self, SerializeSeq, Serializer};
 use serde::{Deserialize, Serialize};
@@ -18,8 +21,12 @@ use std::any::type_name;
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::mem::replace;
-use std::sync::LazyLock;
+use std::iter;
+
+/// A search for locks looks at this many entries of each collection, and this many levels deep, so
+/// that its cost does not grow with the value. Both numbers are arbitrary.
+const SAMPLED_ENTRIES: u64 = 8;
+const SAMPLED_LEVELS: u32 = 32;
 
 /// The ID of a place, which is a hash of the names on the way to that place.
 pub(crate) type PlaceID = u32;
@@ -62,18 +69,49 @@ impl Count {
 }
 
 /// Takes the inventory of a value, whose depth must have been checked.
-pub(crate) fn inventory_of(value: &impl Serialize) -> Result<Inventory, String> {
+pub(crate) fn inventory_of(value: &impl Serialize, measure: Measure) -> Result<Inventory, String> {
     let walk = Walk::default();
-    let sum = Cell::new(0);
-    let cursor = Cursor { path: 0, place: ROOT };
-    let root = Context { walk: &walk, cursor, sum: &sum, rust_type: "" };
-    root.visit(value).map_err(|error| error.to_string())?;
+    let sum = walk.run(value, measure)?;
     let count = Count { written: 1, skipped: 0 };
-    let place =
-        Place { name: Name::default(), kind: Kind::Field, parent: ROOT, count, sum: sum.get() };
+    let place = Place { name: Name::default(), kind: Kind::Field, parent: ROOT, count, sum };
     let mut inventory = walk.inventory.take();
     inventory.insert(ROOT, place);
     Ok(inventory)
+}
+
+/// Whether a value has a lock or an atomic. We miss one that only few entries of a collection have,
+/// unless the collection's type names it, and one that a handwritten `Serialize` hides.
+pub(crate) fn has_lock(value: &impl Serialize) -> bool {
+    let walk = Walk::default();
+    walk.run(value, Measure::Locks).is_ok() && walk.has_lock.get()
+}
+
+/// Returns the outermost place that is faulty and not unchecked, with its path.
+pub(crate) fn find<'a>(
+    inventory: &'a Inventory, unchecked: &[&str], is_faulty: impl Fn(PlaceID, &Place) -> bool,
+) -> Option<(String, &'a Place)> {
+    let faulty = inventory.iter().filter(|(id, place)| is_faulty(**id, place));
+    faulty
+        .map(|(_, place)| (path_of(inventory, place), place))
+        .filter(|(path, _)| !is_unchecked(path, unchecked))
+        .min_by_key(|(path, place)| (path.len(), place.kind == Kind::Variant))
+}
+
+/// Whether a path is one of the `unchecked` fields, or lies within one.
+pub fn is_unchecked(path: &str, unchecked: &[&str]) -> bool {
+    let mut rests = unchecked.iter().filter_map(|field| path.strip_prefix(field));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// The names of the fields that lead to a place, such as `users.address.street`.
+pub(crate) fn path_of(inventory: &Inventory, place: &Place) -> String {
+    let parent = |place: &&Place| inventory.get(&place.parent).filter(|_| place.parent != ROOT);
+    // The limit only matters if a faulty writer has sent us a cycle.
+    let ancestry = iter::successors(Some(place), parent).take(MAX_DEPTH);
+    let fields = ancestry.filter(|place| place.kind == Kind::Field);
+    let mut names = Vec::from_iter(fields.map(|place| &*place.name));
+    names.reverse();
+    names.join(".")
 }
 
 #[derive(Default)]
@@ -81,6 +119,18 @@ struct Walk {
     inventory: RefCell<Inventory>,
     /// The structs and enums that we are inside of, outermost first, and where each began.
     types: RefCell<Vec<(Type, Cursor)>>,
+    has_lock: Cell<bool>,
+}
+
+impl Walk {
+    /// Returns the sum of what is in no field.
+    fn run(&self, value: &impl Serialize, measure: Measure) -> Result<u64, String> {
+        let sum = &Cell::new(0);
+        let cursor = Cursor { path: 0, place: ROOT };
+        let root = Context { walk: self, measure, cursor, sum, salt: 1, level: 0, rust_type: "" };
+        root.visit(value).map_err(|error| error.to_string())?;
+        Ok(sum.get())
+    }
 }
 
 /// Serde's name of a type, and Rust's. Serde's name lacks the module, and Rust's may name a wrapper
@@ -99,9 +149,14 @@ struct Cursor {
 #[derive(Clone, Copy)]
 struct Context<'a> {
     walk: &'a Walk,
+    measure: Measure,
     cursor: Cursor,
     /// The sum for this occurrence of the field that we are in.
     sum: &'a Cell<u64>,
+    /// An odd number by which we multiply each hash. It stands for the keys that lead here, so the
+    /// sum changes if two keys swap their values. It is 1 unless the measure follows keys.
+    salt: u64,
+    level: u32,
     /// The type of the value that is being serialized.
     rust_type: &'static str,
 }
@@ -114,53 +169,58 @@ struct Parts<'a> {
     /// Whether this is a struct with `#[serde(flatten)]`, which serde presents as a map of unknown
     /// length.
     is_flattened: bool,
-    has_had_field: bool,
+    /// How many parts we have had.
+    count: u64,
+    /// In a map, the digest of the key whose value comes next.
+    key: u64,
 }
 
 type Done = Result<(), Error>;
 
-/// What each byte adds to the sum of a list. Each entry also counts as 1.
-static BYTE_HASHES: LazyLock<[u64; 256]> = LazyLock::new(|| {
-    std::array::from_fn(|byte| hash_of_integer(false, byte as u128).wrapping_add(1))
-});
-
-#[inline]
-fn hash_of_integer(is_negative: bool, magnitude: u128) -> u64 {
-    mix(mix(magnitude as u64, (magnitude >> 64) as u64), is_negative.into())
-}
-
 impl<'a> Context<'a> {
     fn visit<V: Serialize + ?Sized>(self, value: &V) -> Done {
-        value.serialize(Context { rust_type: type_name::<V>(), ..self })
+        let inside = Context { rust_type: type_name::<V>(), level: self.level + 1, ..self };
+        if self.measure != Measure::Locks {
+            return value.serialize(inside);
+        }
+        if names_a_lock(inside.rust_type) {
+            self.walk.has_lock.set(true);
+        } else if inside.level <= SAMPLED_LEVELS {
+            // An error is our only way to leave a collection early.
+            let _ = value.serialize(inside);
+        }
+        Ok(())
     }
 
     #[inline]
     fn add(self, hash: u64) {
-        self.sum.update(|sum| sum.wrapping_add(hash));
+        self.sum.update(|sum| sum.wrapping_add(hash.wrapping_mul(self.salt)));
     }
 
     fn add_text(self, text: &[u8]) {
-        self.add(mix_bytes(text));
+        self.add(self.measure.of_text(text, self.rust_type));
     }
 
+    /// The name of a type may be all that tells two variants of an `untagged` enum apart.
     #[inline]
-    fn add_integer(self, is_negative: bool, magnitude: u128) {
-        self.add(hash_of_integer(is_negative, magnitude));
+    fn add_type(self, name: &str) {
+        if self.measure == Measure::Shape {
+            self.add(mix_bytes(name.as_bytes()));
+        }
     }
 
-    fn add_float(self, number: f64) {
-        // A field may have been an integer in another version.
-        if number.fract() == 0.0 && number.abs() < u128::MAX as f64 {
-            self.add_integer(number < 0.0, number.abs() as u128);
-        } else {
-            self.add(mix(number.to_bits(), 2));
+    fn salted(mut self, hash: u64) -> Context<'a> {
+        if self.measure.follows_keys() {
+            self.salt = mix(self.salt, hash) | 1;
         }
+        self
     }
 
     /// Continues the path with the name of a variant, or with another step that is not a field.
     fn within(mut self, name: &str) -> Context<'a> {
-        self.cursor.path = mix(self.cursor.path, mix_bytes(name.as_bytes()));
-        self
+        let hash = mix_bytes(name.as_bytes());
+        self.cursor.path = mix(self.cursor.path, hash);
+        self.salted(hash)
     }
 
     /// Enters a named type, and returns the depth to [`leave`](Self::leave) to afterwards. A type
@@ -204,7 +264,7 @@ impl<'a> Context<'a> {
         let inside = self.within(&name);
         let cursor = Cursor { place: inside.place_id(), ..inside.cursor };
         let sum = Cell::new(0);
-        Context { cursor, sum: &sum, ..self }.visit(value)?;
+        Context { cursor, sum: &sum, ..inside }.visit(value)?;
         self.record(cursor.place, name, Kind::Field, |place| {
             place.count.written += 1;
             place.sum = place.sum.wrapping_add(sum.get());
@@ -215,15 +275,26 @@ impl<'a> Context<'a> {
     /// Begins a collection, or with a `name`, a struct or a variant.
     fn parts(mut self, name: &'static str, variant: Option<&'static str>) -> Parts<'a> {
         let depth = self.enter(name);
+        self.add_type(name);
         if let Some(variant) = variant {
-            self.add_text(variant.as_bytes());
+            self.add(mix_bytes(variant.as_bytes()));
             self = self.variant(variant.into());
         }
-        Parts { context: self, depth, is_flattened: false, has_had_field: false }
+        Parts { context: self, depth, is_flattened: false, count: 0, key: 0 }
     }
 }
 
 impl Parts<'_> {
+    /// Counts an entry of a list or a map.
+    fn begin_entry(&mut self) -> Done {
+        self.count += 1;
+        if self.context.measure == Measure::Locks && self.count > SAMPLED_ENTRIES {
+            return Err(ser::Error::custom("the sample is complete"));
+        }
+        self.context.add(1);
+        Ok(())
+    }
+
     fn finish(self) -> Done {
         self.context.leave(self.depth);
         Ok(())
@@ -235,6 +306,7 @@ macro_rules! simple_values {
         #[inline]
         fn $method(self, value: $type) -> Done {
             let add: fn(Context<'_>, $type) = $add;
+            self.add_type(stringify!($type));
             add(self, value);
             Ok(())
         }
@@ -243,11 +315,15 @@ macro_rules! simple_values {
 
 fn add_signed(context: Context<'_>, number: impl Into<i128>) {
     let number = number.into();
-    context.add_integer(number < 0, number.unsigned_abs());
+    context.add(context.measure.of_integer(number < 0, number.unsigned_abs()));
 }
 
 fn add_unsigned(context: Context<'_>, number: impl Into<u128>) {
-    context.add_integer(false, number.into());
+    context.add(context.measure.of_integer(false, number.into()));
+}
+
+fn add_float(context: Context<'_>, number: impl Into<f64>) {
+    context.add(context.measure.of_float(number.into()));
 }
 
 impl<'a> Serializer for Context<'a> {
@@ -273,12 +349,12 @@ impl<'a> Serializer for Context<'a> {
         serialize_i32(i32): add_signed;
         serialize_i64(i64): add_signed;
         serialize_i128(i128): add_signed;
-        serialize_f32(f32): |context, number| context.add_float(number.into());
-        serialize_f64(f64): |context, number| context.add_float(number);
+        serialize_f32(f32): add_float;
+        serialize_f64(f64): add_float;
         serialize_char(char): |context, letter| context.add_text(letter.to_string().as_bytes());
         serialize_str(&str): |context, text| context.add_text(text.as_bytes());
-        serialize_bytes(&[u8]): |context, bytes| context.add_text(bytes);
-        serialize_unit_struct(&'static str): |_, _| {};
+        serialize_bytes(&[u8]): |context, bytes| context.add(context.measure.of_bytes(bytes));
+        serialize_unit_struct(&'static str): |context, name| context.add_type(name);
     }
 
     fn serialize_unit(self) -> Done {
@@ -286,17 +362,22 @@ impl<'a> Serializer for Context<'a> {
     }
 
     fn serialize_none(self) -> Done {
-        self.add(mix(0, 3));
+        // Without a salt, a seal can tell how many `None`s another version leaves out.
+        Context { salt: 1, ..self }.add(self.measure.of_none());
         Ok(())
     }
 
     // `Some` and newtypes leave no trace in the sums, so that a later version can wrap a field in
     // them.
     fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Done {
+        self.add_type("Some");
         self.visit(value)
     }
 
-    fn serialize_newtype_struct<V: Serialize + ?Sized>(self, _: &'static str, value: &V) -> Done {
+    fn serialize_newtype_struct<V: Serialize + ?Sized>(
+        self, name: &'static str, value: &V,
+    ) -> Done {
+        self.add_type(name);
         self.visit(value)
     }
 
@@ -318,8 +399,10 @@ impl<'a> Serializer for Context<'a> {
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Done {
         let mut parts = self.parts("", None);
-        if is_byte::<I::Item>() {
-            self.add(sum_of_bytes(list.into_iter(), &BYTE_HASHES));
+        if is_byte::<I::Item>()
+            && let Some(table) = self.measure.byte_table()
+        {
+            self.add(sum_of_bytes(list.into_iter(), table));
         } else {
             list.into_iter().try_for_each(|entry| parts.serialize_element(&entry))?;
         }
@@ -380,18 +463,29 @@ macro_rules! end {
     };
 }
 
-/// Implements the traits for values whose parts have no names. `$step` says whether a part's
-/// position belongs to its path.
+impl SerializeSeq for Parts<'_> {
+    end!();
+
+    fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
+        self.begin_entry()?;
+        let Context { measure, rust_type, .. } = self.context;
+        if measure == Measure::Order && keeps_order(rust_type) {
+            return self.context.salted(self.count).visit(value);
+        }
+        self.context.visit(value)
+    }
+}
+
+/// Implements the traits for values whose parts have a position, which belongs to their path.
 macro_rules! unnamed_parts {
-    ($($trait:ident: $method:ident, $step:literal;)*) => {$(
+    ($($trait:ident: $method:ident;)*) => {$(
         impl ser::$trait for Parts<'_> {
             end!();
 
             fn $method<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
-                self.context.add(1);
-                if $step {
-                    self.context = self.context.within(",");
-                }
+                // A tuple of zeros is empty.
+                self.context.add(u64::from(!self.context.measure.follows_keys()));
+                self.context = self.context.within(",");
                 self.context.visit(value)
             }
         }
@@ -407,7 +501,8 @@ macro_rules! named_parts {
                 &mut self, name: &'static str, value: &V,
             ) -> Done {
                 self.context.field(name.into(), value)?;
-                if !replace(&mut self.has_had_field, true) && let Some(variant) = as_tag(value) {
+                self.count += 1;
+                if self.count == 1 && let Some(variant) = as_tag(value) {
                     self.context = self.context.variant(variant.into());
                 }
                 Ok(())
@@ -423,10 +518,9 @@ macro_rules! named_parts {
 }
 
 unnamed_parts! {
-    SerializeSeq: serialize_element, false;
-    SerializeTuple: serialize_element, true;
-    SerializeTupleStruct: serialize_field, true;
-    SerializeTupleVariant: serialize_field, true;
+    SerializeTuple: serialize_element;
+    SerializeTupleStruct: serialize_field;
+    SerializeTupleVariant: serialize_field;
 }
 named_parts!(SerializeStruct, SerializeStructVariant);
 
@@ -437,12 +531,16 @@ impl ser::SerializeMap for Parts<'_> {
         if let Some(variant) = self.is_flattened.then(|| as_tag(key)).flatten() {
             self.context.variant(variant.into());
         }
-        self.context.add(1);
+        self.begin_entry()?;
+        if self.context.measure.follows_keys() {
+            let key = structure_of(key, Between::Replicas, MAX_DEPTH);
+            self.key = key.map_err(ser::Error::custom)?.digest;
+        }
         self.context.within(":").visit(key)
     }
 
     fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
-        self.context.visit(value)
+        self.context.salted(self.key).visit(value)
     }
 
     fn serialize_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(

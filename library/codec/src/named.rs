@@ -5,28 +5,26 @@
 //! [`Footer`], and the reader checks that it has them all:
 //!
 //! ```text
-//! value, as `values` writes it | footer, in postcard | length of the footer: u32
+//! value, as `values` writes it | footer, and any seal, in postcard | their length: u32
 //! ```
 //!
-//! The reader does not compare values, because a value that was read correctly need not be written
-//! the same way again. And the writer only lists the names that it gets back when it reads the
+//! Without a [`Seal`], the reader does not compare values, because a value that was read correctly
+//! need not be written the same way again. And the writer only lists the names that it gets back when it reads the
 //! value itself. So a program can read what it has written, unless its types come up with other
 //! names each time.
 
-use crate::blocks::Blocks;
-use crate::inventory::{Count, Inventory, Kind, PlaceID, ROOT, inventory_of};
+use crate::inventory::{Count, Inventory, Kind, Place, PlaceID, find, inventory_of, path_of};
 use crate::lenient::Lenient;
+use crate::measure::Measure;
+use crate::seal::Seal;
 use crate::structure::{Between, Structure, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
-use crate::values::{check_depth, read_ron, write_message_pack, write_value};
+use crate::values::{check_depth, read_ron, write_value};
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
-use std::{fmt, iter};
-
-/// Serde reads and writes a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
-const BUFFER_BYTES: usize = 64 << 10;
+use std::collections::BTreeMap;
+use std::fmt;
 
 /// About how many bytes one place takes in a footer.
 const USUAL_PLACE_BYTES: usize = 32;
@@ -37,7 +35,7 @@ const USUAL_PLACE_BYTES: usize = 32;
 pub struct CodecError(String);
 
 #[derive(Serialize, Deserialize)]
-struct Footer<'a> {
+pub(crate) struct Footer<'a> {
     /// The digest of the writer's value. The reader's value nearly always has the same digest, and
     /// then the reader need not look at the places.
     digest: u64,
@@ -103,8 +101,8 @@ pub fn encode_state<V: Serialize + DeserializeOwned>(value: &V) -> Result<Encode
     encode_with(value, Fidelity::Readable)
 }
 
-/// Like [`encode`], but only numbers and strings may come back changed. A state has to be stored
-/// somehow, whereas it is better to refuse a command than to apply a different command.
+/// Like [`encode`], but only numbers and strings may come back changed. It is better to refuse a
+/// command than to apply a different command.
 ///
 /// # Errors
 /// As for [`encode`], or if the value comes back as another variant of an `untagged` enum, for
@@ -117,7 +115,7 @@ fn encode_with<V: Serialize + DeserializeOwned>(
     value: &V, required: Fidelity,
 ) -> Result<Encoded, CodecError> {
     let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
-    let inventory = inventory_of(value)?;
+    let inventory = inventory_of(value, Measure::Values)?;
     let mut best: Option<(Fidelity, Vec<u8>, Inventory)> = None;
     let mut first_error = None;
     for (format, mode) in ATTEMPTS {
@@ -139,7 +137,7 @@ fn encode_with<V: Serialize + DeserializeOwned>(
             _ => Fidelity::Readable,
         };
         if best.as_ref().is_none_or(|(known, ..)| fidelity > *known) {
-            best = Some((fidelity, bytes, inventory_of(&copy)?));
+            best = Some((fidelity, bytes, inventory_of(&copy, Measure::Values)?));
         }
     }
     let (fidelity, bytes, read_back) = best.ok_or_else(|| first_error.unwrap_or_default())?;
@@ -155,62 +153,6 @@ fn encode_with<V: Serialize + DeserializeOwned>(
     }
     let bytes = Footer::new(original.digest, &inventory, &read_back).append_to(bytes);
     Ok(Encoded { bytes, is_lossy: true })
-}
-
-/// Like [`encode`], but for a large value that you want to keep. The check uses up the bytes while
-/// it builds its copy, and then we write the bytes again, so that memory never holds both the bytes
-/// and the copy.
-///
-/// That only works for a value which comes back unchanged from our first format. Any other value
-/// takes as much memory as in [`encode`].
-///
-/// # Errors
-/// As for [`encode`].
-pub fn encode_large<V: Serialize + DeserializeOwned>(value: &V) -> Result<Blocks, CodecError> {
-    let write = || {
-        let mut blocks = Blocks::default();
-        write_message_pack(value, BytesMode::ForceIterables, &mut blocks).map(|()| blocks)
-    };
-    let digest = digest_of(value)?;
-    let copy = write().and_then(|it| read_message_pack::<V>(rmp_serde::Deserializer::new(it)));
-    if copy.and_then(|copy| digest_of(&copy)) != Ok(digest) {
-        return encode(value).map(Blocks::from);
-    }
-    let inventory = inventory_of(value)?;
-    let mut blocks = write()?;
-    blocks.push_front(vec![Format::MessagePack as u8]);
-    blocks.push_back(Footer::new(digest, &inventory, &inventory).append_to(Vec::new()));
-    Ok(blocks)
-}
-
-/// Like [`encode`], but for a large value that you don't need any more. It goes straight into
-/// `file`, from the current position on, and is dropped before the check, which saves memory.
-///
-/// # Errors
-/// If the file fails, and otherwise as for [`encode`]. It also fails if the value does not come
-/// back unchanged, because there is no value left with which to try another format. Use [`encode`]
-/// then.
-pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
-    value: V, file: &mut (impl Read + Write + Seek),
-) -> io::Result<()> {
-    let structure =
-        structure_of(&value, Between::RoundTrip, MAX_DEPTH).map_err(io::Error::other)?;
-    let start = file.stream_position()?;
-    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &mut *file);
-    writer.write_all(&[Format::MessagePack as u8])?;
-    write_message_pack(&value, BytesMode::ForceIterables, &mut writer).map_err(io::Error::other)?;
-    writer.into_inner().map_err(|error| error.into_error())?;
-    let inventory = inventory_of(&value).map_err(io::Error::other)?;
-    drop(value);
-
-    file.seek(SeekFrom::Start(start + 1))?;
-    let from = rmp_serde::Deserializer::new(BufReader::with_capacity(BUFFER_BYTES, &mut *file));
-    let copy: V = read_message_pack(from).map_err(io::Error::other)?;
-    if digest_of(&copy) != Ok(structure.digest) {
-        return Err(io::Error::other("it would come back changed"));
-    }
-    file.seek(SeekFrom::End(0))?;
-    file.write_all(&Footer::new(structure.digest, &inventory, &inventory).append_to(Vec::new()))
 }
 
 /// Hashes a value in the same way in all releases of a program. The names of types, the order of
@@ -286,26 +228,62 @@ pub fn digest_of_state(value: &impl Serialize) -> Result<StateDigest, CodecError
 pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(
     value: V, with_order: bool,
 ) -> Result<StateDigest, CodecError> {
-    // This walk also makes sure that the value is not nested too deeply to be written.
     let in_order = structure_of(&value, Between::Releases, MAX_DEPTH)?.digest;
-    let written = write_value(&value, Format::MessagePack, BytesMode::Normal)?;
-    drop(value);
-    let copy: V = read_message_pack(rmp_serde::Deserializer::from_read_ref(&written[1..]))?;
+    let (copy, encoded_bytes) = reload(value)?;
     let keeps_order =
         with_order && structure_of(&copy, Between::Releases, MAX_DEPTH)?.digest == in_order;
     let in_any_order = structure_of(&copy, Between::Replicas, MAX_DEPTH)?.digest;
     let in_order = keeps_order.then_some(in_order);
-    Ok(StateDigest { in_any_order, in_order, encoded_bytes: Some(written.len()) })
+    Ok(StateDigest { in_any_order, in_order, encoded_bytes: Some(encoded_bytes) })
 }
 
-/// Decodes a value, and makes sure that `V` knows all its fields and variants.
+/// Returns the copy that [`digest_of_loaded_copy`] hashes.
+///
+/// # Errors
+/// As for that function.
+pub fn loaded_copy<V: Serialize + DeserializeOwned>(value: V) -> Result<V, CodecError> {
+    digest_of(&value)?;
+    let (copy, _) = reload(value)?;
+    Ok(copy)
+}
+
+/// Writes a value whose depth has been checked, and returns its copy and its size.
+fn reload<V: Serialize + DeserializeOwned>(value: V) -> Result<(V, usize), String> {
+    let written = write_value(&value, Format::MessagePack, BytesMode::Normal)?;
+    drop(value);
+    let copy = read_message_pack(rmp_serde::Deserializer::from_read_ref(&written[1..]))?;
+    Ok((copy, written.len()))
+}
+
+/// A digest for each field that is not empty, by its path.
+pub type FieldDigests = BTreeMap<String, u64>;
+
+/// Hashes each field, so that the order counts in a `Vec`, a `VecDeque` and a `String`. A set that
+/// a handwritten `Serialize` turns into one of those can make equal values differ.
+///
+/// # Errors
+/// As for [`digest`].
+pub fn digests_in_order(value: &impl Serialize) -> Result<FieldDigests, CodecError> {
+    digest_of(value)?;
+    let inventory = inventory_of(value, Measure::Order)?;
+    let mut digests = FieldDigests::new();
+    for place in inventory.values().filter(|place| place.sum != 0) {
+        let digest = digests.entry(path_of(&inventory, place)).or_default();
+        *digest = digest.wrapping_add(place.sum);
+    }
+    Ok(digests)
+}
+
+/// Decodes a value, and makes sure that `V` knows all its fields and variants. A
+/// [snapshot](crate::encode_snapshot) must also have the content that its writer read back.
 ///
 /// You may want to drop or convert something, for example because you have retired a field. Put
 /// such fields into `unchecked`, and they are read as your `Deserialize` sees fit. Name each with
 /// the fields that lead to it, as in `users.address.street`.
 ///
 /// # Errors
-/// If the bytes are not a value of this type, or have a field or a variant that it lacks.
+/// If the bytes are not a value of this type, have a field or a variant that it lacks, or are a
+/// snapshot that it reads differently.
 pub fn decode<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str],
 ) -> Result<V, CodecError> {
@@ -332,11 +310,17 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
     let value: V = read(written)?;
     if postcard::from_bytes(footer) != Ok(digest_of(&value)?) {
-        let footer: Footer<'_> = postcard::from_bytes(footer).map_err(|_| malformed())?;
-        let inventory = inventory_of(&value)?;
-        footer.check_names(&inventory, unchecked)?;
+        let (footer, seal): (Footer<'_>, _) =
+            postcard::take_from_bytes(footer).map_err(|_| malformed())?;
+        let theirs = footer.inventory();
+        let ours = inventory_of(&value, Measure::Values)?;
+        check_names(&theirs, &ours, unchecked)?;
         if check == Check::NamesAndValues {
-            footer.check_values(&inventory, unchecked)?;
+            check_values(&theirs, &ours, unchecked)?;
+        }
+        if !seal.is_empty() {
+            let seal: Seal = postcard::from_bytes(seal).map_err(|_| malformed())?;
+            seal.check(&value, unchecked)?;
         }
     }
     Ok(value)
@@ -345,7 +329,7 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
 impl<'a> Footer<'a> {
     /// Makes the footer for a value. `read_back` is the inventory of what the writer gets when it
     /// decodes that value.
-    fn new(digest: u64, written: &'a Inventory, read_back: &Inventory) -> Footer<'a> {
+    pub(crate) fn new(digest: u64, written: &'a Inventory, read_back: &Inventory) -> Footer<'a> {
         let mut places = Vec::with_capacity(written.len());
         for (id, place) in written.iter().filter(|(_, place)| place.count.written > 0) {
             let count = match read_back.get(id) {
@@ -359,7 +343,7 @@ impl<'a> Footer<'a> {
         Footer { digest, places }
     }
 
-    fn append_to(&self, mut bytes: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn append_to(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         let start = bytes.len();
         bytes.reserve_exact(self.places.len() * USUAL_PLACE_BYTES);
         let mut bytes =
@@ -369,58 +353,40 @@ impl<'a> Footer<'a> {
         bytes
     }
 
-    /// Fails if the reader has lost a field or a variant. We compare counts, because one variant of
-    /// an `untagged` enum may have a field that another one lacks.
-    fn check_names(&self, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
-        let known = |id| read.get(&id).map_or(0, |ours| ours.count.known());
-        let is_lost = |id, theirs: &Listed<'_>| known(id) < theirs.count.known();
-        let Some((path, place)) = self.find(unchecked, is_lost) else { return Ok(()) };
-        Err(match place.kind {
-            Kind::Field => format!("it has a field `{path}` that this program lacks"),
-            Kind::Variant => format!("it has a variant `{}` that this program lacks", place.name),
-        })
-    }
-
-    fn check_values(&self, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
-        // If we write a field more or less often than the writer did, the sums say nothing.
-        let has_changed = |id, theirs: &Listed<'_>| {
-            let ours = read.get(&id).filter(|ours| ours.count.written == theirs.count.written);
-            ours.is_some_and(|ours| ours.sum as u32 != theirs.sum)
+    fn inventory(&self) -> Inventory {
+        let place = |&Listed { name, kind, parent, count, sum }: &Listed<'_>| Place {
+            name: name.to_string().into(),
+            kind,
+            parent,
+            count,
+            sum: sum.into(),
         };
-        match self.find(unchecked, has_changed) {
-            None => Ok(()),
-            Some((path, _)) if path.is_empty() => Err("it comes back changed".into()),
-            Some((path, _)) => Err(format!("its field `{path}` comes back changed")),
-        }
+        self.places.iter().map(|(id, listed)| (*id, place(listed))).collect()
     }
+}
 
-    /// Returns the outermost place that is faulty and not unchecked, with its path.
-    fn find(
-        &self, unchecked: &[&str], is_faulty: impl Fn(PlaceID, &Listed<'_>) -> bool,
-    ) -> Option<(String, &Listed<'a>)> {
-        let is_unchecked = |path: &str| {
-            unchecked.iter().any(|field| path == *field || path.starts_with(&format!("{field}.")))
-        };
-        let faulty = self.places.iter().filter(|(id, place)| is_faulty(*id, place));
-        faulty
-            .map(|(_, place)| (self.path_of(place), place))
-            .filter(|(path, _)| !is_unchecked(path))
-            .min_by_key(|(path, place)| (path.len(), place.kind == Kind::Variant))
-    }
+/// Fails if the reader has lost a field or a variant. We compare counts, because one variant of an
+/// `untagged` enum may have a field that another one lacks.
+fn check_names(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
+    let known = |id| read.get(&id).map_or(0, |ours| ours.count.known());
+    let is_lost = |id, theirs: &Place| known(id) < theirs.count.known();
+    let Some((path, place)) = find(written, unchecked, is_lost) else { return Ok(()) };
+    Err(match place.kind {
+        Kind::Field => format!("it has a field `{path}` that this program lacks"),
+        Kind::Variant => format!("it has a variant `{}` that this program lacks", place.name),
+    })
+}
 
-    /// The names of the fields that lead to a place, such as `users.address.street`.
-    fn path_of(&self, place: &Listed<'_>) -> String {
-        let parent = |place: &&Listed<'_>| {
-            let at = self.places.binary_search_by_key(&place.parent, |(id, _)| *id).ok()?;
-            let (id, parent) = &self.places[at];
-            (*id != ROOT).then_some(parent)
-        };
-        // The limit only matters if a faulty writer has sent us a cycle.
-        let ancestry = iter::successors(Some(place), parent).take(MAX_DEPTH);
-        let fields = ancestry.filter(|place| place.kind == Kind::Field);
-        let mut names = Vec::from_iter(fields.map(|place| place.name));
-        names.reverse();
-        names.join(".")
+fn check_values(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
+    // If we write a field more or less often than the writer did, the sums say nothing.
+    let has_changed = |id, theirs: &Place| {
+        let ours = read.get(&id).filter(|ours| ours.count.written == theirs.count.written);
+        ours.is_some_and(|ours| ours.sum as u32 != theirs.sum as u32)
+    };
+    match find(written, unchecked, has_changed) {
+        None => Ok(()),
+        Some((path, _)) if path.is_empty() => Err("it comes back changed".into()),
+        Some((path, _)) => Err(format!("its field `{path}` comes back changed")),
     }
 }
 
@@ -434,11 +400,11 @@ pub(crate) fn is_footer(bytes: &[u8]) -> bool {
     postcard::from_bytes::<Footer<'_>>(bytes).is_ok()
 }
 
-fn digest_of(value: &impl Serialize) -> Result<u64, String> {
+pub(crate) fn digest_of(value: &impl Serialize) -> Result<u64, String> {
     Ok(structure_of(value, Between::RoundTrip, MAX_DEPTH)?.digest)
 }
 
-fn shape_of(value: &impl Serialize) -> Result<u64, String> {
+pub(crate) fn shape_of(value: &impl Serialize) -> Result<u64, String> {
     Ok(structure_of(value, Between::Shapes, MAX_DEPTH)?.digest)
 }
 
@@ -457,7 +423,7 @@ fn read<V: DeserializeOwned>(written: &[u8]) -> Result<V, String> {
     }
 }
 
-fn read_message_pack<'de, V: DeserializeOwned>(
+pub(crate) fn read_message_pack<'de, V: DeserializeOwned>(
     from: rmp_serde::Deserializer<impl rmp_serde::decode::ReadSlice<'de>>,
 ) -> Result<V, String> {
     let mut from = from.with_human_readable();

@@ -141,6 +141,13 @@ pub fn now() -> SystemTime {
     peek_at_time()
 }
 
+/// Runs a function, and also returns whether it has called [`now`].
+pub(crate) fn noting_time<R>(run: impl FnOnce() -> R) -> (R, bool) {
+    HAS_ASKED_FOR_TIME.set(false);
+    let result = run();
+    (result, HAS_ASKED_FOR_TIME.get())
+}
+
 /// Like [`now`], but for code that may turn out not to need the time. If the code does need the
 /// time, it must call `now` too, or a read could get an old time.
 pub fn peek_at_time() -> SystemTime {
@@ -293,11 +300,9 @@ pub(crate) fn as_query<R>(
     must_yield: impl Fn() -> bool + 'static, run: impl FnOnce() -> R,
 ) -> (R, Signs) {
     MUST_YIELD.set(Some(Rc::new(must_yield)));
-    HAS_ASKED_FOR_TIME.set(false);
-    let result = run();
+    let (result, has_asked_for_time) = noting_time(run);
     MUST_YIELD.set(None);
-    let has_yielded = HAS_YIELDED.take();
-    (result, Signs { has_yielded, has_asked_for_time: HAS_ASKED_FOR_TIME.get() })
+    (result, Signs { has_yielded: HAS_YIELDED.take(), has_asked_for_time })
 }
 
 /// Sets a thread-local while a function runs, and restores the old value even after a panic.

@@ -15,7 +15,8 @@ use std::sync::Arc;
 /// members can, as `upgrade.rs` explains.
 ///
 /// 1. The rules of 0.3.
-/// 2. Random numbers come from a seed in the log.
+/// 2. Random numbers come from a seed in the log. A method that panics changes nothing. A migration
+///    must not leave an index that SQLite gets wrong.
 pub(crate) const RULES: u32 = 2;
 
 /// A header is cheap to clone. All times are in microseconds since 1970.

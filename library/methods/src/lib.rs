@@ -44,6 +44,7 @@ mod shared;
 mod state;
 mod state_dir;
 mod timers;
+mod undo;
 mod upgrade;
 mod views;
 

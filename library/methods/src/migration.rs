@@ -67,7 +67,7 @@ pub(crate) fn migrate_on_trial<S: Service>(
 ) -> StoreResult<MigrationResult> {
     let cannot_try = |error| format!("the migration cannot be tried: {error}");
     if !S::Kind::IS_DURABLE {
-        let copy = S::Kind::view(state).map_err(cannot_try);
+        let copy = S::Kind::view(state, S::UNCHECKED_FIELDS).map_err(cannot_try);
         return Ok(copy.and_then(|mut copy| migrate(&mut copy, versions)));
     }
     let result = migrate(state, versions);

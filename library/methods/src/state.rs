@@ -3,7 +3,7 @@
 use crate::console::Console;
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::store::{Scan, outdated};
-use little_raft_codec::{decode, digest_exactly, encode};
+use little_raft_codec::{decode, detached_copy, digest_exactly, encode_snapshot};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -154,6 +154,8 @@ pub trait KeyTable {
     fn count(&self) -> StoreResult<u64>;
 }
 
+type Fields = &'static [&'static str];
+
 const NO_PLAIN_FILES: &str = "the state of this program has no file format other than its backups";
 
 /// What we need from either kind of state. See [`Durable`] for most of these methods. A state in
@@ -172,7 +174,7 @@ pub trait Kind<S> {
     /// Makes a new state from a snapshot.
     fn load(dir: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S>;
 
-    fn snapshot(state: &S) -> StoreResult<WriteSnapshot>;
+    fn snapshot(state: &S, unchecked: Fields) -> StoreResult<WriteSnapshot>;
 
     /// As for [`Durable::files`].
     fn files(_state: &S) -> Vec<PathBuf> {
@@ -201,13 +203,13 @@ pub trait Kind<S> {
         Ok(())
     }
 
-    fn view(state: &S) -> StoreResult<S>;
+    fn view(state: &S, unchecked: Fields) -> StoreResult<S>;
 
     /// What `check` compares.
     fn digest_for_tests(state: &S) -> Option<u64>;
 
     /// The scan that nodes compare with each other. It includes `header`, the header's digest.
-    fn scan(state: &S, header: u64) -> StoreResult<Scan>;
+    fn scan(state: &S, header: u64, unchecked: Fields) -> StoreResult<Scan>;
 
     fn key_table(_state: &S) -> Option<&dyn KeyTable> {
         None
@@ -255,21 +257,21 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
         decode(&bytes, unchecked).map_err(outdated)
     }
 
-    fn snapshot(state: &S) -> StoreResult<WriteSnapshot> {
-        let state = state.clone();
-        Ok(Box::new(move |to| Ok(to.write_all(&encode(&state)?)?)))
+    fn snapshot(state: &S, unchecked: Fields) -> StoreResult<WriteSnapshot> {
+        let copy = detached_copy(state, unchecked)?;
+        Ok(Box::new(move |to| Ok(to.write_all(&encode_snapshot(&copy, unchecked)?.bytes)?)))
     }
 
-    fn view(state: &S) -> StoreResult<S> {
-        Ok(state.clone())
+    fn view(state: &S, unchecked: Fields) -> StoreResult<S> {
+        Ok(detached_copy(state, unchecked)?)
     }
 
     fn digest_for_tests(state: &S) -> Option<u64> {
         digest_exactly(state).ok()
     }
 
-    fn scan(state: &S, header: u64) -> StoreResult<Scan> {
-        Ok(Scan::of_value((header, state.clone())))
+    fn scan(state: &S, header: u64, unchecked: Fields) -> StoreResult<Scan> {
+        Ok(Scan::of_value((header, detached_copy(state, unchecked)?)))
     }
 }
 
@@ -291,7 +293,7 @@ impl<S: Durable> Kind<S> for OnDisk {
         Ok(state)
     }
 
-    fn snapshot(state: &S) -> StoreResult<WriteSnapshot> {
+    fn snapshot(state: &S, _: Fields) -> StoreResult<WriteSnapshot> {
         state.snapshot()
     }
 
@@ -319,7 +321,7 @@ impl<S: Durable> Kind<S> for OnDisk {
         state.files()
     }
 
-    fn view(state: &S) -> StoreResult<S> {
+    fn view(state: &S, _: Fields) -> StoreResult<S> {
         state.view()
     }
 
@@ -327,7 +329,7 @@ impl<S: Durable> Kind<S> for OnDisk {
         state.digest(&|| false).ok()
     }
 
-    fn scan(state: &S, header: u64) -> StoreResult<Scan> {
+    fn scan(state: &S, header: u64, _: Fields) -> StoreResult<Scan> {
         let view = state.view()?;
         Ok(Scan::new(move |is_cancelled| Ok(header ^ view.digest(is_cancelled)?)))
     }

@@ -88,7 +88,12 @@ impl StateDir {
         }
         let state = match state_dir.current {
             0 => state_dir.fill_next(open)?,
-            current => open(&state_dir.generation(current))?,
+            current => {
+                // An operator may have just moved the directory to this disk.
+                let dir = state_dir.generation(current);
+                sync_dir(&dir)?;
+                open(&dir)?
+            }
         };
         Ok((state_dir, state))
     }

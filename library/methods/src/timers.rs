@@ -13,10 +13,12 @@
 use crate::context::{describe_panic, failed_in, microseconds, now};
 use crate::header::{Header, TimerFailure};
 use crate::service::Service;
+use crate::undo::{Call, Undo};
 use little_raft_cluster::StoreResult;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::thread;
 use std::time::SystemTime;
 
 /// The most calls of one timer that we make in a row. The value is arbitrary. Without a limit, a
@@ -76,6 +78,7 @@ impl<T, E: Debug> TimerResult for Result<T, E> {
 pub(crate) struct Timers<'a, S> {
     state: &'a mut S,
     header: &'a mut Header,
+    undo: &'a mut Undo<S>,
     calls: BTreeMap<&'static str, Calls>,
 }
 
@@ -99,8 +102,8 @@ enum Next {
 }
 
 impl<'a, S: Service> Timers<'a, S> {
-    pub(crate) fn new(state: &'a mut S, header: &'a mut Header) -> Self {
-        Timers { state, header, calls: BTreeMap::new() }
+    pub(crate) fn new(state: &'a mut S, header: &'a mut Header, undo: &'a mut Undo<S>) -> Self {
+        Timers { state, header, undo, calls: BTreeMap::new() }
     }
 
     /// Fires the timers that are due, the earliest first, and returns when the next timer is due.
@@ -142,7 +145,8 @@ impl<'a, S: Service> Timers<'a, S> {
         if retry_at > Some(now) {
             return Ok(retry_at.map(Next::Wait));
         }
-        let due = match self.run(timer, |state| state.due_time(timer))? {
+        let ran = self.header.context().run(|| self.state.due_time(timer));
+        let due = match or_panic(ran.map_err(|failure| failed_in(timer, failure))?) {
             Ok(due) => due.map(microseconds),
             Err(error) => {
                 return Ok(Some(self.back_off(timer, &format!("its time is unknown: {error}"))));
@@ -177,21 +181,14 @@ impl<'a, S: Service> Timers<'a, S> {
     }
 
     fn fire(&mut self, timer: &'static str, due: u64) -> StoreResult<()> {
-        let error = self.run(timer, |state| state.call_timer(timer))?.err();
+        let call = Call { name: timer, arguments: None, context: self.header.context() };
+        let ran = self.undo.run(self.state, self.header, call, |state| state.call_timer(timer))?;
+        let error = or_panic(ran).err();
         let earlier = self.calls.get(timer);
         let count = earlier.map_or(1, |earlier| earlier.count + 1);
         let first_due = earlier.map_or(due, |earlier| earlier.first_due);
         self.calls.insert(timer, Calls { count, first_due, latest_due: due, error });
         Ok(())
-    }
-
-    /// Runs the user's code. A panic happens on all nodes alike, so it counts as the timer's error.
-    fn run<R>(
-        &mut self, timer: &str, code: impl FnOnce(&mut S) -> Result<R, String>,
-    ) -> StoreResult<Result<R, String>> {
-        let ran = self.header.context().run(|| code(self.state));
-        let result = ran.map_err(|failure| failed_in(timer, failure))?;
-        Ok(result.unwrap_or_else(|panic| Err(describe_panic(&*panic))))
     }
 
     fn failing_since(&self, timer: &str) -> u64 {
@@ -213,6 +210,11 @@ impl<'a, S: Service> Timers<'a, S> {
         Arc::make_mut(&mut self.header.timer_failures).insert(timer.into(), failure);
         Next::Wait(retry_at)
     }
+}
+
+/// A panic happens on all nodes alike, so it counts as the timer's error.
+fn or_panic<R>(ran: thread::Result<Result<R, String>>) -> Result<R, String> {
+    ran.unwrap_or_else(|panic| Err(describe_panic(&*panic)))
 }
 
 /// The message for a timer that stays due however often we call it.

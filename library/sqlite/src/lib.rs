@@ -18,6 +18,7 @@ mod digest;
 mod error;
 mod extensions;
 mod functions;
+mod json_indexes;
 mod keys;
 mod lexer;
 mod migration;

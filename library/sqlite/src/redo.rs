@@ -13,6 +13,7 @@
 use crate::acceptance;
 use crate::error::is_of_machine;
 use crate::functions::Inputs;
+use crate::json_indexes;
 use crate::migration::{self, RustSteps};
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end, temp_store};
@@ -83,6 +84,10 @@ impl Step {
                 sandbox.set_inputs(*inputs);
                 migration::run(sandbox, sql, rust_steps)?;
                 acceptance::certify(sandbox, *is_final)?;
+                // The first migration is in no log. The others only have a seed under rules 2.
+                if *is_final && (*version == 1 || inputs.seed.is_some()) {
+                    json_indexes::check(&sandbox.connection)?;
+                }
                 sandbox.connection.pragma_update(None, "user_version", version)?;
                 record_migration(&sandbox.connection, *version, sql)?;
             }

@@ -337,6 +337,7 @@ pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
 
 /// Like [`open`], for a program that has extensions.
 pub fn open_with(dir: &Path, migrations: Migrations, extend: Extend) -> StoreResult<Database> {
+    wal::sync(&dir.join(FILE))?;
     wal::rewrite(&dir.join(LOG_FILE))?;
     wal::invalidate_index(&dir.join(INDEX_FILE))?;
     let mut database =

@@ -34,6 +34,12 @@ pub(crate) fn rewrite(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Makes the database's file durable, in case an operator has just moved it to this disk. A commit only
+/// syncs the log. Call this before SQLite opens the file, because closing it drops the process's locks.
+pub(crate) fn sync(path: &Path) -> io::Result<()> {
+    open_if_present(path)?.map_or(Ok(()), |file| file.sync_data())
+}
+
 /// Makes SQLite rebuild the index of its log, so that the next backfill starts from the beginning.
 ///
 /// The index records which pages were backfilled, including any that the disk has lost. SQLite

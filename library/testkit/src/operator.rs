@@ -250,9 +250,10 @@ fn has_diverged(machine: MachineID) -> bool {
     health_of(machine).is_ok_and(|health| health.phase == Phase::Diverged)
 }
 
-/// `None` unless the machine is serving.
+/// `None` unless the machine is serving, or in a dispute.
 fn last_check_of(machine: MachineID) -> Option<LastCheck> {
-    let health = health_of(machine).ok().filter(|health| health.phase == Phase::Serving)?;
+    let health =
+        health_of(machine).ok().filter(|it| it.phase == Phase::Serving || it.is_disputed)?;
     health.members.iter().find(|member| member.address == health.address)?.last_check
 }
 

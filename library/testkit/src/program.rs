@@ -158,7 +158,7 @@ fn take_step(step: &Closure, replica: &dyn Replica) {
 fn check_health(replica: &dyn Replica, release: ReleaseID) {
     let health = replica.health();
     check!(
-        health.phase != Phase::Diverged || plan().bad_release.is_some(),
+        (health.phase != Phase::Diverged && !health.is_disputed) || plan().bad_release.is_some(),
         REPLICAS_AGREE,
         "{}",
         health.reason

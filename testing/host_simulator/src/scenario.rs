@@ -138,6 +138,8 @@ pub enum Situation {
     DivergedLeader,
     /// A follower diverges, and notices even if it is new, slow or has just restarted.
     DivergedFollower,
+    /// A follower's build misreads its own snapshot or the leader's, and answers no call from it.
+    MisreadSnapshot,
     /// A learner catches up again and again, and something goes wrong each time.
     TroubledCatchUps,
     /// The builds are mixed, and the quorum needs a voter that has to get a snapshot first.
@@ -345,6 +347,7 @@ fn draw_situation(is_recorded: bool) -> Option<Situation> {
         Dispute,
         DivergedLeader,
         DivergedFollower,
+        MisreadSnapshot,
         RelayedSnapshot,
         TroubledCatchUps,
         ConflictingLogs,
@@ -557,6 +560,7 @@ impl Scenario {
                 self.config.snapshot_bytes = 0;
                 self.config.catch_up_bytes = one_of([0, 64 << 20]);
             }
+            Situation::MisreadSnapshot => self.config.catch_up_bytes = 0,
             Situation::RetiredCommands => self.kind = Kind::PlainStore,
             Situation::SlowCommits
             | Situation::AwaitedReads

@@ -4,7 +4,7 @@
 //! library only sees a [`DynStore`], whose commands are bytes, and whose outcomes are boxed.
 
 use super::error::{StoreResult, to_io};
-use super::scan::Scan;
+use super::scan::{Scan, Scanning};
 use super::snapshot_writer::SnapshotWriter;
 use super::store::{AnyOutcome, Batch, CommandSource, Owner, Position, Store};
 use bytes::Bytes;
@@ -27,10 +27,11 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn maintain(&self) -> io::Result<bool>;
     fn digest(&self) -> io::Result<Option<u64>>;
     fn scan(&self) -> io::Result<Option<Scan>>;
-    fn scan_directly(&self, in_place: bool) -> io::Result<Option<Scan>>;
+    fn scan_directly(&self, scanning: Scanning) -> io::Result<Option<Scan>>;
     /// Whether the store is a [`State`](crate::State).
     fn is_value(&self) -> bool;
     fn is_in_memory(&self) -> bool;
+    fn unchecked_fields(&self) -> &'static [&'static str];
 }
 
 impl<S: Store> DynStore for S {
@@ -66,8 +67,8 @@ impl<S: Store> DynStore for S {
         Store::scan(self).map_err(to_io)
     }
 
-    fn scan_directly(&self, in_place: bool) -> io::Result<Option<Scan>> {
-        Store::scan_directly(self, in_place).map_err(to_io)
+    fn scan_directly(&self, scanning: Scanning) -> io::Result<Option<Scan>> {
+        Store::scan_directly(self, scanning).map_err(to_io)
     }
 
     fn files(&self) -> Vec<PathBuf> {
@@ -88,6 +89,10 @@ impl<S: Store> DynStore for S {
 
     fn is_in_memory(&self) -> bool {
         S::IS_IN_MEMORY
+    }
+
+    fn unchecked_fields(&self) -> &'static [&'static str] {
+        S::UNCHECKED_FIELDS
     }
 }
 

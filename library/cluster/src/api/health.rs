@@ -23,9 +23,17 @@ pub struct Health {
     pub fenced: Option<FenceReason>,
     /// Whether a restored group has [replaced](crate::Error::Obsolete) this replica's group.
     pub is_obsolete: bool,
-    /// Whether the replica has just started, and has yet to compare its state with that of a
-    /// quorum.
+    /// Whether the replica has just started or loaded a snapshot, and has yet to compare its state
+    /// with the others'.
     pub is_verifying: bool,
+    /// Whether the replica refuses calls because of a [dispute](crate::Error::Disputed).
+    #[serde(default)]
+    pub is_disputed: bool,
+    /// Says where two members have the same values in another order, if the latest
+    /// [requested check](crate::Handle::check_consistency) under this leader has found that. Both
+    /// members go on serving, because the field may be a set.
+    #[serde(default)]
+    pub order_difference: Option<String>,
     /// Problems that don't stop the replica, such as a disk that is filling up or a peer that it
     /// has to ignore. The messages are for people, and may change in any release.
     pub warnings: Vec<String>,

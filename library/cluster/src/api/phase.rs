@@ -11,11 +11,11 @@ pub enum Phase {
     /// The replica cannot serve until somebody else acts, and its
     /// [reason](crate::health::Health::reason) says who. The replica may
     /// [not be a member](crate::error::NotMemberReason) yet, its group may be
-    /// [obsolete](crate::health::Health::is_obsolete), or its first migration may have failed.
+    /// [obsolete](crate::health::Health::is_obsolete) or in a [dispute](crate::Error::Disputed), or
+    /// its [scan](crate::Error::ScanFailed) or its first migration may have failed.
     Waiting,
     /// The replica is getting its data ready, and needs no help: it is joining, receiving or
-    /// restoring a snapshot, catching up, migrating, or comparing its state with that of a quorum
-    /// after a start.
+    /// restoring a snapshot, catching up, migrating, or comparing its state with the others'.
     Loading,
     /// The replica is up to date, and hears from a leader.
     Serving,

@@ -4,7 +4,8 @@ use super::error::{StoreResult, to_io};
 use super::snapshot_writer::SnapshotWriter;
 use super::state::State;
 use super::view_thread::{Freeze, ViewThread};
-use little_raft_codec::{StateDigest, digest_of_loaded_copy, digest_of_state};
+use little_raft_codec::{FieldDigests, StateDigest, digests_in_order};
+use little_raft_codec::{digest_of_loaded_copy, digest_of_state, loaded_copy};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt;
 use std::io::{self, Write};
@@ -23,15 +24,51 @@ pub struct Scan {
     run: Box<Run>,
 }
 
-/// The second argument asks for a digest in which the order of lists counts too.
-type Run = dyn FnOnce(&dyn Fn() -> bool, bool) -> StoreResult<StateDigest> + Send;
+type Run = dyn FnOnce(&dyn Fn() -> bool, Order) -> StoreResult<Scanned> + Send;
+
+/// Not part of the public API. Says how to hash a [`State`].
+#[derive(Clone, Copy, Debug)]
+pub struct Scanning {
+    /// Whether to hash the state right away, which needs no clone.
+    pub(crate) is_in_place: bool,
+    pub(crate) compares_order: bool,
+}
+
+impl Scanning {
+    pub(crate) const IN_PLACE: Scanning = Scanning { is_in_place: true, compares_order: false };
+}
+
+/// Who wants to know the order of a value's lists and strings. The digest itself ignores it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    Ignored,
+    ForCheck,
+    ForSimulation,
+}
+
+pub(crate) struct Scanned {
+    pub(crate) digest: StateDigest,
+    /// Empty unless the order was asked for, and the store is a value.
+    pub(crate) order: FieldDigests,
+}
+
+impl From<StateDigest> for Scanned {
+    fn from(digest: StateDigest) -> Scanned {
+        Scanned { digest, order: FieldDigests::new() }
+    }
+}
+
+fn hash_value(value: &impl Serialize, compares_order: bool) -> StoreResult<Scanned> {
+    let order = if compares_order { digests_in_order(value)? } else { FieldDigests::new() };
+    Ok(Scanned { digest: digest_of_state(value)?, order })
+}
 
 impl Scan {
     /// `hash` is called at most once, on another thread. It gets a function that says whether the
     /// replica is stopping. If a scan takes long, call that function now and then, and give up with
     /// an error.
     pub fn new(hash: impl FnOnce(&dyn Fn() -> bool) -> StoreResult<u64> + Send + 'static) -> Scan {
-        Scan { run: Box::new(|is_cancelled, _| hash(is_cancelled).map(StateDigest::from)) }
+        Scan { run: Box::new(|is_cancelled, _| Ok(StateDigest::from(hash(is_cancelled)?).into())) }
     }
 
     /// Like [`new`](Self::new), for a view that [borrows](SnapshotWriter::borrowing) from your database.
@@ -57,7 +94,7 @@ impl Scan {
         let run = |is_cancelled: &dyn Fn() -> bool, _| {
             let (size, checksum) = snapshot.checksum(is_cancelled)?;
             let hash = (size << u32::BITS) | u64::from(checksum);
-            Ok(StateDigest { encoded_bytes: size.try_into().ok(), ..hash.into() })
+            Ok(StateDigest { encoded_bytes: size.try_into().ok(), ..hash.into() }.into())
         };
         Scan { run: Box::new(run) }
     }
@@ -65,35 +102,41 @@ impl Scan {
     /// Hashes a copy of your data, whatever the order of its maps and sets. The copy is encoded and
     /// decoded first, so anything that a snapshot would lose does not affect the hash.
     pub fn of_value<V: Serialize + DeserializeOwned + Send + 'static>(copy: V) -> Scan {
-        Scan { run: Box::new(|_, with_order| Ok(digest_of_loaded_copy(copy, with_order)?)) }
+        let run = |_: &dyn Fn() -> bool, order| match order {
+            Order::ForCheck => hash_value(&loaded_copy(copy)?, true),
+            _ => Ok(digest_of_loaded_copy(copy, order == Order::ForSimulation)?.into()),
+        };
+        Scan { run: Box::new(run) }
     }
 
-    /// Hashes a `State` in one pass, from a clone.
-    pub(crate) fn of_clone(state: &impl State) -> Scan {
-        let copy = state.clone();
-        Scan { run: Box::new(move |_, _| Ok(digest_of_state(&copy)?)) }
+    /// Hashes a copy of a `State` as it is.
+    pub(crate) fn of_copy(copy: impl State) -> Scan {
+        Scan { run: Box::new(move |_, order| hash_value(&copy, order == Order::ForCheck)) }
     }
 
-    /// Hashes a `State` in one pass right now, and so needs no clone.
-    pub(crate) fn in_place(state: &impl State) -> Scan {
-        let result = digest_of_state(state);
-        Scan { run: Box::new(move |_, _| Ok(result?)) }
+    /// Hashes a `State` right now, and so needs no copy.
+    pub(crate) fn in_place(state: &impl State, compares_order: bool) -> Scan {
+        let result = hash_value(state, compares_order);
+        Scan { run: Box::new(move |_, _| result) }
     }
 
     /// Not part of the public API.
     #[doc(hidden)]
     pub fn run(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<u64> {
-        Ok(self.run_with_size(is_cancelled)?.in_any_order)
+        Ok(self.run_for_round(is_cancelled, false)?.digest.in_any_order)
     }
 
-    pub(crate) fn run_with_size(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<StateDigest> {
-        (self.run)(is_cancelled, /* with_order */ false).map_err(to_io)
+    pub(crate) fn run_for_round(
+        self, is_cancelled: &dyn Fn() -> bool, compares_order: bool,
+    ) -> io::Result<Scanned> {
+        let order = if compares_order { Order::ForCheck } else { Order::Ignored };
+        (self.run)(is_cancelled, order).map_err(to_io)
     }
 
     /// Not part of the public API. A simulation is stricter than a replica.
     #[doc(hidden)]
     pub fn run_with_order(self) -> StoreResult<StateDigest> {
-        (self.run)(&|| false, /* with_order */ true)
+        Ok((self.run)(&|| false, Order::ForSimulation)?.digest)
     }
 }
 

@@ -1,12 +1,12 @@
 //! A frozen view of a store, on its way into a snapshot or a backup.
 
 use super::error::{StoreResult, to_io};
-use super::loss_mark::{DigestChange, LossMark};
+use super::loss_mark::LOSS_MARK;
 use super::state::State;
 use super::view_thread::{Freeze, ViewThread};
 use little_raft_codec::structure::hash_in_any_order;
-use little_raft_codec::{Encoded, encode_and_drop, encode_state};
-use little_raft_codec::{decode, decode_exactly, digest_in_any_order, digest_of_state, encode};
+use little_raft_codec::{Encoded, encode_and_drop, encode_snapshot};
+use little_raft_codec::{decode_exactly, digest_in_any_order, encode};
 use std::fmt;
 use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 
@@ -27,7 +27,7 @@ pub struct SnapshotWriter {
     data: Data,
     pub(crate) size_hint: u64,
     pub(crate) version: Option<u32>,
-    /// Whether a `State` descends from a snapshot with a [`LossMark`].
+    /// Whether a `State` descends from a snapshot with a [`LOSS_MARK`].
     pub(crate) inherits_loss: bool,
 }
 
@@ -64,7 +64,7 @@ pub(crate) trait Medium: Read + Write + Seek {}
 
 impl<T: Read + Write + Seek> Medium for T {}
 
-/// Names what a state would lose by being loaded again, although it can be written.
+/// Names a number or a string of a state that changes when it is loaded again.
 pub(crate) type Loss = little_raft_codec::CodecError;
 
 impl SnapshotWriter {
@@ -173,10 +173,6 @@ fn write_buffered(write: WriteView, to: &mut dyn Write) -> io::Result<()> {
     to.flush()
 }
 
-fn digest_for_check(state: &impl State) -> io::Result<u64> {
-    Ok(digest_of_state(state).map_err(io::Error::other)?.in_any_order)
-}
-
 /// A [`State`] whose type we no longer know.
 trait Value: Send {
     fn write(
@@ -193,24 +189,22 @@ impl<S: State> Value for S {
     fn write(
         self: Box<S>, mut to: &mut dyn Medium, encoder: Encoder, inherits_loss: bool,
     ) -> io::Result<Option<Loss>> {
-        if inherits_loss {
-            to.write_all(&LossMark::Inherited.to_bytes())?;
-        }
         if encoder == Encoder::Streaming {
+            if inherits_loss {
+                to.write_all(&LOSS_MARK)?;
+            }
             // If it is the medium that has failed, `Metered` reports that error instead of ours.
             let unsupported = |error| io::Error::new(ErrorKind::Unsupported, error);
             return encode_and_drop(*self, &mut to).map(|()| None).map_err(unsupported);
         }
-        let Encoded { bytes, is_lossy } = encode_state(&*self).map_err(io::Error::other)?;
-        let stored = (is_lossy && !inherits_loss).then(|| digest_for_check(&*self)).transpose()?;
+        let encoded = encode_snapshot(&*self, S::UNCHECKED_FIELDS);
+        let Encoded { bytes, is_lossy } = encoded.map_err(io::Error::other)?;
         drop(self);
-        if let Some(stored) = stored {
-            let copy: S = decode(&bytes, S::UNCHECKED_FIELDS).map_err(io::Error::other)?;
-            let change = DigestChange { stored, loaded: digest_for_check(&copy)? };
-            to.write_all(&LossMark::First(change).to_bytes())?;
+        if is_lossy || inherits_loss {
+            to.write_all(&LOSS_MARK)?;
         }
         to.write_all(&bytes)?;
-        Ok(decode_exactly::<S>(&bytes, S::UNCHECKED_FIELDS).err())
+        Ok(is_lossy.then(|| decode_exactly::<S>(&bytes, S::UNCHECKED_FIELDS).err()).flatten())
     }
 
     fn fingerprint(&self) -> io::Result<u64> {

@@ -4,14 +4,20 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// A value that is changed by commands. See the crate's front page for an example.
 ///
-/// All your data must be inside the value, and its clones must not share any data that changes. For
-/// an object with files, channels or skipped fields, implement [`Store`](crate::Store) instead.
+/// All your data must be inside the value. For an object with files, channels or skipped fields,
+/// implement [`Store`](crate::Store) instead.
 /// Replicas [compare](crate::Config::consistency_check_interval) their states, and a replica that
 /// differs from a quorum refuses calls.
 ///
 /// A snapshot begins with a clone of the value, and the replica cannot apply anything until the
 /// clone is done. A consistency check causes a similar pause. If cloning takes too long, keep the
-/// large parts in a persistent collection, such as `imbl::OrdMap`.
+/// large parts in a persistent collection, such as `imbl::OrdMap`. Clones share whatever is in an
+/// `Arc<Mutex<_>>`, so a value with a lock or an atomic is encoded and decoded instead, which takes
+/// far longer.
+///
+/// A snapshot fails if the value would lose a field or a variant when it is loaded, as a variant of
+/// an `untagged` enum does that looks like an earlier one. The log then keeps the data, and grows
+/// until you correct the type.
 ///
 /// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 128
 /// levels, and at about 100,000 the clone overflows the stack at every replica.
@@ -25,8 +31,8 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// Give a new field `#[serde(skip_serializing_if)]` too. Then the field is only stored once you use
 /// it, and until then, old replicas carry on, and you can roll back. You can also add that
-/// attribute to an existing field that has always had a default, unless it holds a struct or an
-/// enum.
+/// attribute to an existing field that has always had an empty default, unless it holds a struct or
+/// an enum.
 ///
 /// To rename something, keep its stored name with `#[serde(rename)]`. To remove a field, first
 /// release a version in which it has a default, and then list it in
@@ -37,10 +43,10 @@ use serde::{Serialize, de::DeserializeOwned};
 /// variant its first field. In or beside anything flattened, don't use `#[serde(other)]`, and don't
 /// add `skip_serializing_if` to an existing field.
 ///
-/// A replica has [diverged](crate::Error::Diverged) if a new build loads a different state than a
-/// quorum agreed on, so empty a field with a command before you remove it. To find out before a
-/// rollout whether a new version of a dependency reads other values, use
-/// [`backup::read_exactly`](crate::backup::read_exactly) in a test.
+/// A snapshot or a backup says what it must load as. A build that loads another value, perhaps because
+/// of a new version of a dependency, [refuses it](crate::Error::Outdated), and names the field. To
+/// find that out before a rollout, read a backup in a test. Running replicas also compare their
+/// unchecked fields, so empty a field with a command before you remove it.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.
@@ -64,7 +70,7 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
 
     /// The fields that you have removed or converted on purpose, in the state or in a command. Name
     /// each with the fields that lead to it, as in `users.address.street`. A replica reads these
-    /// fields as your `Deserialize` sees fit, rather than refuse the names that its types lack.
+    /// fields as your `Deserialize` sees fit, a snapshot may drop them, and `check` ignores their order.
     const UNCHECKED_FIELDS: &[&str] = &[];
 
     /// Applies a committed command. This must be deterministic. It must not panic either, because

@@ -2,13 +2,13 @@
 
 use super::command::Encode;
 use super::error::{Error, StoreError, StoreResult};
-use super::loss_mark::LossMark;
-use super::scan::Scan;
+use super::loss_mark::without_loss_mark;
+use super::scan::{Scan, Scanning};
 use super::snapshot_writer::SnapshotWriter;
 use super::state::State;
 use bytes::Bytes;
 use little_raft::{LogId, ReplicaID, Term};
-use little_raft_codec::decode;
+use little_raft_codec::{decode, detached_copy};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
 use std::fmt::{self, Display};
@@ -190,7 +190,8 @@ pub trait Store: Send + Sync + 'static {
     /// A hash of the data, which must be the same for stores that have applied the same commands,
     /// whether or not they have restored a snapshot on the way, and **in every release.** Without
     /// a digest or a [`scan`](Self::scan), a replica that differs is not
-    /// [noticed](crate::Config::consistency_check_interval).
+    /// [noticed](crate::Config::consistency_check_interval). With one, a replica that has started or
+    /// restored a snapshot holds its calls until it has been compared with the others.
     ///
     /// Commands wait while this runs, so a large store should keep a running hash, such as the sum
     /// of the hashes of its rows. The initial members also compare their digests at the bootstrap.
@@ -202,7 +203,8 @@ pub trait Store: Send + Sync + 'static {
 
     /// Like [`digest`](Self::digest), for a store that has to read all its data to compute a hash.
     /// This method freezes a view as [`snapshot`](Self::snapshot) does, and another thread hashes
-    /// the view while the commands go on. If the scan fails, we warn, and try again later.
+    /// the view while the commands go on. If the scan fails, we warn, and try again later. A replica
+    /// that has yet to be compared refuses calls with [`Error::ScanFailed`] meanwhile.
     ///
     /// A running digest still matches after rows were lost. So if you have both a digest and a
     /// scan, **they must give the same hash,** and we check that after a start, now and then, and
@@ -214,7 +216,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Not part of the public API. Unlike `scan`, this hashes a [`State`] as it is, in one pass.
     #[doc(hidden)]
-    fn scan_directly(&self, _in_place: bool) -> StoreResult<Option<Scan>> {
+    fn scan_directly(&self, _scanning: Scanning) -> StoreResult<Option<Scan>> {
         self.scan()
     }
 
@@ -302,24 +304,32 @@ impl<S: State> Store for S {
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
-        Ok(SnapshotWriter::of_value(self.clone()))
+        Ok(SnapshotWriter::of_value(copy_of(self)?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
-        let (_, encoded) = LossMark::split(&bytes);
+        let encoded = without_loss_mark(&bytes);
         *self = decode(encoded, <S as State>::UNCHECKED_FIELDS).map_err(outdated)?;
         Ok(())
     }
 
     fn scan(&self) -> StoreResult<Option<Scan>> {
-        Ok(Some(Scan::of_value(self.clone())))
+        Ok(Some(Scan::of_value(copy_of(self)?)))
     }
 
-    fn scan_directly(&self, in_place: bool) -> StoreResult<Option<Scan>> {
-        Ok(Some(if in_place { Scan::in_place(self) } else { Scan::of_clone(self) }))
+    fn scan_directly(&self, scanning: Scanning) -> StoreResult<Option<Scan>> {
+        if scanning.is_in_place {
+            return Ok(Some(Scan::in_place(self, scanning.compares_order)));
+        }
+        Ok(Some(Scan::of_copy(copy_of(self)?)))
     }
+}
+
+/// A copy that another thread can read while the commands go on.
+fn copy_of<S: State>(state: &S) -> StoreResult<S> {
+    Ok(detached_copy(state, <S as State>::UNCHECKED_FIELDS)?)
 }
 
 /// The error for [`Store::apply`] or [`Store::restore`] if a later release has written something

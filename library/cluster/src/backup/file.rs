@@ -5,7 +5,7 @@ use super::target::{BackupTarget, explain};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::READS_THE_MACHINE;
 use crate::api::health::SnapshotTask;
-use crate::api::loss_mark::LossMark;
+use crate::api::loss_mark::without_loss_mark;
 use crate::api::progress::{Meter, Meters};
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
@@ -136,7 +136,7 @@ pub fn verify(file: impl AsRef<Path>) -> io::Result<BackupInfo> {
 pub fn is_of_a_group(file: &Path) -> bool {
     // Pipes and devices have no length, and opening one could block.
     files().metadata(file).is_ok_and(|metadata| metadata.len > 0)
-        && open_with_header(file).is_ok_and(|(header, _)| header.has_origin())
+        && open_with_header(file).is_ok_and(|(header, _)| header.lineage().is_some())
 }
 
 /// Verifies a backup, and then streams it into a new store with [`Store::restore_backup`]. Do that
@@ -166,17 +166,16 @@ fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
 /// initial member as the initial state, along with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
-/// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
+/// [`ErrorKind::InvalidData`] if the file is damaged, has a field or a variant that `S` lacks, or
+/// has a field that `S` loads as another value than its writer did.
 pub fn read<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     read_state(file.as_ref(), decode)
 }
 
-/// Like [`read`], but also checks that each field has the content that was written. Use it in a
-/// test, on a backup of your previous release, to see whether this release reads the backup the
-/// same way.
+/// Like [`read`], but each field must have exactly the content that was written. Use it in a test,
+/// on a backup of your previous release, to see whether this release reads the backup the same way.
 ///
-/// Replicas only check names. So they would not notice that a number has become less precise, or
-/// that a new version of a dependency gives its stored form another meaning.
+/// Unlike `read`, this also checks a backup from Little Raft 0.3, and the order within strings.
 ///
 /// This ignores the order within collections, the [unchecked fields](State::UNCHECKED_FIELDS), and
 /// a field that only one of the two releases leaves out with `skip_serializing_if`.
@@ -189,11 +188,11 @@ pub fn read_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 }
 
 /// Opens a backup without verifying its checksum.
-pub(crate) fn open(path: &Path) -> io::Result<SnapshotData> {
+fn open(path: &Path) -> io::Result<SnapshotData> {
     open_with_header(path).map(|(_, data)| data)
 }
 
-fn open_with_header(path: &Path) -> io::Result<(Header, SnapshotData)> {
+pub(crate) fn open_with_header(path: &Path) -> io::Result<(Header, SnapshotData)> {
     let open = || {
         let mut file = files().open(path, Access::Read)?;
         let beginning = read_header(&mut file)?;
@@ -215,7 +214,7 @@ type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::CodecError>;
 
 fn read_state<S: State>(path: &Path, decode: Decode<S>) -> io::Result<S> {
     let bytes = read_bytes(path)?;
-    let (_, encoded) = LossMark::split(&bytes);
+    let encoded = without_loss_mark(&bytes);
     let decoded = with_large_stack(|| decode(encoded, S::UNCHECKED_FIELDS))?;
     decoded.map_err(|reason| unreadable(&reason, path))
 }

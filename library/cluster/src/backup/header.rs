@@ -8,7 +8,7 @@
 //! keep the time to the second, and put the [`Origin`] where the nanoseconds would be. Real
 //! nanoseconds never have the top bit set, which is how we recognize a backup without an origin.
 
-use crate::protocol::meta::GroupID;
+use crate::protocol::meta::{GroupID, Lineage};
 use crate::protocol::packet::encode_sized;
 use crate::storage::format::strip_format_line;
 use little_raft_system::unix_time;
@@ -22,7 +22,8 @@ pub(super) const MAGIC: &str = "little_raft_cluster backup";
 
 const HAS_ORIGIN: u32 = 1 << 31;
 const IS_RESTORED: u32 = 1 << 30;
-const VALUE_MASK: u32 = IS_RESTORED - 1;
+const HAS_LINEAGE: u32 = 1 << 29;
+const VALUE_MASK: u32 = HAS_LINEAGE - 1;
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
 
 /// The metadata of a backup.
@@ -40,15 +41,18 @@ pub struct BackupInfo {
 /// The group that a backup comes from, in as much detail as fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
-    /// A group that began without a backup, with 30 bits of a hash of its ID.
+    /// A group that began without a backup, with 29 bits of a hash of its ID.
     Created { hash: u32 },
-    /// A group that was restored, with the lowest 30 bits of the second in which that happened.
-    /// Those wrap around every 34 years.
+    /// A group that was restored from a backup with an origin.
+    Descended { lineage: Lineage },
+    /// A group that was restored from a backup without an origin, or from data that the program had
+    /// loaded itself. It has the lowest 29 bits of the second in which that happened, which wrap
+    /// around every 17 years.
     Restored { second: u32 },
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Header {
+pub(crate) struct Header {
     pub(super) info: BackupInfo,
     /// `None` if the backup comes from release 0.3, or was not taken of a group.
     origin: Option<Origin>,
@@ -66,6 +70,9 @@ struct Stored {
 
 impl Origin {
     fn of(group: GroupID) -> Origin {
+        if let Some(lineage) = group.inherited_lineage() {
+            return Origin::Descended { lineage };
+        }
         if group.is_restored() {
             return Origin::Restored { second: (group.created_at() / 1000) as u32 & VALUE_MASK };
         }
@@ -73,9 +80,20 @@ impl Origin {
         Origin::Created { hash: crc32fast::hash(&bits.to_le_bytes()) & VALUE_MASK }
     }
 
+    fn lineage(self) -> Lineage {
+        match self {
+            Origin::Created { hash } => hash as Lineage,
+            Origin::Descended { lineage } => lineage,
+            Origin::Restored { second } => crc32fast::hash(&second.to_le_bytes()) as Lineage,
+        }
+    }
+
     fn to_bits(self) -> u32 {
         match self {
             Origin::Created { hash } => HAS_ORIGIN | hash,
+            Origin::Descended { lineage } => {
+                HAS_ORIGIN | IS_RESTORED | HAS_LINEAGE | u32::from(lineage)
+            }
             Origin::Restored { second } => HAS_ORIGIN | IS_RESTORED | second,
         }
     }
@@ -85,6 +103,8 @@ impl Origin {
             None
         } else if bits & IS_RESTORED == 0 {
             Some(Origin::Created { hash: bits & VALUE_MASK })
+        } else if bits & HAS_LINEAGE != 0 {
+            Some(Origin::Descended { lineage: bits as Lineage })
         } else {
             Some(Origin::Restored { second: bits & VALUE_MASK })
         }
@@ -98,22 +118,26 @@ impl Header {
         Header { info, origin: group.map(Origin::of) }
     }
 
-    pub(super) fn has_origin(&self) -> bool {
-        self.origin.is_some()
+    pub(crate) fn lineage(&self) -> Option<Lineage> {
+        self.origin.map(Origin::lineage)
     }
 
     /// Whether this backup continues the series that `earlier` belongs to.
     ///
-    /// A group does not remember which backup it was restored from, so a restored group takes over
-    /// any backup from before its restore. A later one comes from a group that ran beside it. A
-    /// backup without an origin is related to all others, because the members of a group take turns
+    /// A backup without an origin is related to all others, because the members of a group take turns
     /// at writing backups while only some of them are upgraded.
     pub(super) fn may_replace(&self, earlier: &Header) -> bool {
         let Some((own, other)) = self.origin.zip(earlier.origin) else { return true };
-        let Origin::Restored { second } = own else { return own == other };
-        // The difference wraps around, so its upper half stands for the negative numbers.
-        let gap = second.wrapping_sub(earlier.info.taken_at.as_secs() as u32) & VALUE_MASK;
-        own == other || gap <= VALUE_MASK / 2
+        match own {
+            Origin::Created { .. } => own == other,
+            Origin::Descended { lineage } => lineage == other.lineage(),
+            // Any backup from before the restore may be the one that this group began with.
+            Origin::Restored { second } => {
+                // The difference wraps around, so its upper half stands for the negative numbers.
+                let gap = second.wrapping_sub(earlier.info.taken_at.as_secs() as u32) & VALUE_MASK;
+                own == other || gap <= VALUE_MASK / 2
+            }
+        }
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
@@ -173,9 +197,30 @@ mod tests {
         assert!(original.may_replace(&of_old_release) && of_old_release.may_replace(&original));
     }
 
+    /// A backup of a group that was restored from `source`.
+    fn descendant(source: Header) -> Header {
+        let group = GroupID::generate(true).with_lineage(source.lineage().unwrap());
+        Header::new(Some(group), None)
+    }
+
+    #[test]
+    fn a_group_that_knows_its_backup_only_replaces_those_of_its_lineage() {
+        let unrelated = backup(0, false, 100);
+        for original in [backup(10, false, 100), backup(10, true, 100)] {
+            let restored = descendant(original);
+            assert!(restored.may_replace(&original) && restored.may_replace(&restored));
+            assert!(descendant(restored).may_replace(&original));
+            assert!(!restored.may_replace(&unrelated));
+            assert!(!restored.may_replace(&descendant(unrelated)));
+            assert!(!original.may_replace(&restored));
+        }
+    }
+
     #[test]
     fn a_release_that_knows_no_origin_reads_the_same_second() {
-        for header in [backup(0, false, 100), backup(200, true, 300)] {
+        for header in
+            [backup(0, false, 100), backup(200, true, 300), descendant(backup(0, false, 1))]
+        {
             let bytes = header.encode().unwrap();
             let path = Path::new("backup");
             let (decoded, _) = Header::decode(&bytes, path).unwrap();

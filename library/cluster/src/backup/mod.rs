@@ -10,7 +10,7 @@
 // such replica.
 
 pub(crate) mod file;
-mod header;
+pub(crate) mod header;
 pub(crate) mod inspect;
 pub(crate) mod recover;
 pub(crate) mod target;

@@ -13,6 +13,7 @@ use crate::api::address::check_group_name;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult, to_io};
 use crate::api::progress::Meters;
+use crate::api::scan::Scanning;
 use crate::api::store::{Owner, Position, Store};
 use crate::protocol::check::{CheckResult, Finding, Hashing};
 use crate::protocol::commands::queued_size;
@@ -275,7 +276,7 @@ fn is_unchanged_since(log: &Log, round: Index, position: Position) -> bool {
 /// Fails unless the store has the agreed digest, or has no digests at all.
 fn compare(store: &dyn DynStore, agreed: CheckResult) -> io::Result<()> {
     let digest = if store.is_value() && agreed.hashing == Hashing::Direct {
-        store.scan_directly(true)?.map(|scan| scan.run(&|| false)).transpose()?
+        store.scan_directly(Scanning::IN_PLACE)?.map(|scan| scan.run(&|| false)).transpose()?
     } else {
         store.digest_or_scan()?
     };
@@ -467,7 +468,7 @@ impl Survivor {
             }
             let start = position.unwrap_or(Position::after(owner, snapshot.last()));
             // A state that has lost something in its snapshot only matches after a round trip.
-            let is_lossy = store.is_value() && snapshot.data.loss_mark()?.is_some();
+            let is_lossy = store.is_value() && snapshot.data.has_loss_mark()?;
             let agreed = agreed.filter(|it| !is_lossy || it.hashing == Hashing::AfterRoundTrip);
             if let Some(agreed) = agreed.filter(|it| is_unchanged_since(log, it.round, start)) {
                 compare(store, agreed)?;

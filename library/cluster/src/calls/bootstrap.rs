@@ -2,6 +2,7 @@
 
 use crate::api::error::{BootstrapRefusal, Error};
 use crate::api::pending::{Pending, Promise, Wakers, promise};
+use crate::protocol::meta::Lineage;
 use crate::protocol::snapshot::SnapshotData;
 use std::mem::take;
 
@@ -14,8 +15,10 @@ pub(crate) struct BootstrapCall {
     effect: Effect,
 }
 
+#[derive(Default)]
 pub(crate) struct BootstrapRequest {
     pub(crate) backup: Option<SnapshotData>,
+    pub(crate) lineage: Option<Lineage>,
 }
 
 /// What the call has done that we cannot take back.

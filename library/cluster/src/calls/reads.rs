@@ -30,6 +30,8 @@ pub(crate) struct Reads {
     asked: Option<(Leadership, Instant)>,
     /// The index up to which the local state is applied and may be read.
     applied: Index,
+    /// Whether linearizable reads wait, because nobody has confirmed the local state.
+    is_held: bool,
     max_reads: usize,
     retry_interval: Duration,
 }
@@ -52,6 +54,7 @@ impl Reads {
             next_request: ReadRequestID { incarnation: system::random(), number: 0 },
             asked: None,
             applied: 0,
+            is_held: false,
             max_reads: config.max_pending_bytes.div_ceil(READ_BYTES),
             retry_interval: config.retry_interval(),
         }
@@ -113,6 +116,10 @@ impl Reads {
         self.release(wakers);
     }
 
+    pub(crate) fn set_held(&mut self, is_held: bool) {
+        self.is_held = is_held;
+    }
+
     pub(crate) fn on_applied(&mut self, index: Index, wakers: &mut Wakers) {
         self.applied = index;
         self.release(wakers);
@@ -121,7 +128,10 @@ impl Reads {
     /// Resolves the reads whose read index the local state has reached.
     fn release(&mut self, wakers: &mut Wakers) {
         let applied = self.applied;
-        self.resolve_while(|read| read.index.is_some_and(|index| index <= applied), Ok(()), wakers);
+        if !self.is_held {
+            let is_due = |read: &Read| read.index.is_some_and(|index| index <= applied);
+            self.resolve_while(is_due, Ok(()), wakers);
+        }
         for (_, read) in self.at_index.extract_if(..=(applied, u64::MAX), |_, _| true) {
             read.promise.resolve(Ok(()), wakers);
         }

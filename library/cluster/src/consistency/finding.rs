@@ -1,7 +1,8 @@
 //! Works out the finding of a consistency check round from the members' reports.
 
-use crate::protocol::check::{DigestOutcome, DigestReport, Finding};
+use crate::protocol::check::{DigestOutcome, DigestReport, Finding, OrderDifference};
 use little_raft::{Membership, ReplicaID};
+use little_raft_codec::FieldDigests;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Sums up the reports that the leader has so far.
@@ -30,6 +31,24 @@ pub(super) fn finding_of(
         }
         _ => Finding::Inconclusive,
     }
+}
+
+/// Finds the outermost field whose order differs between two members. A field that only one of them
+/// has may be new, or unchecked.
+pub(super) fn order_difference(
+    orders: &BTreeMap<ReplicaID, FieldDigests>,
+) -> Option<OrderDifference> {
+    let mut first_seen = BTreeMap::new();
+    let mut differences = Vec::new();
+    for (&id, fields) in orders {
+        for (field, digest) in fields {
+            let (other, expected) = *first_seen.entry(field).or_insert((id, digest));
+            if digest != expected {
+                differences.push(OrderDifference { field: field.clone(), members: [other, id] });
+            }
+        }
+    }
+    differences.into_iter().min_by_key(|difference| difference.field.len())
 }
 
 #[cfg(test)]

@@ -11,16 +11,18 @@
 //! waits while a member is writing a snapshot, but only until the next round would be due.
 
 use super::REST_FACTOR;
-use super::finding::finding_of;
+use super::finding::{finding_of, order_difference};
 use crate::api::config::Config;
 use crate::api::health::{MemberHealth, SnapshotTask};
 use crate::api::phase::Phase;
-use crate::protocol::check::{CheckResult, DigestReport, Finding, Hashing, Urgency};
+use crate::protocol::check::{CheckResult, DigestOutcome, DigestReport, Finding};
+use crate::protocol::check::{Hashing, OrderDifference, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::stats::GroupHealth;
 use little_raft::{Index, ReplicaID, Role, Status};
+use little_raft_codec::FieldDigests;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -48,6 +50,8 @@ pub(crate) struct ConsistencyCheck {
     /// The index of the latest round that we have completed as the leader. The others could have
     /// outvoted us in that round, so we may send snapshots up to there.
     survived: Index,
+    /// What the latest round that has compared the order has found.
+    order_difference: Option<OrderDifference>,
 }
 
 enum RoundStage {
@@ -62,6 +66,8 @@ enum RoundStage {
 struct Round {
     index: Index,
     reports: BTreeMap<ReplicaID, DigestReport>,
+    /// Empty unless the operator has asked for this round, and the store is a value.
+    orders: BTreeMap<ReplicaID, FieldDigests>,
     /// When we ask again for the reports that are missing, in case they were lost.
     ask_at: Instant,
 }
@@ -95,7 +101,12 @@ impl ConsistencyCheck {
             cost: Duration::ZERO,
             // The bootstrap has already checked that the initial states agree.
             survived: ORIGIN.index,
+            order_difference: None,
         }
+    }
+
+    pub(crate) fn order_difference(&self) -> Option<OrderDifference> {
+        self.order_difference.clone()
     }
 
     pub(crate) fn on_request(&mut self, urgency: Urgency) {
@@ -105,19 +116,23 @@ impl ConsistencyCheck {
     /// Our `ComputeHash` has been committed at this index.
     pub(crate) fn on_compute_hash(&mut self, index: Index, now: Instant) {
         let ask_at = now + self.retry_interval;
-        self.stage = RoundStage::Collecting(Round { index, reports: BTreeMap::new(), ask_at });
+        let round = Round { index, reports: BTreeMap::new(), orders: BTreeMap::new(), ask_at };
+        self.stage = RoundStage::Collecting(round);
     }
 
     pub(crate) fn on_own_cost(&mut self, cost: Duration) {
         self.cost = cost;
     }
 
-    pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport) {
+    pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport, order: FieldDigests) {
         self.is_lossy.insert(from, report.is_lossy);
         if let RoundStage::Collecting(round) = &mut self.stage
             && round.index == report.round
         {
             round.reports.entry(from).or_insert(report);
+            if !order.is_empty() {
+                round.orders.insert(from, order);
+            }
         }
     }
 
@@ -163,16 +178,18 @@ impl ConsistencyCheck {
                 self.stage = RoundStage::Proposed;
                 self.was_due_at = self.due_since.take().or(Some(now));
                 self.hashing = self.needed_hashing(group);
-                Some(Transition::ComputeHash {
-                    hashing: self.hashing,
-                    is_requested: self.request.take() == Some(Urgency::Requested),
-                })
+                let is_requested = self.request.take() == Some(Urgency::Requested);
+                self.order_difference.take_if(|_| is_requested);
+                Some(Transition::ComputeHash { hashing: self.hashing, is_requested })
             }
             RoundStage::Collecting(round) => {
                 let Some(result) = self.conclude(round, group, now) else {
                     self.ask_again(group, now, output);
                     return None;
                 };
+                if !round.orders.is_empty() {
+                    self.order_difference = order_difference(&round.orders);
+                }
                 self.stage = RoundStage::Concluded(result.round);
                 Some(Transition::VerifyHash(result))
             }
@@ -213,18 +230,24 @@ impl ConsistencyCheck {
         if !has_answered(self.own_id) || !group.status.membership.reached_by_quorum(has_answered) {
             return None;
         }
-        let finding = finding_of(&round.reports, &group.status.membership);
+        // An outdated member would skip the next round too, so it must not make this one inconclusive.
+        let mut reports = round.reports.clone();
+        reports.retain(|id, report| {
+            report.outcome != DigestOutcome::Skipped || !group.health.phase_of(*id).needs_operator()
+        });
+        let finding = finding_of(&reports, &group.status.membership);
         let is_missing =
             |it: &MemberHealth| !has_answered(it.id) && self.is_awaited(it.id, group.health, now);
         // A dispute lets our snapshot out, so first we hear every voter that could settle it.
         let could_settle_it =
             |id: &ReplicaID| !has_answered(*id) && is_replaying(*id, group.status, group.health);
         let is_premature = match finding {
-            // Once a quorum agrees, the others can compare their digests by themselves.
-            Finding::Agreed(_) => false,
+            // Once a quorum agrees, the others can compare their digests by themselves, but not their
+            // order.
+            Finding::Agreed(_) if round.orders.is_empty() => false,
             _ if group.members().any(is_missing) => true,
             Finding::Disputed => group.status.membership.voters.iter().any(could_settle_it),
-            Finding::Unconfirmed(_) | Finding::Inconclusive => false,
+            Finding::Agreed(_) | Finding::Unconfirmed(_) | Finding::Inconclusive => false,
         };
         (!is_premature).then_some(CheckResult {
             round: round.index,
@@ -292,11 +315,11 @@ mod tests {
         };
         let config = Config::new(["1"]);
         let mut check = ConsistencyCheck::new(1, &config, Hashing::AfterRoundTrip, Instant::now());
-        let outcome = crate::protocol::check::DigestOutcome::Computed(5);
+        let outcome = DigestOutcome::Computed(5);
         for id in [1, 2] {
             assert_eq!(check.needed_hashing(&group), Hashing::AfterRoundTrip);
-            check
-                .on_report(id, DigestReport { round: 1, outcome, is_copy: false, is_lossy: false });
+            let report = DigestReport { round: 1, outcome, is_copy: false, is_lossy: false };
+            check.on_report(id, report, FieldDigests::new());
         }
         assert_eq!(check.needed_hashing(&group), Hashing::Direct);
     }

@@ -21,14 +21,19 @@
 //! * It gets the leader's data, usually because the operator has asked for that.
 //! * The operator decides to keep its state.
 //!
+//! If the digests differ and none has a quorum, the replicas are in *dispute.* Nobody knows which of
+//! them is right, so they all refuse calls, until a round finds no difference or a quorum.
+//!
+//! A digest ignores the order of lists and strings, because serde writes a set as one of those. Only
+//! in a round that the operator has asked for does the leader also compare the order, and it merely
+//! reports what it finds.
+//!
 //! A few types lose something when they are stored: a decimal "-0.00" comes back as "0.00". A
 //! replica that has loaded such a `State` then differs from those that have not, and that is no
 //! fault. We notice the loss when we write the snapshot, and mark that snapshot and all its
 //! descendants. A replica that has loaded a marked snapshot skips the rounds that hash the state as
 //! it is. It gets the leader to hold rounds in which every replica hashes a copy that it has
-//! encoded and decoded. The first loss may come with the snapshot at a stop, which is too late for
-//! such a round. So that snapshot also says how the loss changes the digest, and the next start can
-//! still be checked.
+//! encoded and decoded.
 //!
 //! We know nothing about builds or rollouts. A replica saves its state when it stops, so a new build
 //! has no old commands to apply by its own rules, and members can run different builds for good.

@@ -91,7 +91,7 @@ impl<'a> Envelope<&'a [u8]> {
 }
 
 pub(super) fn pack<T, D>(
-    group_id: GroupID, write_time: Duration, message: Message<T, D>,
+    group_id: GroupID, write_time: Duration, message: Message<T, D>, unchecked: &[&str],
 ) -> Result<Packet, Box<dyn Error>>
 where
     T: Serialize + DeserializeOwned,
@@ -99,7 +99,7 @@ where
 {
     let mut snapshot = None;
     let message = convert_message(message, encode_transitions, |data| {
-        snapshot = Some(encode_large(&data)?);
+        snapshot = Some(encode_large(&data, unchecked)?);
         Ok(())
     })?;
     let Message { from_id, to_id, .. } = message;

@@ -1,6 +1,6 @@
 //! What the consistency check sends, logs and stores. The module `consistency` explains the check.
 
-use little_raft::Index;
+use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
 
 /// What a replica remembers of the consistency check across restarts.
@@ -53,6 +53,13 @@ pub(crate) struct DigestReport {
     pub(crate) is_copy: bool,
     /// Whether the sender needs [`Hashing::AfterRoundTrip`].
     pub(crate) is_lossy: bool,
+}
+
+/// A field in which two members have the same values in another order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OrderDifference {
+    pub(crate) field: String,
+    pub(crate) members: [ReplicaID; 2],
 }
 
 /// The end of a round, as the leader logs it.

@@ -6,7 +6,7 @@ use super::commands::Commands;
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{StreamID, Transition};
 use super::meta::GroupID;
-use super::packet::{Packet, encode_sized};
+use super::packet::{Packet, encode_sized, if_present};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
 use crate::api::address::Address;
@@ -15,6 +15,7 @@ use crate::api::pending::Wakers;
 use crate::api::phase::Phase;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
+use little_raft_codec::FieldDigests;
 use little_raft_system::simulator::{Action, RequestID};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -57,7 +58,11 @@ pub(crate) enum PeerMessage {
     /// Asks again for the report of the round at this index.
     DigestRequest(Index),
     /// The sender's digest for a consistency check.
-    DigestReport(DigestReport),
+    DigestReport {
+        report: DigestReport,
+        #[serde(deserialize_with = "if_present")]
+        order: FieldDigests,
+    },
     /// The sender's latest note.
     Note(NoteUpdate),
     /// How the members are doing, according to the leader of `term`.

@@ -22,9 +22,13 @@ pub(crate) const ORIGIN: LogId = LogId { term: 0, index: 1 };
 
 /// The ID of a group, which is generated at its bootstrap, and is never 0. It begins with the time
 /// in milliseconds, so of two groups, the later one has the greater ID if the clocks were about
-/// right. The lowest bit says whether the group was restored from a backup.
+/// right. The lowest bit says whether the group was restored from a backup. If so, the next bit says
+/// whether 16 bits with that backup's [`Lineage`] follow. All other bits are random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GroupID(pub(crate) u64);
+
+/// What a group has in common with all that were restored from its backups, and from theirs.
+pub(crate) type Lineage = u16;
 
 /// The addresses of replicas. A replica never changes its address, so an entry is never out of
 /// date.
@@ -108,11 +112,27 @@ impl GroupID {
     /// The time is shifted left by this many bits. The remaining 42 bits are enough until the
     /// year 2109.
     const TIME_SHIFT: u32 = 22;
+    const HAS_LINEAGE: u64 = 0b10;
+    const LINEAGE_SHIFT: u32 = 2;
 
     pub(crate) fn generate(is_restored: bool) -> GroupID {
         let random = system::random() >> (u64::BITS - Self::TIME_SHIFT);
         let bits = (unix_millis() << Self::TIME_SHIFT | random).max(2);
-        GroupID(bits & !1 | u64::from(is_restored))
+        GroupID(if is_restored { bits & !Self::HAS_LINEAGE | 1 } else { bits & !1 })
+    }
+
+    /// The ID for a group that is being restored from a backup of this lineage.
+    pub(crate) fn with_lineage(self, lineage: Lineage) -> GroupID {
+        let GroupID(bits) = self;
+        let mask = u64::from(Lineage::MAX) << Self::LINEAGE_SHIFT;
+        GroupID(bits & !mask | u64::from(lineage) << Self::LINEAGE_SHIFT | Self::HAS_LINEAGE)
+    }
+
+    /// The lineage of the backup that this group was restored from, if we know that.
+    pub(crate) fn inherited_lineage(self) -> Option<Lineage> {
+        let GroupID(bits) = self;
+        let is_known = self.is_restored() && bits & Self::HAS_LINEAGE != 0;
+        is_known.then_some((bits >> Self::LINEAGE_SHIFT) as Lineage)
     }
 
     /// Whether an operator may have meant this group to replace `other`. A group that was not

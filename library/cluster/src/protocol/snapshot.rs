@@ -11,7 +11,7 @@
 //!   snapshot is a *checkpoint*, and only says that the store is durable up to there.
 
 use crate::api::health::SnapshotTask;
-use crate::api::loss_mark::LossMark;
+use crate::api::loss_mark::LOSS_MARK;
 use crate::api::progress::{Meter, Metered, Meters};
 use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotWriter};
 use bytes::Bytes;
@@ -118,12 +118,11 @@ impl SnapshotData {
         self.location.is_some()
     }
 
-    /// The mark at the start of a `State`'s snapshot, if there is one.
-    pub(crate) fn loss_mark(&self) -> io::Result<Option<LossMark>> {
+    /// Whether the snapshot of a `State` begins with a loss mark.
+    pub(crate) fn has_loss_mark(&self) -> io::Result<bool> {
         let mut start = Vec::new();
-        self.reader(0).take(LossMark::MAX_BYTES).read_to_end(&mut start)?;
-        let (mark, _) = LossMark::split(&start);
-        Ok(mark)
+        self.reader(0).take(1).read_to_end(&mut start)?;
+        Ok(start.first() == LOSS_MARK.first())
     }
 
     /// Whether some reader has failed, perhaps on another thread.

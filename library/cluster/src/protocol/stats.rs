@@ -1,5 +1,7 @@
 //! What replicas tell each other about how they are doing.
 
+use super::check::OrderDifference;
+use super::packet::if_present;
 use crate::api::health::{LastCheck, MemberHealth, SnapshotProgress};
 use crate::api::phase::Phase;
 use little_raft::{Index, ReplicaID};
@@ -10,8 +12,8 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PeerStats {
     pub(crate) phase: Phase,
-    /// Whether the replica holds its calls back until it has compared its state with an agreed
-    /// digest. Its `phase` does not show that.
+    /// Whether the replica holds its calls back, or refuses them, until a round has confirmed its
+    /// state. Its `phase` does not show that.
     pub(crate) is_verifying: bool,
     pub(crate) applied: Index,
     /// The replica's commit index. A follower needs this field to learn the leader's commit index,
@@ -60,6 +62,8 @@ pub(crate) struct GroupHealth {
     pub(crate) can_spare_a_voter: bool,
     /// The members that keep up, and are only `Loading` because they are verifying their state.
     pub(crate) verifying: BTreeSet<ReplicaID>,
+    #[serde(deserialize_with = "if_present")]
+    pub(crate) order_difference: Option<OrderDifference>,
 }
 
 impl GroupHealth {

@@ -117,13 +117,17 @@ impl Lifecycle {
             (_, Standing::Diverged { index }) => Err(Error::Diverged { index }),
             (ReplicaStage::Skipping(cause), _) => Err(cause.clone()),
             (ReplicaStage::Missing, _) => Err(Error::NotCurrent),
-            _ => Ok(()),
+            (_, standing) if standing.is_waiting() => Ok(()),
+            _ => self.check_standing(),
         }
     }
 
-    fn check_standing(&self) -> Result<(), Error> {
+    /// Fails unless the consistency check allows stale reads.
+    pub(super) fn check_standing(&self) -> Result<(), Error> {
         match self.standing {
-            Standing::Good => Ok(()),
+            Standing::Good | Standing::Unconfirmed => Ok(()),
+            Standing::ScanFailed => Err(Error::ScanFailed),
+            Standing::Disputed { index } => Err(Error::Disputed { index }),
             Standing::Verifying => Err(Error::NotCurrent),
             Standing::Diverged { index } => Err(Error::Diverged { index }),
         }
@@ -134,7 +138,7 @@ impl Lifecycle {
     }
 
     pub(super) fn is_readable(&self) -> bool {
-        self.stage == ReplicaStage::Current && self.standing == Standing::Good && !self.is_obsolete
+        self.stage == ReplicaStage::Current && self.check_standing().is_ok() && !self.is_obsolete
     }
 
     /// Fails the queued calls that we would no longer accept.

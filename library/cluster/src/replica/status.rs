@@ -5,7 +5,7 @@
 //! it was the leader, it may have been replaced, so we show it as a follower without a leader.
 
 use super::lifecycle::{Lifecycle, ReplicaStage};
-use crate::api::health::Update;
+use crate::api::health::{LastCheck, Update};
 use crate::api::pending::Wakers;
 use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
@@ -44,6 +44,8 @@ pub(crate) struct ReplicaStatus {
     pub(super) backlog_since: Option<Instant>,
     /// The latest report of the current leader.
     pub(super) group_health: Option<GroupHealth>,
+    /// Our own latest round. The leader's report has it too, but only a moment later.
+    pub(super) last_check: Option<LastCheck>,
     /// Why the latest snapshot has failed, if it has.
     pub(super) snapshot_error: Option<String>,
     /// Whether a start would fail, because the snapshot is missing or corrupt.

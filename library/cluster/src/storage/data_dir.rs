@@ -1,6 +1,6 @@
 //! The top of a data directory. Its *manifest* has what must outlive a group's own directory.
 
-use super::files::{Lock, create_dir, lock_dir, lock_file_in, sync_dir};
+use super::files::{Lock, create_dir, lock_dir, lock_file_in, sync_dir, sync_file};
 use super::format::{is_damaged, read_value, write_value};
 use super::wal::identity::create_empty;
 use crate::protocol::meta::GroupID;
@@ -54,6 +54,7 @@ impl DataDir {
         let lock = if is_new { create(&path)? } else { lock_dir(&path)? };
         let _file_lock = cfg!(unix).then(|| lock_file_in(&path)).transpose()?;
         settle(&path)?;
+        sync_file(&file)?;
         let manifest: Arc<Manifest> = Arc::new(read_value(&file, MAGIC)?.unwrap_or_default());
         // Until a group has data here, a mistyped name can still be corrected.
         if manifest.cluster != cluster && !manifest.groups.is_empty() {

@@ -119,7 +119,8 @@ where
             );
             io::Error::new(ErrorKind::InvalidInput, message)
         };
-        let encode_snapshot = |snapshot| convert_snapshot(snapshot, |data| encode_large(&data));
+        let encode_snapshot =
+            |snapshot| convert_snapshot(snapshot, |data| encode_large(&data, self.unchecked));
         let snapshot = update.snapshot.take().map(encode_snapshot).transpose();
         let encode_transition = |transition: &T| encode(transition).map(Bytes::from);
         let update = convert_update(update, encode_transition, |_| Ok(Bytes::new()));

@@ -69,6 +69,21 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     open_patiently(|| files().sync_dir(dir)).map_err(|error| explain(error, "fsync", dir))
 }
 
+/// Fsyncs a file that somebody else may have written, unless it is missing. An operator may have just
+/// moved our directory to another disk, and `mv` leaves the copy in the page cache.
+pub(crate) fn sync_file(path: &Path) -> io::Result<()> {
+    // Pipes and devices have no length, and opening one could block.
+    if !files().metadata(path).is_ok_and(|metadata| metadata.len > 0 && !metadata.is_dir) {
+        return Ok(());
+    }
+    // Windows only flushes a file that is open for writing.
+    let access = if cfg!(windows) { Access::Write } else { Access::Read };
+    match open_patiently(|| files().open(path, access)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        opened => opened.and_then(|file| file.sync_all()).map_err(|it| explain(it, "fsync", path)),
+    }
+}
+
 /// Creates or replaces a file atomically, so that a crash leaves either the old content or all of
 /// the new content. Only the file's owner can read it.
 ///

@@ -149,7 +149,7 @@ impl<S: Service> AnyState for Held<S> {
 
     fn snapshot(&self) -> StoreResult<WriteSnapshot> {
         self.checkpoint()?;
-        S::Kind::snapshot(&self.state.borrow())
+        S::Kind::snapshot(&self.state.borrow(), S::UNCHECKED_FIELDS)
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {

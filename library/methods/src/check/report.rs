@@ -14,11 +14,7 @@ pub(crate) struct Diagnosis {
 /// The start date, which users need to know to write an example with a date.
 pub(crate) const BEGINNING: &str = "All tests begin on 15 January 2027, at 8:00 UTC.";
 
-const PANIC_ADVICE: &str = "\
-The method panics on every node, and whatever it changed before the panic stays changed.
-Return an `Option` or a `Result` instead.";
-
-const DURABLE_PANIC_ADVICE: &str =
+const PANIC_ADVICE: &str =
     "The method panics on every node. Return an `Option` or a `Result` instead.";
 
 const STOP_ADVICE: &str = "\
@@ -115,8 +111,6 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
 
 fn advice(defect: Defect, is_durable: bool) -> &'static str {
     match defect {
-        // Whether the changes from before the panic survive depends on the store.
-        Defect::Panics if is_durable => DURABLE_PANIC_ADVICE,
         Defect::CannotBeSerialized
         | Defect::CannotBeLoaded
         | Defect::LostInSnapshot

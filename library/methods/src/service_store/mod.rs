@@ -9,7 +9,7 @@
 //!    result.
 //! 3. The call's method must be enabled, which means that every member has had it.
 //!
-//! A panic counts as a result, because it happens on every node. An error that only concerns this
+//! A panic counts as a result, because it happens on every node, and its changes are taken back. An error that only concerns this
 //! node, such as a full disk or a release that is too old, must not become a result, so we give it
 //! to the library instead.
 
@@ -29,6 +29,7 @@ use crate::shared::{Shared, Summary};
 use crate::state::{Kind, Shrinking};
 use crate::state_dir::StateDir;
 use crate::timers::Timers;
+use crate::undo::{Call, Undo};
 use little_raft_cluster::store::{Scan, differs, outdated};
 use little_raft_cluster::{Batch, Error, Position, SnapshotWriter, Store, StoreResult, Term};
 use little_raft_system as system;
@@ -70,6 +71,7 @@ struct Inner<S> {
     /// `None` for a state in memory. This field must be dropped after `state`.
     state_dir: Option<StateDir>,
     own: Own,
+    undo: Undo<S>,
     position: Option<Position>,
     /// Since when there have been changes that no checkpoint has.
     unsaved_since: Option<Instant>,
@@ -165,7 +167,7 @@ impl<S: Service> ServiceStore<S> {
     pub(crate) fn view(&self) -> StoreResult<(S, Header)> {
         let mut inner = self.inner.lock();
         self.save_for_reader(&mut inner)?;
-        Ok((S::Kind::view(&inner.state)?, inner.own.header.clone()))
+        Ok((S::Kind::view(&inner.state, S::UNCHECKED_FIELDS)?, inner.own.header.clone()))
     }
 
     /// Fills a new state from a file in the store's own format.
@@ -220,6 +222,7 @@ impl<S: Service> Store for ServiceStore<S> {
     type Command = Command;
     type Outcome = Outcome;
 
+    const UNCHECKED_FIELDS: &[&str] = S::UNCHECKED_FIELDS;
     const IS_IN_MEMORY: bool = !S::Kind::IS_DURABLE;
 
     fn apply(&mut self, batch: Batch<'_, Self>) -> StoreResult<()> {
@@ -268,7 +271,7 @@ impl<S: Service> Store for ServiceStore<S> {
         let mut inner = self.inner.lock();
         self.save_for_reader(&mut inner)?;
         let own = inner.own.clone();
-        let write_state = S::Kind::snapshot(&inner.state)?;
+        let write_state = S::Kind::snapshot(&inner.state, S::UNCHECKED_FIELDS)?;
         let writer = SnapshotWriter::new(move |to| {
             own.write(to)?;
             write_state(to)
@@ -295,7 +298,7 @@ impl<S: Service> Store for ServiceStore<S> {
     fn scan(&self) -> StoreResult<Option<Scan>> {
         let mut inner = self.inner.lock();
         self.save_for_reader(&mut inner)?;
-        S::Kind::scan(&inner.state, inner.own.header.digest()).map(Some)
+        S::Kind::scan(&inner.state, inner.own.header.digest(), S::UNCHECKED_FIELDS).map(Some)
     }
 }
 
@@ -309,6 +312,7 @@ impl<S: Service> Inner<S> {
             state,
             state_dir,
             own,
+            undo: Undo::new(),
             position,
             // `Durable::open` may have created tables, and `adopt` may fill them.
             unsaved_since: Some(system::now()),
@@ -323,6 +327,7 @@ impl<S: Service> Inner<S> {
 
     fn restore(&mut self, own: Own, from: &mut dyn Read) -> StoreResult<()> {
         own.header.check_usable::<S>()?;
+        self.undo = Undo::new();
         let records = || own.for_checkpoint(self.position);
         StateDir::load_state(self.state_dir.as_mut(), &mut self.state, from, records)?;
         self.own = own;
@@ -335,7 +340,8 @@ impl<S: Service> Inner<S> {
         }
         self.changes += 1;
         // Only a command may change the header.
-        self.next_timer = Timers::new(&mut self.state, &mut self.own.header.clone()).next_time()?;
+        let header = &mut self.own.header.clone();
+        self.next_timer = Timers::new(&mut self.state, header, &mut self.undo).next_time()?;
         Ok(())
     }
 
@@ -454,15 +460,16 @@ impl<S: Service> Inner<S> {
 
     /// Runs a method. Returns `None` if it has panicked.
     fn call(&mut self, method: &str, arguments: &[u8]) -> StoreResult<Option<Box<dyn Reply>>> {
-        let called = self.own.header.context_of_call().run(|| self.state.apply(method, arguments));
-        let reply = match called.map_err(|failure| failed_in(method, failure))? {
+        let unknown = || outdated(format!("this release has no method `{method}`"));
+        let name = S::COMMANDS.iter().find(|name| **name == method).ok_or_else(unknown)?;
+        let Inner { state, own: Own { header, .. }, undo, .. } = self;
+        let call = Call { name, arguments: Some(arguments), context: header.context_of_call() };
+        let reply = match undo.run(state, header, call, |state| state.apply(name, arguments))? {
             Ok(Ok(reply)) => Some(reply),
             Ok(Err(NoResult::Arguments(reason))) => {
                 return Err(outdated(format!("the arguments of `{method}`: {reason}")));
             }
-            Ok(Err(NoResult::Method | NoResult::NotYet)) => {
-                return Err(outdated(format!("this release has no method `{method}`")));
-            }
+            Ok(Err(NoResult::Method | NoResult::NotYet)) => return Err(unknown()),
             Err(_) => {
                 log::error!("`{method}` has panicked, and the other nodes get the same panic");
                 None
@@ -490,7 +497,7 @@ impl<S: Service> Inner<S> {
     }
 
     fn call_timers(&mut self) -> StoreResult<()> {
-        let mut timers = Timers::new(&mut self.state, &mut self.own.header);
+        let mut timers = Timers::new(&mut self.state, &mut self.own.header, &mut self.undo);
         self.next_timer = timers.fire_due()?;
         self.changes += u64::from(timers.has_fired());
         Ok(())
@@ -601,6 +608,7 @@ impl<S: Service> Inner<S> {
     }
 
     fn run_migration<R>(&mut self, run: impl FnOnce(&mut S) -> StoreResult<R>) -> StoreResult<R> {
+        self.undo = Undo::new();
         let header = &self.own.header;
         let context = match header.trial {
             Some(Trial { time, term, .. }) => Context { time, term, ..header.context() },

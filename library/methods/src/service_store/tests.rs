@@ -251,7 +251,7 @@ impl<S: Service> Log<S> {
         let inner = self.store.inner.lock();
         let mut bytes = Vec::new();
         inner.own.write(&mut bytes).unwrap();
-        S::Kind::snapshot(&inner.state).unwrap()(&mut bytes).unwrap();
+        S::Kind::snapshot(&inner.state, &[]).unwrap()(&mut bytes).unwrap();
         bytes
     }
 }

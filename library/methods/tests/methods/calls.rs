@@ -128,13 +128,61 @@ fn arguments_arrive_unchanged_or_not_at_all() {
 }
 
 #[test]
-fn a_method_that_panics_counts_as_done_and_stops_no_node() {
+fn a_method_that_panics_changes_nothing_and_stops_no_node() {
     let cluster = Cluster::new(1);
     let log = cluster.start::<Log>(0).client();
     let error = log.add_and_panic("first").wait().unwrap_err();
     assert_eq!(error, CallError::Panicked);
     assert_eq!(error.advice(), Advice::OutcomeUnknown);
-    assert_eq!(log.add("second").wait(), Ok(2));
+    for count in 1..=20 {
+        assert_eq!(log.add("kept").wait(), Ok(count));
+        if count % 5 == 0 {
+            assert_eq!(log.add_and_panic("first").wait(), Err(CallError::Panicked));
+        }
+    }
+}
+
+static CLONES: AtomicU32 = AtomicU32::new(0);
+
+#[derive(Default, Serialize, Deserialize)]
+struct Gate {
+    is_open: bool,
+    passed: u32,
+}
+
+impl Clone for Gate {
+    fn clone(&self) -> Gate {
+        CLONES.fetch_add(1, SeqCst);
+        Gate { ..*self }
+    }
+}
+
+#[replicated]
+impl Gate {
+    pub fn open(&mut self) {
+        self.is_open = true;
+    }
+
+    pub fn pass(&mut self) -> u32 {
+        self.passed += 1;
+        assert!(self.is_open, "on purpose");
+        self.passed
+    }
+}
+
+#[test]
+fn a_call_that_keeps_panicking_costs_no_clone_each_time_and_runs_again_after_a_change() {
+    let mut cluster = Cluster::new(1);
+    cluster.config.consistency_check_interval = None;
+    let gate = cluster.start::<Gate>(0).client();
+    for _ in 0..100 {
+        assert_eq!(gate.pass().wait(), Err(CallError::Panicked));
+    }
+    gate.open().wait().unwrap();
+    for count in 1..=100 {
+        assert_eq!(gate.pass().wait(), Ok(count));
+    }
+    assert!(CLONES.load(SeqCst) < 20);
 }
 
 #[test]

@@ -258,3 +258,32 @@ fn a_schema_that_a_snapshot_cannot_copy_or_a_check_cannot_compare_is_refused() {
     replicas.call("INSERT INTO raise DEFAULT VALUES");
     assert_eq!(replicas.steady.copy().sql.digest(), replicas.steady.sql.digest());
 }
+
+#[test]
+fn an_index_that_would_lose_rows_which_are_set_from_json_is_refused() {
+    for key in
+        ["json_array(name)", "json_object('n', coalesce(name, 1))", "jsonb_set('{}', '$.n', name)"]
+    {
+        assert_fails(&format!("CREATE INDEX i ON teams ({key})"), "would lose rows");
+    }
+    assert_fails("CREATE INDEX i ON teams (id) WHERE json_quote(name) > '['", "would lose rows");
+    let column = "ALTER TABLE teams ADD list AS (json_array(name))";
+    assert_fails(&format!("{column}; CREATE INDEX i ON teams (list)"), "would lose rows");
+    assert!(Database::in_memory(&["CREATE TABLE t (a, b AS (json_array(a)) UNIQUE)"]).is_err());
+
+    Database::in_memory(after_teams(column)).unwrap();
+    for key in
+        ["json_array(json(name))", "json_array(name || '', id * 1, -1)", "json_object(name, 'x')"]
+    {
+        let index =
+            format!("DELETE FROM players; DELETE FROM teams; CREATE INDEX i ON teams ({key})");
+        let mut replicas = migrated(&index);
+        replicas.call("INSERT INTO teams VALUES (7, json('[1]'))");
+        let query = format!(
+            "SELECT id FROM teams INDEXED BY i WHERE {key} = (SELECT {key} FROM teams NOT INDEXED)"
+        );
+        assert_eq!(replicas.call(&query), "7");
+    }
+    let repaired = &["CREATE TABLE t (a); CREATE INDEX i ON t (json_array(a))", "DROP INDEX i"];
+    Database::in_memory(repaired).unwrap();
+}

@@ -170,7 +170,9 @@ fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
         let is_served = is_served.clone();
         program::call(id, group, "health check", move |client| {
             // A situation has its own plans for a state that differs.
-            let differs = matches!(client.health().phase, Phase::Diverged | Phase::Outdated);
+            let health = client.health();
+            let gives_in = health.is_disputed && health.leader != Some(health.address);
+            let differs = gives_in || matches!(health.phase, Phase::Diverged | Phase::Outdated);
             if differs && scenario().situation.is_none() && replicas::is_any_rotten() {
                 count("states that were replaced after random faults");
                 // In a dispute, even a replica that is right counts as diverged from now on.

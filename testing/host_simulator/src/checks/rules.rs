@@ -473,6 +473,11 @@ impl Evidence {
         }
     }
 
+    pub(crate) fn have_digests_differed(&self) -> bool {
+        let mut pairs = self.reports.values().flat_map(|reports| reports.array_windows());
+        pairs.any(|[(_, one), (_, other)]| one != other)
+    }
+
     /// Whether digests have differed with no quorum to settle it, or a quorum may have been wrong.
     pub(crate) fn may_be_in_doubt(&self) -> bool {
         let is_settled =

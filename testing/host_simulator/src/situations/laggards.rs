@@ -18,7 +18,7 @@ use crate::situations::steps::{
 };
 use crate::situations::steps::{set_fsyncs, time_of_write};
 use crate::situations::stories::{
-    expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on,
+    expect_dispute, expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on,
 };
 use crate::workload::database::store_dir;
 use crate::workload::ledger::{PREEMPTED_IN_RESTORES, SLOW_ON};
@@ -81,33 +81,39 @@ fn installs(machine: MachineID) -> usize {
     logs::with(0, |logs| logs.installs.get(&machine).copied().unwrap_or(0))
 }
 
-/// Machine 1 leads and diverges, while machine 3 is off and falls behind its log.
-fn diverge_beside_laggard() {
+/// Machine 1 leads and diverges, while machine 3 is off and falls behind its log. Returns whether
+/// machine 2 has stayed right.
+fn diverge_beside_laggard(spares_witness: bool) -> bool {
     make_leader_of_all(1);
     switch_off(3);
+    compact(&[1, 2]);
     rules::with(0, |evidence| evidence.may_spread = true);
     rot(1);
-    compact(&[1, 2]);
+    let is_witness_right = spares_witness || !rot(2);
+    // Unless a round comes first, the leader's snapshot is now wrong too.
+    for machine in [1, 2, 1, 2] {
+        program::ask(machine, 0, |client| client.write_one());
+        program::ask(machine, 0, |client| client.take_snapshot());
+    }
+    is_witness_right
 }
 
 /// Machine 2 contradicts the leader. It may be wrong too, so that only the laggard is right.
 pub(crate) fn dispute() {
-    diverge_beside_laggard();
-    let is_witness_right = chance(0.6);
-    if !is_witness_right {
-        rot(2);
-    }
+    let is_witness_right = diverge_beside_laggard(chance(0.6));
     scheduler::sleep(dice::up_to(seconds(10)));
     audit::begin_recovery_from(vec![1, 2], 0);
+    if chance(0.5) {
+        expect_dispute(&[1, 2]);
+    }
+    let applied = |machine| program::ask(machine, 0, |client| client.health().applied);
+    let missed = applied(2);
     switch_on(3);
-    keep_writing(2, seconds(20));
-    expect(MISTAKES, || {
-        let is_unnoticed = scheduler::counted(rules::DISPUTE) == 0 && !has_diverged(1);
-        Vec::from_iter(is_unnoticed.then(|| "nobody sees that m1 differs".into()))
-    });
+    keep_trying(2, seconds(20));
     // Whatever the dispute is about, the laggard must be able to catch up.
-    wait_until_caught_up(3);
+    expect(MISTAKES, || Vec::from_iter((applied(3) < missed).then(|| "m3 stays behind".into())));
     if !is_witness_right || replicas::dir(0, 3).is_rotten {
+        expect_dispute(&[1, 2, 3]);
         let is_outvoted = (1..=3).any(has_diverged);
         return check!(
             !is_outvoted,
@@ -115,9 +121,21 @@ pub(crate) fn dispute() {
             "only a copy agrees with m1, but one is outvoted"
         );
     }
-    // It has caught up from old entries, and so decides the dispute.
-    expect_diverged(1);
+    // If it has caught up from old entries, it decides the dispute. Otherwise the operator does.
+    if installs(3) <= 1 {
+        expect_diverged(1);
+    }
     replace_data(1);
+    expect_service(&BTreeSet::new());
+}
+
+/// Like `keep_writing`, for a group that may be in a dispute.
+fn keep_trying(machine: MachineID, time: Duration) {
+    let end = now() + time;
+    while now() < end {
+        begin_write(machine);
+        scheduler::sleep(dice::up_to(seconds(1)));
+    }
 }
 
 /// The leader diverges, and a new member needs its snapshot before any routine check.
@@ -135,12 +153,12 @@ pub(crate) fn diverged_leader() {
 
 /// Machine 2 goes down before it can contradict the leader, and returns after the laggard.
 pub(crate) fn unwitnessed_divergence() {
-    diverge_beside_laggard();
+    diverge_beside_laggard(true);
     switch_off(2);
     switch_on(3);
     scheduler::sleep(seconds(20));
     switch_on(2);
-    keep_writing(2, seconds(20));
+    keep_trying(2, seconds(20));
 }
 
 /// A voter misses its own write and an election, catches up, and then has to serve a learner that

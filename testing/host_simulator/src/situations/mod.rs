@@ -78,6 +78,7 @@ pub(crate) fn play(situation: Situation) {
         Situation::ChangedQuorum => laggards::changed_quorum(),
         Situation::LaggardInRollout => rollouts::laggard_in_rollout(),
         Situation::BadReleaseEverywhere => rollouts::bad_release_everywhere(),
+        Situation::MisreadSnapshot => rollouts::misread_snapshot(),
         Situation::OutvotedReplica => rollouts::outvoted_replica(),
         Situation::PanicAfterDivergence => rollouts::panic_after_divergence(),
         Situation::FailedCommits => timing::failed_commits(),

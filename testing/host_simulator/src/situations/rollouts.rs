@@ -2,7 +2,7 @@
 //! release, so here it is the old one that is rolled out.
 
 use crate::checks::history::{self, FOLLOWS_LOG, MISTAKES};
-use crate::checks::liveness::expect_service;
+use crate::checks::liveness::{expect, expect_service};
 use crate::checks::{audit, logs, replicas, rules};
 use crate::os;
 use crate::os::dice::{self, chance};
@@ -16,9 +16,10 @@ use crate::situations::stories::{
     expect_diverged, has_diverged, replace_data, rot, switch_off, switch_on,
 };
 use crate::workload::database::RETIRED_BEFORE;
-use crate::workload::ledger::{ALWAYS_PANICS_ON, ROTS_ON, SLOW_ON};
+use crate::workload::ledger::{ALWAYS_PANICS_ON, MISREADS_ON, ROTS_ON, SLOW_ON};
 use crate::workload::program;
 use little_raft_cluster::backup::Recovery;
+use little_raft_cluster::health::Phase;
 use little_raft_testkit::engine::faults::{keep_off, trap};
 use std::collections::BTreeSet;
 
@@ -206,6 +207,41 @@ pub(crate) fn outvoted_replica() {
     expect_recovery_with_state_of(1);
     (1..=3).for_each(switch_on);
     expect_service(&[1].into());
+}
+
+/// Machine 3 gets a build that misreads what it loads. That is either what it has saved at its stop,
+/// which no round has covered, or the leader's snapshot.
+pub(crate) fn misread_snapshot() {
+    make_leader_of_all(1);
+    time_of_write(3);
+    keep_off(3, NEVER);
+    program::shut_down(3);
+    while !scheduler::processes_on(3).is_empty() {
+        scheduler::sleep(millis(10));
+    }
+    if chance(0.5) {
+        compact(&[1, 2]);
+    }
+    logs::with(0, |logs| logs.has_lost_a_store = true);
+    replicas::with(0, |replicas| replicas.dir(3).is_rotten = true);
+    MISREADS_ON.set(Some(3));
+    switch_on(3);
+    let phase = || program::ask(3, 0, |client| client.health().phase);
+    expect(MISTAKES, || {
+        let answers = program::ask(3, 0, |client| client.read_one() || client.write_one());
+        check!(answers != Some(true), FOLLOWS_LOG, "m3 has misread its state, but answers calls");
+        let has_noticed = phase().is_some_and(Phase::needs_operator);
+        Vec::from_iter((!has_noticed).then(|| "m3 does not notice that it misreads".into()))
+    });
+    switch_off(3);
+    MISREADS_ON.set(None);
+    switch_on(3);
+    scheduler::sleep(seconds(7));
+    if has_diverged(3) {
+        replace_data(3);
+    }
+    expect_service(&BTreeSet::new());
+    check!(!is_rotten(3), MISTAKES, "going back has not repaired m3");
 }
 
 pub(crate) fn panic_after_divergence() {

@@ -170,15 +170,40 @@ pub(crate) fn replace_data(machine: MachineID) {
     });
 }
 
-/// Returns once the state of this machine differs from all others.
-pub(crate) fn rot(victim: MachineID) {
+fn is_disputed(machine: MachineID) -> bool {
+    program::ask(machine, 0, |client| client.health().is_disputed) == Some(true)
+}
+
+/// Waits until these machines know that they differ, after which they must not answer.
+pub(crate) fn expect_dispute(machines: &[MachineID]) {
+    count("disputes in which nobody answers");
+    for &machine in machines {
+        expect(MISTAKES, || {
+            let knows = program::ask(machine, 0, |client| {
+                let health = client.health();
+                let own = health.members.iter().find(|member| member.address == health.address);
+                own.is_some_and(|own| own.last_check.is_some_and(|check| check.differs))
+            });
+            Vec::from_iter((knows != Some(true)).then(|| format!("m{machine} sees no dispute")))
+        });
+        let answers = program::ask(machine, 0, |client| {
+            client.is_rotten() || client.write_one() || client.read_one() || client.write_backup()
+        });
+        check!(answers == Some(false), MISTAKES, "m{machine} is in a dispute, but answers calls");
+    }
+}
+
+/// Returns once the state of this machine differs from all others. The result is false if a dispute
+/// has stopped all commands first.
+pub(crate) fn rot(victim: MachineID) -> bool {
     trace!("the state of m{victim} diverges");
     replicas::with(0, |replicas| replicas.dir(victim).is_rotten = true);
     ROTS_ON.set(Some(victim));
-    while ROTS_ON.get().is_some() {
+    while ROTS_ON.get().is_some() && !is_disputed(victim) {
         program::call(victim, 0, "client", |client| client.write_or_read());
         scheduler::sleep(scenario().config.heartbeat_interval);
     }
+    ROTS_ON.take().is_none()
 }
 
 /// The only initial member is replaced by an empty machine with the same name and the same command.

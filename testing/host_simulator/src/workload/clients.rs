@@ -9,7 +9,7 @@ use crate::os::dice::{self, chance};
 use crate::os::network::name_of;
 use crate::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
 use crate::scenario::{GroupID, Kind, Situation, is_quiet, is_stormy, scenario};
-use crate::workload::ledger::{COSTS, Item, Release, dawdle};
+use crate::workload::ledger::{COSTS, Item, MISREADS_ON, Release, dawdle};
 use little_raft::{Index, ReplicaID};
 use little_raft_cluster::health::{Health, Phase};
 use little_raft_cluster::{Error, Handle, Pending};
@@ -347,7 +347,14 @@ impl<S: Release> Client<S> {
         }
         if let Err(Error::Outdated(reason)) = &result {
             let has_cause = !self.is_new && history::with(self.group, |it| it.has_bonuses());
-            check!(has_cause, HEALTHY, "the replica is outdated: {reason}");
+            let misreads = MISREADS_ON.get() == Some(scheduler::machine());
+            check!(has_cause || misreads, HEALTHY, "the replica is outdated: {reason}");
+        }
+        if let Err(error @ Error::Disputed { .. }) = &result
+            && scenario().machines().contains(&scheduler::machine())
+        {
+            let has_differed = rules::with(self.group, |evidence| evidence.have_digests_differed());
+            check!(has_differed, HEALTHY, "{error}");
         }
         // While states differ, a replica takes any failure of its store for a consequence of that.
         if let Err(error @ Error::DataDiffers(_)) = &result {
@@ -361,6 +368,12 @@ impl<S: Release> Client<S> {
         let stopwatch = Stopwatch::start();
         let pending = self.handle.read(|state| {
             stopwatch.stop();
+            let is_misread = state.is_rotten() && MISREADS_ON.get() == Some(scheduler::machine());
+            check!(
+                !is_misread,
+                history::FOLLOWS_LOG,
+                "a read sees a state that its replica has misread"
+            );
             dawdle();
             state.summary()
         });

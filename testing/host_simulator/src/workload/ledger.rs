@@ -23,6 +23,8 @@ thread_local! {
     pub(crate) static ALWAYS_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which the next command makes the state differ from the others.
     pub(crate) static ROTS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// The machine whose build loads each state as one that differs from the others.
+    pub(crate) static MISREADS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which commands hang, until this is reset.
     pub(crate) static HANGS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which every command, clone and digest takes a while.
@@ -249,7 +251,9 @@ impl<'de> Deserialize<'de> for Ledger {
         if PREEMPTED_IN_RESTORES.get() == Some(machine()) {
             preempt_within(12, scenario().config.heartbeat_interval);
         }
-        Ledger::deserialize(deserializer)
+        let mut ledger = Ledger::deserialize(deserializer)?;
+        ledger.rotten_on = MISREADS_ON.get().filter(|it| *it == machine()).or(ledger.rotten_on);
+        Ok(ledger)
     }
 }
 

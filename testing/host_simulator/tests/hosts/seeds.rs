@@ -138,7 +138,13 @@ fn survive_once(situation: Situation, seed: u64) -> Vec<&'static str> {
 fn a_laggard_catches_up_during_a_dispute_without_deciding_it_for_its_sender() {
     let events = survive(Situation::Dispute, 6);
     assert!(events.contains("recoveries that needed a choice"));
+    assert!(events.contains("disputes in which nobody answers"));
     assert!(events.contains("rule: a dispute takes two digests that differ"));
+}
+
+#[test]
+fn a_replica_answers_no_call_from_a_snapshot_that_it_has_misread() {
+    survive(Situation::MisreadSnapshot, 12);
 }
 
 #[test]

@@ -82,61 +82,84 @@ fn a_leader_that_differs_diverges_before_it_passes_its_state_on() {
     assert_eq!(insist(|| fourth.read(|rows| rows.table[&0].clone()).wait()), "row");
 }
 
-#[test]
-fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
-    keep_warnings();
-    let mut group = Group::new(3, 0, true);
-    group.disks.config.call_timeout = DEADLINE;
+fn wait_until_disputed<S: Store>(replica: &Handle<S>) {
+    wait_until("the dispute", || replica.health().is_disputed);
+    assert_eq!(replica.health().phase, Phase::Waiting);
+    assert!(matches!(replica.read(|_| ()).wait(), Err(Error::Disputed { .. })));
+    assert!(matches!(replica.read_stale(|_| ()), Err(Error::Disputed { .. })));
+}
+
+/// The states of the first two replicas differ, and the third is down.
+fn begin_dispute(group: &Group) -> [Handle<Rows>; 2] {
     let [first, second, third] = group.bootstrap();
-    // The states differ from this write on, so no round can agree on them, whenever it comes.
     drop(third);
     group.machine(2).garbles_next_row.store(true, SeqCst);
-    first.submit("row".into()).wait().unwrap();
-    write_and_compact(&first);
-    write_and_compact(&second);
-    wait_for_dispute(&first);
-    wait_for_dispute(&second);
-    assert_eq!(insist(|| second.submit("row".into()).wait()), 6);
+    drop(first.submit("row".into()));
+    [&first, &second].into_iter().for_each(wait_until_disputed);
+    [first, second]
+}
 
-    // The third catches up all the same. But as a copy of the first, it does not outvote the second.
+#[test]
+fn replicas_in_a_dispute_refuse_calls_until_the_third_voter_returns() {
+    keep_warnings();
+    let group = Group::new(3, 0, true);
+    let [first, second] = begin_dispute(&group);
+    wait_for_dispute(&first);
+    assert!(matches!(second.submit("row".into()).wait(), Err(Error::Disputed { .. })));
     let third = group.start(3);
-    assert_eq!(rows_at(&third), 6);
-    for _ in 0..3 {
-        let commit = first.status().unwrap().commit;
-        insist(|| first.check_consistency().wait());
-        wait_until("a round with all three", || {
-            first
-                .health()
-                .members
-                .iter()
-                .all(|it| it.last_check.is_some_and(|it| it.index > commit && it.differs))
-        });
+    wait_until_diverged(&second);
+    assert_eq!([rows_at(&first), rows_at(&third)], [1, 1]);
+}
+
+#[test]
+fn a_dispute_ends_when_either_side_replaces_its_data() {
+    for (loser, row) in [(1, "row"), (0, "row?")] {
+        let group = Group::new(3, 0, true);
+        let replicas = begin_dispute(&group);
+        replicas[loser].replace_data().wait().unwrap();
+        for replica in &replicas {
+            assert_eq!(insist(|| replica.read(|rows| rows.table[&0].clone()).wait()), row);
+        }
     }
-    assert_eq!(rows_at(&second), 6);
 }
 
 #[test]
 fn a_failure_during_a_dispute_is_blamed_on_the_data_unless_the_disk_is_full() {
     for is_full in [false, true] {
-        let mut group = Group::new(2, 0, true);
-        group.disks.config.call_timeout = DEADLINE;
-        let [first, second] = group.bootstrap();
-        group.machine(2).garbles_next_row.store(true, SeqCst);
-        first.submit("row".into()).wait().unwrap();
-        wait_until("the dispute", || {
-            first.health().members.iter().all(|it| it.last_check.is_some_and(|it| it.differs))
-        });
-        let apply = &group.machine(2).apply;
-        let fault = if is_full { &apply.fills_disk } else { &apply.fails };
+        let group = Group::new(3, 0, true);
+        let [first, second] = begin_dispute(&group);
+        // Each round makes the store durable.
+        let sync = &group.machine(2).sync;
+        let fault = if is_full { &sync.fills_disk } else { &sync.fails };
         fault.store(true, SeqCst);
-        drop(second.submit("row".into()));
         if is_full {
             wait_until_eq(|| second.health().phase, Phase::Stopped);
         } else {
-            wait_until("the advice", || second.health().reason.contains("replace-data"));
-            assert_eq!(first.submit("row".into()).wait(), Ok(3));
+            wait_until_eq(|| second.health().phase, Phase::Diverged);
+            assert!(second.health().reason.contains("the disk is on fire"));
+            assert_eq!(insist(|| first.submit("row".into()).wait()), 2);
         }
     }
+}
+
+#[test]
+fn a_store_that_nobody_has_compared_answers_only_stale_reads_after_its_start() {
+    let mut group = Group::new(3, 0, true);
+    // No round covers the write.
+    group.disks.config.consistency_check_interval = Some(100 * DEADLINE);
+    let [first, second, third] = group.bootstrap();
+    wait_for_agreement(&first);
+    third.submit("row".into()).wait().unwrap();
+    let third = tamper(&group, 3, third);
+    let read = || third.read(|rows| rows.table[&0].clone()).wait();
+    assert!(matches!(read(), Err(Error::Diverged { .. })));
+
+    first.submit("row".into()).wait().unwrap();
+    drop([second, third]);
+    drop(first);
+    let first = group.start(1);
+    assert_eq!(insist(|| first.read_stale(Rows::len)), 2);
+    assert_eq!(first.read_at(first.bookmark(), Rows::len).wait(), Ok(2));
 }
 
 #[test]

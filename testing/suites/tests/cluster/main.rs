@@ -8,6 +8,7 @@ mod bootstrap;
 mod bootstrap_call;
 mod commits;
 mod consistency;
+mod doubts;
 mod endpoints;
 mod failures;
 mod formats;

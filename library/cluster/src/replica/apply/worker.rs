@@ -61,6 +61,7 @@ pub(crate) enum Work {
     Entry(QueuedEntry),
     Restore(Snapshot<SnapshotData>),
     Digest(Purpose, Hashing),
+    LookForDigest,
     Snapshot(Encoder),
     /// We give this snapshot up if it exceeds `max_bytes`.
     SnapshotForFollower {
@@ -185,11 +186,12 @@ impl Work {
                 }
             }),
             // A restore may take arbitrarily long, so we show its progress rather than time it. We
-            // don't time a digest at the start either, because it waits for the previous scan.
+            // don't time a digest that calls wait for either, because it waits for the previous scan.
             Work::Restore(snapshot) => applier.restore(&snapshot),
-            Work::Digest(Purpose::Start, hashing) => {
-                applier.compute_digest(Purpose::Start, hashing)
+            Work::Digest(purpose @ (Purpose::Start | Purpose::Confirmation), hashing) => {
+                applier.compute_digest(purpose, hashing)
             }
+            Work::LookForDigest => applier.look_for_digest(),
             Work::Digest(purpose, hashing) => {
                 timers.time_store(|| applier.compute_digest(purpose, hashing))
             }

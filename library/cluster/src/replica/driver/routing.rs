@@ -159,8 +159,8 @@ impl Driver {
 
             // The consistency check
             PeerMessage::DigestRequest(round) => {
-                if let Some(report) = self.state.report(round) {
-                    output.send(from, PeerMessage::DigestReport(report));
+                if let Some((report, order)) = self.state.report(round) {
+                    output.send(from, PeerMessage::DigestReport { report, order });
                 }
             }
 
@@ -184,7 +184,7 @@ impl Driver {
             | PeerMessage::Corrupt(_)
             | PeerMessage::EntryRequest
             | PeerMessage::CheckRequest(_)
-            | PeerMessage::DigestReport(_) => match &mut self.leader {
+            | PeerMessage::DigestReport { .. } => match &mut self.leader {
                 Some(leader) => leader.on_message(from, message, output),
                 None => self.ignore("a message for the leader: it does not lead"),
             },

@@ -8,7 +8,7 @@ use crate::protocol::identity::Identity;
 use crate::protocol::packet::{BATCH_BYTES, encode_sized, encoded_size};
 use crate::storage::deleter::Deleter;
 use crate::storage::files::{Lock, corrupt, explain, is_missing, lock_dir, lock_for_reading};
-use crate::storage::files::{numbered_files, open_patiently, sync_dir};
+use crate::storage::files::{list_dir, numbered_files, open_patiently, sync_dir, sync_file};
 use crate::util::subjects::STORAGE;
 use bytes::Bytes;
 use little_raft::{Entry, Index, LogId, LogUpdate, Snapshot, Storage};
@@ -218,6 +218,9 @@ impl<T, D> Wal<T, D> {
 
     /// Cleans up whatever a crash left behind, so that we can append the next record.
     fn resume(&mut self) -> io::Result<()> {
+        for name in list_dir(&self.dir)? {
+            sync_file(&self.dir.join(name))?;
+        }
         // The previous process may have renamed an old segment just before it was killed. If we
         // emptied that file first, a power cut could give it its old name back, without its
         // records.

@@ -1,0 +1,113 @@
+//! What the sums of an [inventory](crate::inventory) cover. The walk is always the same, and the
+//! [`Measure`] decides what each number and each string adds.
+
+use crate::structure::{hash_in_any_order, mix, mix_bytes};
+use std::sync::LazyLock;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Measure {
+    /// Each value as it is, wherever it is in its field. A footer has these sums.
+    Values,
+    /// The types and the lengths, and whether each number or string is empty. A value that has lost
+    /// a field or a variant has another shape, whereas "-0.00" has the shape of "0.00".
+    Shape,
+    /// Each value together with the keys that lead to it. Order does not count, not even in a
+    /// string, which may be a `HashSet`. Zeros and empty strings add nothing, because another
+    /// version may leave them out. A seal has these sums.
+    Content,
+    /// Like `Content`, but order counts in the types that [keep it](keeps_order).
+    Order,
+    /// Nothing. We only look at the types of a few entries of each collection.
+    Locks,
+}
+
+/// What each byte adds to the sum of a list, where each entry also counts as 1.
+static BYTE_VALUES: LazyLock<[u64; 256]> = LazyLock::new(|| byte_table(Measure::Values));
+static BYTE_CONTENTS: LazyLock<[u64; 256]> = LazyLock::new(|| byte_table(Measure::Content));
+
+fn byte_table(measure: Measure) -> [u64; 256] {
+    std::array::from_fn(|byte| measure.of_integer(false, byte as u128).wrapping_add(1))
+}
+
+impl Measure {
+    /// Whether it matters under which key, and in which variant, a value is.
+    pub(crate) fn follows_keys(self) -> bool {
+        matches!(self, Measure::Content | Measure::Order)
+    }
+
+    #[inline]
+    pub(crate) fn of_integer(self, is_negative: bool, magnitude: u128) -> u64 {
+        match self {
+            Measure::Shape => u64::from(magnitude != 0),
+            _ if magnitude == 0 && self != Measure::Values => 0,
+            _ => mix(mix(magnitude as u64, (magnitude >> 64) as u64), is_negative.into()),
+        }
+    }
+
+    pub(crate) fn of_float(self, number: f64) -> u64 {
+        // A field may have been an integer in another version.
+        if number.fract() == 0.0 && number.abs() < u128::MAX as f64 {
+            return self.of_integer(number < 0.0, number.abs() as u128);
+        }
+        match self {
+            Measure::Shape => 1,
+            // x86 and ARM compute different NaNs.
+            Measure::Order if number.is_nan() => 1,
+            _ => mix(number.to_bits(), 2),
+        }
+    }
+
+    pub(crate) fn of_text(self, text: &[u8], rust_type: &str) -> u64 {
+        match self {
+            Measure::Values => mix_bytes(text),
+            Measure::Shape | Measure::Locks => u64::from(!text.is_empty()),
+            _ if text.is_empty() => 0,
+            Measure::Order if keeps_order(rust_type) => mix_bytes(text),
+            Measure::Content | Measure::Order => mix(hash_in_any_order(text), 4),
+        }
+    }
+
+    pub(crate) fn of_bytes(self, bytes: &[u8]) -> u64 {
+        match self {
+            // Another version may have a `Vec<u8>` here.
+            Measure::Content => {
+                let table = &*BYTE_CONTENTS;
+                bytes.iter().fold(0, |sum, byte| sum.wrapping_add(table[usize::from(*byte)]))
+            }
+            _ => self.of_text(bytes, "[u8]"),
+        }
+    }
+
+    pub(crate) fn of_none(self) -> u64 {
+        // Only one of two versions may have this field at all.
+        if self == Measure::Order { 0 } else { mix(0, 3) }
+    }
+
+    /// What each byte of a `Vec<u8>` adds, if that does not depend on its position.
+    pub(crate) fn byte_table(self) -> Option<&'static [u64; 256]> {
+        match self {
+            Measure::Values => Some(&BYTE_VALUES),
+            Measure::Content => Some(&BYTE_CONTENTS),
+            Measure::Shape | Measure::Order | Measure::Locks => None,
+        }
+    }
+}
+
+/// Whether a value that was declared with this type has an order of its own. Serde cannot tell a
+/// list from a set, nor a text from a set that writes itself as one.
+pub(crate) fn keeps_order(rust_type: &str) -> bool {
+    const POINTERS: [&str; 5] =
+        ["&", "alloc::boxed::Box<", "alloc::sync::Arc<", "alloc::borrow::Cow<", "'_, "];
+    const ORDERED: [&str; 5] =
+        ["alloc::vec::Vec<", "alloc::collections::vec_deque::", "alloc::string::", "str>", "["];
+    match POINTERS.iter().find_map(|pointer| rust_type.strip_prefix(pointer)) {
+        Some(target) => keeps_order(target),
+        None => ORDERED.iter().any(|name| rust_type.starts_with(name)),
+    }
+}
+
+/// Whether this type names something that can change behind a shared reference. None of these
+/// implements `Clone`, so the clones of a state most likely share it.
+pub(crate) fn names_a_lock(rust_type: &str) -> bool {
+    ["Mutex<", "RwLock<", "::Atomic", "DashMap<"].iter().any(|name| rust_type.contains(name))
+}
