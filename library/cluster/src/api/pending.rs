@@ -170,6 +170,10 @@ impl Wakers {
     pub(crate) fn push(&mut self, waker: Waker) {
         self.wakers.push(waker);
     }
+
+    pub(crate) fn append(&mut self, other: &mut Wakers) {
+        self.wakers.append(&mut other.wakers);
+    }
 }
 
 impl Drop for Wakers {

@@ -88,6 +88,10 @@ impl Reads {
         Ok(pending)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.at_index.is_empty()
+    }
+
     /// Sends the leader a request, if some read needs one.
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
         // A request for the newest read also serves all the others.

@@ -56,6 +56,10 @@ impl Stretch {
         self.slowest.max(now - busy_since) / WRITES_PER_ITERATION
     }
 
+    pub(super) fn longest_timeout(&self) -> Duration {
+        self.timeouts.longest()
+    }
+
     pub(super) fn on_packet(&mut self, from: ReplicaID, write_time: Duration, now: Instant) {
         self.peers.insert(from, stats_with(write_time), now);
     }

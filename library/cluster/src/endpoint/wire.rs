@@ -2,10 +2,11 @@
 
 use crate::api::config::DEFAULT_MAX_COMMAND_BYTES;
 use crate::protocol::convert::convert_message;
+use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::GroupID;
 use crate::protocol::packet::{MAX_PACKET_BYTES, Packet, encode_sized};
 use bytes::Bytes;
-use little_raft::{Entry, Index, Message, ReplicaID};
+use little_raft::{Body, Entry, Index, Message, ReplicaID};
 use little_raft_codec::{CodecError, decode, digest_of_state};
 use little_raft_codec::{encode, encode_command, encode_large, encode_state};
 use serde::de::DeserializeOwned;
@@ -17,6 +18,8 @@ use std::time::Duration;
 
 /// Tells our packets from those of a program that uses `State`.
 const MAGIC: u8 = 0xff;
+/// Follows the envelope of an `Append` from a leader that takes a [`Content::Call`].
+pub(super) const TAKES_CALLS: u8 = 1;
 
 /// A packet, in postcard. `B` holds the bytes of transitions. The data of a snapshot follows the
 /// envelope, so that we never have to copy it.
@@ -42,6 +45,8 @@ pub(super) enum Content<B> {
         commit: Index,
     },
     Raft(Message<Encoded<B>, ()>),
+    /// A message between two [`Callers`](super::Callers).
+    Call(PeerMessage),
 }
 
 /// The encoded form of an entry's transitions: either a single `All`, or a `One` per transition.
@@ -92,6 +97,7 @@ impl<'a> Envelope<&'a [u8]> {
 
 pub(super) fn pack<T, D>(
     group_id: GroupID, write_time: Duration, message: Message<T, D>, unchecked: &[&str],
+    takes_calls: bool,
 ) -> Result<Packet, Box<dyn Error>>
 where
     T: Serialize + DeserializeOwned,
@@ -103,8 +109,11 @@ where
         Ok(())
     })?;
     let Message { from_id, to_id, .. } = message;
+    let is_offer = takes_calls && matches!(message.body, Body::Append { .. });
     let envelope = Envelope::new(from_id, to_id, write_time, Content::Raft(message));
-    let mut packet = envelope.to_packet(group_id)?;
+    let bytes =
+        if is_offer { encode_sized(&(envelope, TAKES_CALLS)) } else { encode_sized(&envelope) };
+    let mut packet = Packet::new(Some(group_id), bytes?);
     if let Some(blocks) = snapshot {
         let size = blocks.remaining();
         packet = packet.followed_by(Box::new(blocks), size);
@@ -182,9 +191,15 @@ pub(super) fn estimate_size<T: Serialize>(entry: &Entry<T>) -> usize {
 pub fn check_transition<T: Serialize + DeserializeOwned>(
     transition: &T,
 ) -> Result<usize, CodecError> {
-    let bytes = encode_command(transition)?.len();
-    if bytes > DEFAULT_MAX_COMMAND_BYTES {
-        return Err(format!("it has {bytes} bytes, but the limit is 64 MiB").into());
+    Ok(encode_transition(transition)?.len())
+}
+
+pub(super) fn encode_transition<T: Serialize + DeserializeOwned>(
+    transition: &T,
+) -> Result<Vec<u8>, CodecError> {
+    let bytes = encode_command(transition)?;
+    if bytes.len() > DEFAULT_MAX_COMMAND_BYTES {
+        return Err(format!("it has {} bytes, but the limit is 64 MiB", bytes.len()).into());
     }
     Ok(bytes)
 }

@@ -56,7 +56,7 @@ impl<T: Clone, D: Clone> Cluster<T, D> for Link<T, D> {
         let id = self.endpoint.id();
         let messages = self.inboxes.lock().get_mut(&id).map(|it| take(&mut it.messages));
         let messages = messages.unwrap_or_default();
-        messages.iter().for_each(|message| self.endpoint.on_message(message));
+        messages.iter().for_each(|message| self.endpoint.on_message(message, true));
         messages
     }
 

@@ -1,0 +1,297 @@
+//! The part of a state machine that keeps track of its callers.
+
+use super::USUAL_ELECTION;
+use super::desk::Desk;
+use super::wire::encode_transition;
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::api::pending::{Pending, Wakers};
+use crate::protocol::entry::{StreamID, Transition};
+use crate::protocol::message::Leadership;
+use crate::util::ticker::{self, TICK, Timed};
+use crossbeam_channel::Receiver;
+use little_raft::{ReadState, Role, StateMachineTransition, Status};
+use little_raft::{TransitionAbandonedReason, TransitionState};
+use little_raft_codec::decode;
+use little_raft_system as system;
+use little_raft_system::sync::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Takes requests of type `R` from any thread, gets each into the log at most once, and gives its
+/// caller an answer of type `A`, or an [`Error`] with [advice](Error::advice).
+///
+/// Keep it in your [`StateMachine`](little_raft::StateMachine), and pass six of that trait's calls
+/// on to it. Give a clone to whoever has requests.
+///
+/// ```
+/// use little_raft::{ReadState, Replica, StateMachine, TransitionState};
+/// use little_raft_cluster::endpoint::{Attempt, Callers};
+/// use little_raft_cluster::transport::ChannelNetwork;
+/// use std::sync::{Arc, Mutex};
+/// use std::time::Duration;
+///
+/// struct Counter {
+///     sum: i64,
+///     callers: Callers<i64, i64>,
+/// }
+///
+/// impl StateMachine<Attempt<i64>> for Counter {
+///     fn apply_transition(&mut self, attempt: Attempt<i64>) {
+///         self.callers.apply_transition(attempt, |amount| {
+///             self.sum = self.sum.saturating_add(amount);
+///             self.sum
+///         });
+///     }
+///     fn get_pending_transitions(&mut self) -> Vec<Attempt<i64>> {
+///         self.callers.get_pending_transitions()
+///     }
+///     fn register_transition_state(&mut self, id: u64, state: TransitionState) {
+///         self.callers.register_transition_state(id, state);
+///     }
+///     fn register_applied_index(&mut self, index: usize, term: usize) {
+///         self.callers.register_applied_index(index, term);
+///     }
+///     fn get_pending_reads(&mut self) -> Vec<u64> {
+///         self.callers.get_pending_reads()
+///     }
+///     fn register_read_state(&mut self, id: u64, state: ReadState) {
+///         self.callers.register_read_state(id, state);
+///     }
+/// }
+///
+/// let network = ChannelNetwork::default();
+/// let start = |id, peers| {
+///     let callers = Callers::default();
+///     let counter = Arc::new(Mutex::new(Counter { sum: 0, callers: callers.clone() }));
+///     let endpoint = network.endpoint(id).with_callers(&callers);
+///     let (recv_msg, recv_transition) = (endpoint.notifications(), callers.notifications());
+///     let cluster = Arc::new(Mutex::new(endpoint));
+///     let heartbeat = Duration::from_millis(100);
+///     let election = (5 * heartbeat, 10 * heartbeat);
+///     let replica =
+///         Replica::new(id, peers, cluster, counter.clone(), Attempt::NOOP, heartbeat, election);
+///     std::thread::spawn(move || replica.start(recv_msg, recv_transition));
+///     (callers, counter)
+/// };
+/// let (first, _) = start(1, vec![2]);
+/// let (second, counter) = start(2, vec![1]);
+///
+/// assert_eq!(first.submit(5).wait()?, 5);
+/// second.read_barrier().wait()?;
+/// assert_eq!(counter.lock().unwrap().sum, 5);
+/// # Ok::<(), little_raft_cluster::Error>(())
+/// ```
+///
+/// Never wait for a call while you hold the state machine's lock, because the replica needs it.
+///
+/// # When the leader changes
+/// A request that the old leader has lost goes to the new leader by itself. If no new leader appears
+/// within an election timeout, or this replica is stuck for that long, the calls end before their
+/// own timeout: with [`Error::OutcomeUnknown`] if a leader may have got them, and otherwise with
+/// [`Error::Timeout`].
+///
+/// # With a `Cluster` of your own
+/// Call [`register_status`](Self::register_status) from it. Calls then work at the leader, and fail
+/// with [`Error::NotLeader`] elsewhere.
+pub struct Callers<R, A> {
+    pub(crate) desk: Arc<SharedDesk>,
+    types: PhantomData<fn(R) -> A>,
+}
+
+/// The transition of a state machine with [`Callers`]: a request, and who waits for its answer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Attempt<R> {
+    /// The ID of the request's stream, or 0 if nobody waits. We count a stream's requests as they are
+    /// applied, so they need no IDs of their own.
+    id: u64,
+    /// `None` in a no-op, and in the place of a request that the leader cannot read.
+    request: Option<R>,
+}
+
+impl<R> Attempt<R> {
+    /// The no-op to pass to [`Replica::new`](little_raft::Replica::new). Your state never sees it.
+    pub const NOOP: Attempt<R> = Attempt { id: 0, request: None };
+}
+
+/// A request whose answer nobody waits for.
+impl<R> From<R> for Attempt<R> {
+    fn from(request: R) -> Attempt<R> {
+        Attempt { id: 0, request: Some(request) }
+    }
+}
+
+impl<R: Clone + fmt::Debug> StateMachineTransition for Attempt<R> {
+    type TransitionID = u64;
+
+    fn get_id(&self) -> u64 {
+        self.id
+    }
+}
+
+impl<R, A> Callers<R, A> {
+    /// Calls time out after `timeout`, and fail with [`Error::Busy`] while `max_pending_bytes` of them
+    /// wait. The [defaults](Self::default) are 10 s and 64 MiB.
+    ///
+    /// # Panics
+    /// If the thread that times out the calls of this process cannot be started.
+    pub fn with_limits(timeout: Duration, max_pending_bytes: usize) -> Self {
+        Self::new(&Config { call_timeout: timeout, max_pending_bytes, ..Config::new([""; 0]) })
+    }
+
+    fn new(config: &Config) -> Self {
+        let desk = Arc::new(SharedDesk(Mutex::new(Desk::new(config))));
+        ticker::register(Arc::downgrade(&desk) as _).expect("a thread for timeouts");
+        Callers { desk, types: PhantomData }
+    }
+
+    /// Returns the channel to pass as `recv_transition` to
+    /// [`Replica::start`](little_raft::Replica::start). Call this once for each start, and keep no
+    /// clone of the channel: its end is how the callers learn that the replica has stopped.
+    pub fn notifications(&self) -> Receiver<()> {
+        self.desk.with(|desk, wakers| desk.open(wakers).1)
+    }
+
+    /// Resolves once this replica has applied every write that was done anywhere before this call.
+    /// Whatever you then read from your state machine is linearizable (thesis §6.4).
+    ///
+    /// # Errors
+    /// As for [`submit`](Self::submit), but the outcome is never unknown.
+    pub fn read_barrier(&self) -> Pending<()> {
+        let read = self.desk.with(|desk, wakers| desk.read(system::now(), wakers));
+        read.unwrap_or_else(Pending::failed)
+    }
+
+    /// Call this from the `StateMachine` method of the same name.
+    pub fn register_transition_state(&self, _id: u64, state: TransitionState) {
+        let is_appended = match state {
+            TransitionState::Queued => true,
+            TransitionState::Abandoned(TransitionAbandonedReason::NotLeader) => false,
+            // Every replica learns the rest from the entries that it applies.
+            _ => return,
+        };
+        self.desk.with(|desk, _| desk.on_batch(is_appended));
+    }
+
+    /// Call this from the `StateMachine` method of the same name. It releases the answers to the
+    /// entry's requests.
+    pub fn register_applied_index(&self, index: usize, term: usize) {
+        self.desk.with(|desk, wakers| desk.on_applied_entry(index, term, wakers));
+    }
+
+    /// Call this from the `StateMachine` method of the same name.
+    pub fn get_pending_reads(&self) -> Vec<u64> {
+        Vec::from_iter(self.desk.with(|desk, _| desk.next_read(system::now())))
+    }
+
+    /// Call this from the `StateMachine` method of the same name.
+    pub fn register_read_state(&self, id: u64, state: ReadState) {
+        self.desk.with(|desk, wakers| desk.on_read(id, state, wakers));
+    }
+
+    /// Call this from the `Cluster` method of the same name, unless you use an
+    /// [`Endpoint`](super::Endpoint).
+    pub fn register_status(&self, status: &Status) {
+        self.desk.with(|desk, wakers| {
+            if let Some(leader) = status.leader {
+                let is_leader = matches!(status.role, Role::Leader { .. });
+                desk.on_leader(Leadership { term: status.term, leader }, is_leader);
+            }
+            desk.on_status(status, USUAL_ELECTION, system::now(), wakers);
+        });
+    }
+}
+
+impl<R: Serialize + DeserializeOwned, A: Send + 'static> Callers<R, A> {
+    /// Begins a write, and returns at once. [`wait`](Pending::wait) for the answer, or `.await` it.
+    /// The requests of one replica are applied in the order in which they were submitted.
+    ///
+    /// # Errors
+    /// * [`Error::Invalid`] if the request fails [`check_transition`](super::check_transition), or
+    ///   the leader's program cannot read it.
+    /// * [`Error::Busy`], [`Error::Timeout`], [`Error::NotLeader`] or [`Error::Stopped`] if it has had
+    ///   no effect, and you may repeat it.
+    /// * [`Error::OutcomeUnknown`] if it may have been applied, or may still be. Only repeat it if
+    ///   your state recognizes repeats (thesis §6.3).
+    pub fn submit(&self, request: R) -> Pending<A> {
+        let write = match encode_transition(&Attempt::from(request)) {
+            Ok(it) => self.desk.with(|desk, wakers| desk.write(it.into(), system::now(), wakers)),
+            Err(error) => Err(Error::Invalid(format!("the request cannot be stored: {error}"))),
+        };
+        write.unwrap_or_else(Pending::failed).with_outcome()
+    }
+
+    /// Call this from the `StateMachine` method of the same name. `apply` changes your state, and
+    /// returns the answer. It runs at every replica, wherever the caller waits.
+    pub fn apply_transition(&self, attempt: Attempt<R>, apply: impl FnOnce(R) -> A) {
+        let began = system::now();
+        let answer = attempt.request.map(apply);
+        let time = system::now() - began;
+        let outcome = || match answer {
+            Some(answer) => Ok(Box::new(answer) as _),
+            None => Err(Error::Invalid("the leader cannot read the request: upgrade it".into())),
+        };
+        self.desk.with(|desk, _| desk.on_applied_request(StreamID(attempt.id), time, outcome));
+    }
+
+    /// Call this from the `StateMachine` method of the same name, and return all that it gives you.
+    pub fn get_pending_transitions(&self) -> Vec<Attempt<R>> {
+        let mut attempts = Vec::new();
+        for proposal in self.desk.with(|desk, wakers| desk.next_batch(system::now(), wakers)) {
+            let Transition::Commands { stream: StreamID(id), commands } = proposal else {
+                continue;
+            };
+            for bytes in commands {
+                let request = decode::<Attempt<R>>(&bytes, &[]).ok().and_then(|it| it.request);
+                attempts.push(Attempt { id, request });
+            }
+        }
+        attempts
+    }
+}
+
+impl<R, A> Default for Callers<R, A> {
+    fn default() -> Self {
+        Self::new(&Config::new([""; 0]))
+    }
+}
+
+impl<R, A> Clone for Callers<R, A> {
+    fn clone(&self) -> Self {
+        Callers { desk: self.desk.clone(), types: PhantomData }
+    }
+}
+
+impl<R, A> fmt::Debug for Callers<R, A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Callers").finish_non_exhaustive()
+    }
+}
+
+pub(crate) struct SharedDesk(Mutex<Desk>);
+
+impl SharedDesk {
+    /// Wakes the callers after the lock is released, because a waker is the user's code.
+    pub(crate) fn with<V>(&self, use_it: impl FnOnce(&mut Desk, &mut Wakers) -> V) -> V {
+        let mut wakers = Wakers::default();
+        let mut desk = self.0.lock();
+        use_it(&mut desk, &mut wakers)
+    }
+}
+
+impl Timed for SharedDesk {
+    fn tick(&self, now: Instant) -> Duration {
+        self.with(|desk, wakers| desk.tick(now, wakers));
+        TICK
+    }
+
+    fn is_stuck(&self, _: Instant) -> bool {
+        false
+    }
+
+    fn warn_stuck(&self) {}
+}

@@ -1,0 +1,357 @@
+//! What [`Callers`](super::Callers) does, apart from the user's types.
+//!
+//! A call takes the same path as that of a `Handle`: `calls::writes` and `calls::reads` are the
+//! caller's side, and they only talk to the leader's side through messages, even at the leader.
+//! This file connects them to the hooks of the two traits.
+
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::api::pending::{Pending, Wakers};
+use crate::api::store::AnyOutcome;
+use crate::calls::proposals::Proposals;
+use crate::calls::reads::Reads;
+use crate::calls::writes::{Priority, Writes};
+use crate::protocol::entry::{StreamID, Transition};
+use crate::protocol::message::{Leadership, Output, PeerMessage, ReadRequestID};
+use bytes::Bytes;
+use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
+use little_raft::{Index, ReadState, ReplicaID, Role, Status, Term};
+use little_raft_system as system;
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::take;
+use std::time::{Duration, Instant};
+
+pub(crate) struct Desk {
+    writes: Writes,
+    reads: Reads,
+    timeout: Duration,
+    /// Wakes the replica. `Replica::start` has the only receiver, so we notice when it returns.
+    notify: Option<Sender<()>>,
+    /// Why we take no calls.
+    refusal: Option<Error>,
+    run: Run,
+}
+
+/// What we know of the replica since its start.
+#[derive(Default)]
+struct Run {
+    leadership: Option<Leadership>,
+    /// Whether that leader takes calls from other replicas, once it has said so.
+    takes_calls: Option<(Leadership, bool)>,
+    /// For how long a call waits without a leader, and from when on we count as having none.
+    patience: Option<(Duration, Instant)>,
+    office: Option<Office>,
+    applied: Index,
+    has_applied_an_entry: bool,
+    has_answered_a_read: bool,
+    /// The outcomes of our writes in the current entry. We only learn at its end whether it follows
+    /// the previous one, or a snapshot with earlier writes of ours.
+    outcomes: Vec<(StreamID, Result<AnyOutcome, Error>)>,
+    outbox: Vec<(ReplicaID, PeerMessage)>,
+}
+
+/// The leader's side, for one term.
+struct Office {
+    proposals: Proposals,
+    /// How many of the proposals the core has got, and has not answered for yet.
+    offered: usize,
+    /// Whether the core has turned them down, as it does during a handover.
+    is_put_off: bool,
+    /// Each replica's latest request for a read index, which covers its earlier ones.
+    read_requests: ReadRequests,
+    /// Whether the core is about to ask for them.
+    are_reads_due: bool,
+    /// The requests that the core has taken, with the ID and the time of their read.
+    confirming: VecDeque<(u64, Instant, ReadRequests)>,
+}
+
+type ReadRequests = BTreeMap<ReplicaID, ReadRequestID>;
+
+/// The side of the callers, and of the ticker.
+impl Desk {
+    pub(super) fn new(config: &Config) -> Desk {
+        Desk {
+            writes: Writes::new(config),
+            reads: Reads::new(config),
+            timeout: config.capped_call_timeout(),
+            notify: None,
+            refusal: None,
+            run: Run::default(),
+        }
+    }
+
+    /// A replica is about to start. Returns both ends of its `recv_transition`.
+    pub(crate) fn open(&mut self, wakers: &mut Wakers) -> (Sender<()>, Receiver<()>) {
+        if self.notify.is_some() {
+            self.stop(wakers);
+        }
+        let (notify, notifications) = bounded(1);
+        self.notify = Some(notify.clone());
+        self.refusal = None;
+        (notify, notifications)
+    }
+
+    pub(super) fn write(
+        &mut self, request: Bytes, now: Instant, wakers: &mut Wakers,
+    ) -> Result<Pending<()>, Error> {
+        self.admit(wakers)?;
+        self.writes.begin(request, now + self.timeout, Priority::Normal)
+    }
+
+    pub(super) fn read(&mut self, now: Instant, wakers: &mut Wakers) -> Result<Pending<()>, Error> {
+        self.admit(wakers)?;
+        self.reads.begin(now + self.timeout)
+    }
+
+    fn admit(&mut self, wakers: &mut Wakers) -> Result<(), Error> {
+        self.wake(wakers);
+        self.refusal.clone().map_or(Ok(()), Err)
+    }
+
+    /// Ends the calls that have run out of time, and lets the replica repeat what has got lost.
+    pub(super) fn tick(&mut self, now: Instant, wakers: &mut Wakers) {
+        let patience = self.run.patience.filter(|(_, ends_at)| now >= *ends_at);
+        let cutoff = now + patience.map_or(Duration::ZERO, |it| self.timeout.saturating_sub(it.0));
+        self.writes.expire(cutoff, &Error::Timeout, wakers);
+        self.reads.expire(cutoff, &Error::Timeout, wakers);
+        let has_proposals = self.run.office.as_ref().is_some_and(|it| !it.proposals.is_empty());
+        if has_proposals || !self.writes.is_empty() || !self.reads.is_empty() {
+            self.wake(wakers);
+        }
+    }
+
+    fn wake(&mut self, wakers: &mut Wakers) {
+        let result = self.notify.as_ref().map(|notify| notify.try_send(()));
+        if result == Some(Err(TrySendError::Disconnected(()))) {
+            self.stop(wakers);
+        }
+    }
+
+    fn stop(&mut self, wakers: &mut Wakers) {
+        self.refuse(Error::Stopped, wakers);
+        self.reads.on_applied(0, wakers);
+        self.run = Run::default();
+    }
+
+    fn refuse(&mut self, error: Error, wakers: &mut Wakers) {
+        self.writes.fail_all(&error, wakers);
+        self.reads.fail_all(&error, wakers);
+        self.refusal = Some(error);
+    }
+}
+
+/// The side of the state machine.
+impl Desk {
+    pub(super) fn next_batch(&mut self, now: Instant, wakers: &mut Wakers) -> Vec<Transition> {
+        self.send_calls(now, wakers);
+        let Some(office) = self.run.office.as_mut().filter(|it| it.offered == 0) else {
+            return Vec::new();
+        };
+        let batch = office.proposals.next_batch(|| None);
+        office.offered = batch.len();
+        office.are_reads_due = !office.read_requests.is_empty();
+        batch
+    }
+
+    /// The core treats a whole batch alike, so the first of its answers stands for all.
+    pub(super) fn on_batch(&mut self, is_appended: bool) {
+        let Some(office) = self.run.office.as_mut().filter(|it| it.offered > 0) else { return };
+        office.is_put_off = !is_appended;
+        for _ in 0..take(&mut office.offered) {
+            if is_appended {
+                office.proposals.pop();
+            }
+        }
+    }
+
+    pub(super) fn on_applied_request(
+        &mut self, stream: StreamID, time: Duration,
+        outcome: impl FnOnce() -> Result<AnyOutcome, Error>,
+    ) {
+        self.writes.on_apply_time(time);
+        if self.writes.is_own(stream) {
+            self.run.outcomes.push((stream, outcome()));
+        }
+    }
+
+    pub(super) fn on_applied_entry(&mut self, index: Index, term: Term, wakers: &mut Wakers) {
+        self.run.has_applied_an_entry = true;
+        if index != self.run.applied + 1 {
+            return self.skip_to(index, term, wakers);
+        }
+        for (stream, outcome) in self.run.outcomes.drain(..) {
+            self.writes.on_command(stream, outcome, wakers);
+        }
+        self.writes.on_applied(term, [], wakers);
+        self.reads.on_applied(index, wakers);
+        self.run.applied = index;
+    }
+
+    /// A snapshot, or the state machine's own disk, has taken the place of some entries. None of them
+    /// is from a later term than `term`.
+    fn skip_to(&mut self, index: Index, term: Term, wakers: &mut Wakers) {
+        self.run.outcomes.clear();
+        self.writes.on_skipped(term, [], wakers);
+        self.reads.on_applied(index, wakers);
+        self.run.applied = index;
+    }
+
+    /// One read of the core's serves all requests that have arrived so far.
+    pub(super) fn next_read(&mut self, now: Instant) -> Option<u64> {
+        let office = self.run.office.as_mut().filter(|it| !it.read_requests.is_empty())?;
+        let id = system::random();
+        office.are_reads_due = false;
+        office.confirming.push_back((id, now, take(&mut office.read_requests)));
+        Some(id)
+    }
+
+    pub(super) fn on_read(&mut self, id: u64, state: ReadState, wakers: &mut Wakers) {
+        self.run.has_answered_a_read = true;
+        let Some(office) = &mut self.run.office else { return };
+        let Some((.., requests)) = office.confirming.pop_front_if(|it| it.0 == id) else { return };
+        let mut output = Output::default();
+        for (to, request) in requests.into_iter().filter(|_| state == ReadState::Ready) {
+            output.send(to, PeerMessage::ReadIndex { request, index: self.run.applied });
+        }
+        self.route(output, wakers);
+    }
+}
+
+/// The side of the cluster.
+impl Desk {
+    /// Ends an iteration, and returns the messages for other replicas. `election` is the longest
+    /// election timeout.
+    pub(super) fn on_status(
+        &mut self, status: &Status, election: Duration, now: Instant, wakers: &mut Wakers,
+    ) -> Vec<(ReplicaID, PeerMessage)> {
+        if let Some(office) = &mut self.run.office {
+            office.proposals.assert_appended_in_term(status.term);
+        }
+        if status.applied != self.run.applied {
+            self.skip_to(status.applied, status.term, wakers);
+        }
+        let term = status.term;
+        let is_leader = matches!(status.role, Role::Leader { .. });
+        self.run.leadership = status.leader.map(|leader| Leadership { term, leader });
+        self.run.office.take_if(|office| !is_leader || office.proposals.term() != term);
+        if is_leader {
+            self.run.office.get_or_insert_with(|| Office::new(term));
+            self.run.takes_calls = self.run.leadership.map(|own| (own, true));
+        }
+        if status.leader.is_some() {
+            // Nobody could take over from the only voter, however long it is stuck.
+            let is_replaceable = status.membership.all_voters().len() > 1 || !is_leader;
+            self.run.patience = is_replaceable.then_some((election, now + election));
+        }
+        self.check_hooks(status, now, wakers);
+        self.send_calls(now, wakers);
+        if self.refusal.is_none() && self.run.office.as_ref().is_some_and(Office::has_work) {
+            self.wake(wakers);
+        }
+        take(&mut self.run.outbox)
+    }
+
+    /// A leader has said whether it takes calls from other replicas.
+    pub(super) fn on_leader(&mut self, leadership: Leadership, takes_calls: bool) {
+        self.run.takes_calls = self.run.takes_calls.max(Some((leadership, takes_calls)));
+    }
+
+    pub(super) fn receive(&mut self, from: ReplicaID, message: PeerMessage, wakers: &mut Wakers) {
+        let mut output = Output::default();
+        self.handle(from, message, &mut output);
+        self.route(output, wakers);
+        self.wake(wakers);
+    }
+
+    fn handle(&mut self, from: ReplicaID, message: PeerMessage, output: &mut Output) {
+        match (message, &mut self.run.office) {
+            (PeerMessage::Forward(forward), Some(office)) => {
+                office.proposals.on_forward(from, forward, output);
+            }
+            (PeerMessage::ReadRequest(request), Some(office)) => {
+                office.read_requests.insert(from, request);
+            }
+            (PeerMessage::Gap(gap), _) => self.writes.on_gap(gap, output),
+            (PeerMessage::ReadIndex { request, index }, _) => {
+                self.reads.on_read_index(request, index, &mut output.wakers);
+            }
+            // The sender repeats its message to the next leader.
+            _ => {}
+        }
+    }
+
+    fn send_calls(&mut self, now: Instant, wakers: &mut Wakers) {
+        let current = self.run.takes_calls.filter(|(it, _)| Some(*it) == self.run.leadership);
+        let Some((leadership, takes_calls)) = current else { return };
+        if !takes_calls {
+            let error = Error::NotLeader { leader: leadership.leader };
+            self.writes.fail_waiting(&error, wakers);
+            return self.reads.fail_all(&error, wakers);
+        }
+        let mut output = Output::default();
+        self.writes.send(leadership, now, &mut output);
+        self.reads.send(leadership, now, &mut output);
+        self.route(output, wakers);
+    }
+
+    /// Handles the messages that are for this replica, and keeps the others for the endpoint.
+    fn route(&mut self, mut output: Output, wakers: &mut Wakers) {
+        let own = self.run.leadership.filter(|_| self.run.office.is_some()).map(|it| it.leader);
+        while !output.messages.is_empty() {
+            for (to, message) in take(&mut output.messages) {
+                if Some(to) == own {
+                    self.handle(to, message, &mut output);
+                } else {
+                    self.run.outbox.push((to, message));
+                }
+            }
+        }
+        wakers.append(&mut output.wakers);
+    }
+
+    /// The compiler cannot tell the user about a hook that is not passed on, so we do.
+    fn check_hooks(&mut self, status: &Status, now: Instant, wakers: &mut Wakers) {
+        // Such a leader has applied its no-op, and has no reason to keep a read waiting.
+        let is_settled = !status.is_changing && status.applied == status.commit;
+        let is_unanswered = |office: &Office| {
+            let oldest = office.confirming.front().filter(|_| !self.run.has_answered_a_read);
+            oldest.is_some_and(|(_, began, _)| now - *began > self.timeout / 2)
+        };
+        let hook = match &self.run.office {
+            Some(office) if office.offered > 0 => "register_transition_state",
+            Some(_) if is_settled && !self.run.has_applied_an_entry => "register_applied_index",
+            Some(office) if office.are_reads_due => "get_pending_reads",
+            Some(office) if is_settled && is_unanswered(office) => "register_read_state",
+            _ => return self.refusal = None,
+        };
+        let text = format!("your `StateMachine::{hook}` has to call `Callers::{hook}`");
+        if self.refusal.is_none() {
+            log::error!("{text}");
+        }
+        self.refuse(Error::Invalid(text), wakers);
+    }
+}
+
+impl Office {
+    fn new(term: Term) -> Office {
+        Office {
+            proposals: Proposals::new(term),
+            offered: 0,
+            is_put_off: false,
+            read_requests: ReadRequests::new(),
+            are_reads_due: false,
+            confirming: VecDeque::new(),
+        }
+    }
+
+    /// Proposals that were put off wait for the next tick.
+    fn has_work(&self) -> bool {
+        !self.read_requests.is_empty() || !(self.proposals.is_empty() || self.is_put_off)
+    }
+}
+
+impl Drop for Desk {
+    fn drop(&mut self) {
+        self.stop(&mut Wakers::default());
+    }
+}
