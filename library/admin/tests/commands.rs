@@ -209,7 +209,8 @@ fn wait_fails_while_two_voters_differ() {
     first.replica.submit(100).wait().unwrap();
     wait_until(|| machines.run(0, "status").contains("has found a difference"));
     machines.fail(0, "wait 1");
-    machines.run(1, "health");
+    assert!(machines.fail(0, "health").contains("no quorum agrees"));
+    machines.run(0, "health --live");
 }
 
 #[test]

@@ -337,8 +337,8 @@ pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
 
 /// Like [`open`], for a program that has extensions.
 pub fn open_with(dir: &Path, migrations: Migrations, extend: Extend) -> StoreResult<Database> {
-    wal::sync(&dir.join(FILE))?;
     wal::rewrite(&dir.join(LOG_FILE))?;
+    wal::sync(&dir.join(FILE))?;
     wal::invalidate_index(&dir.join(INDEX_FILE))?;
     let mut database =
         Database::connect(Place::Directory(dir.into()), Program { migrations, extend })?;

@@ -259,20 +259,22 @@ fn last_check_of(machine: MachineID) -> Option<LastCheck> {
 
 /// Does what the runbook says about a replica that has diverged, or that is in a dispute.
 fn repair(machine: MachineID) {
-    let is_disputed = last_check_of(machine).is_some_and(|check| check.differs);
-    if has_diverged(machine)
-        || (is_disputed && observer::leader() != Some(machine) && is_leader_disputed())
-    {
+    if has_diverged(machine) || (differs(machine) && keeper().is_some_and(|it| it != machine)) {
         count("replicas whose data was replaced");
         story::add_event(machine, "replaces its data".into());
         let _ = ask(machine, |replica| Ok(replica.replace_data()));
     }
 }
 
-/// Whether the leader's latest check found a difference too. If not, the dispute may be over, and
-/// another member's report of it just stale.
-fn is_leader_disputed() -> bool {
-    observer::leader().and_then(last_check_of).is_some_and(|check| check.differs)
+fn differs(machine: MachineID) -> bool {
+    last_check_of(machine).is_some_and(|check| check.differs)
+}
+
+/// The machine whose data we keep in a dispute. That is the leader, unless it has diverged. If a
+/// healthy leader sees no difference, the dispute may be over, and a member's report of it just stale.
+fn keeper() -> Option<MachineID> {
+    let leader = observer::leader()?;
+    all_machines().find(|it| (*it == leader || has_diverged(leader)) && differs(*it))
 }
 
 fn let_clients_work(seconds: u64) {

@@ -179,9 +179,11 @@ pub(crate) fn expect_dispute(machines: &[MachineID]) {
     count("disputes in which nobody answers");
     for &machine in machines {
         expect(MISTAKES, || {
-            let knows = program::ask(machine, 0, |client| {
+            let knows = program::ask(machine, 0, move |client| {
                 let health = client.health();
-                let own = health.members.iter().find(|member| member.address == health.address);
+                // The members may spell an address differently.
+                let plain = |address: &str| address.to_lowercase().replace(".:", ":");
+                let own = health.members.iter().find(|it| plain(&it.address) == name_of(machine));
                 own.is_some_and(|own| own.last_check.is_some_and(|check| check.differs))
             });
             Vec::from_iter((knows != Some(true)).then(|| format!("m{machine} sees no dispute")))

@@ -74,10 +74,21 @@ fn hash_maps_and_sets_pass() {
 #[test]
 #[should_panic = "data that clones share"]
 fn clones_that_share_their_data() {
+    /// The library would notice a lock that serde gets to see, and would not clone the state.
+    #[derive(Clone, Default, Deserialize)]
+    #[serde(transparent)]
+    struct Hidden(Arc<std::sync::RwLock<BTreeSet<u8>>>);
+
+    impl Serialize for Hidden {
+        fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+            self.0.read().unwrap().serialize(to)
+        }
+    }
+
     state!(
-        Shared { set: Arc<std::sync::RwLock<BTreeSet<u8>>> },
-        |it, key| it.set.write().unwrap().insert(key),
-        it.set.write().unwrap().remove(&key)
+        Shared { set: Hidden },
+        |it, key| it.set.0.write().unwrap().insert(key),
+        it.set.0.write().unwrap().remove(&key)
     );
     test_state::<Shared>();
 }

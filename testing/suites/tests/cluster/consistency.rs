@@ -308,16 +308,19 @@ fn an_upgrade_that_makes_the_replicas_differ_is_stopped() {
 static HELD_COPIES: AtomicUsize = AtomicUsize::new(0);
 static GATE: Mutex<()> = Mutex::new(());
 
-/// While the test holds the gate, whoever encodes a copy of this state has to wait.
-#[derive(Clone, Default, Deserialize)]
-struct Gated;
+/// While the test holds the gate, whoever walks through all of this state has to wait.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Gated(Vec<Option<Gate>>);
 
-impl Serialize for Gated {
+#[derive(Clone, Deserialize)]
+struct Gate(u8);
+
+impl Serialize for Gate {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         HELD_COPIES.fetch_add(1, SeqCst);
         let _gate = GATE.lock();
         HELD_COPIES.fetch_sub(1, SeqCst);
-        to.serialize_unit_struct("Gated")
+        to.serialize_newtype_struct("Gate", &self.0)
     }
 }
 
@@ -325,7 +328,9 @@ impl State for Gated {
     type Command = ();
     type Outcome = ();
 
-    fn apply(&mut self, (): ()) {}
+    fn apply(&mut self, (): ()) {
+        self.0 = [vec![None; 100], vec![Some(Gate(1))]].concat();
+    }
 }
 
 #[test]

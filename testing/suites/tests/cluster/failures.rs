@@ -268,11 +268,15 @@ struct WriteOnly {
     count: u32,
 }
 
-/// Always comes back as 0.
+/// Comes back as an even number.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Forgetful {
-    #[serde(skip_deserializing)]
+    #[serde(deserialize_with = "rounded_down")]
     count: u32,
+}
+
+fn rounded_down<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
+    Ok(u32::deserialize(from)? & !1)
 }
 
 macro_rules! counters {

@@ -42,7 +42,11 @@ impl<'de, const N: usize> Deserialize<'de> for Counted<N> {
     }
 }
 
-impl State for Counted<0> {
+/// Only a walk through the whole state gets to its last entry.
+#[derive(Clone, Serialize, Deserialize)]
+struct Deep(Vec<Option<Counted<0>>>);
+
+impl State for Deep {
     type Command = ();
     type Outcome = ();
 
@@ -52,16 +56,23 @@ impl State for Counted<0> {
 #[test]
 fn a_check_walks_the_state_once_and_decodes_nothing() {
     let disks = disks(1, 0);
-    let replica = disks.try_start(1, Counted::<0>(padding())).unwrap();
+    let state = Deep([vec![None; 100], vec![Some(Counted(padding()))]].concat());
+    let replica = disks.try_start(1, state).unwrap();
     insist(|| replica.read(|_| ()).wait());
     let first_entry = replica.health().commit;
     WALKS[0].store(0, SeqCst);
     DECODES[0].store(0, SeqCst);
-    (0..5).for_each(|_| wait_for_agreement(&replica));
+    for _ in 0..5 {
+        replica.submit(()).wait().unwrap();
+        let written = replica.health().commit;
+        wait_until("a routine round", || {
+            replica.health().members[0].last_check.is_some_and(|check| check.index >= written - 1)
+        });
+    }
     let walks = WALKS[0].load(SeqCst);
     // Each round has two entries, and one may have been under way at either end.
-    let rounds = (replica.health().commit - first_entry) / 2 + 2;
-    assert!((5..=rounds).contains(&walks), "{walks} walks in {rounds} rounds");
+    let rounds = (replica.health().commit - first_entry - 5) / 2 + 2;
+    assert!((1..=rounds).contains(&walks), "{walks} walks in {rounds} rounds");
     assert_eq!(DECODES[0].load(SeqCst), 0);
 }
 
@@ -121,6 +132,8 @@ impl<'de> Deserialize<'de> for MisreadTill {
 impl State for MisreadTill {
     type Command = ();
     type Outcome = ();
+    // Otherwise the snapshot itself would give the build away.
+    const UNCHECKED_FIELDS: &[&str] = &["sales"];
 
     fn apply(&mut self, (): ()) {}
 }
@@ -226,22 +239,39 @@ fn a_state_that_loses_something_in_its_snapshot_is_still_compared() {
     wait_until_diverged(&third);
 }
 
-/// A build that adds something to each [`Text`] that it loads.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Note {
+    text: String,
+}
+
+impl State for Note {
+    type Command = String;
+    type Outcome = ();
+
+    fn apply(&mut self, text: String) {
+        self.text = text;
+    }
+}
+
+/// A build that adds something to each [`Note`] that it loads.
 #[derive(Clone, Default, Serialize)]
-struct Misread(String);
+#[serde(transparent)]
+struct Misread(Note);
 
 impl<'de> Deserialize<'de> for Misread {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Misread, D::Error> {
-        Ok(Misread(Text::deserialize(from)?.0 + "!"))
+        Ok(Misread(Note { text: Note::deserialize(from)?.text + "!" }))
     }
 }
 
 impl State for Misread {
     type Command = String;
     type Outcome = ();
+    // Otherwise the snapshot itself would give the build away.
+    const UNCHECKED_FIELDS: &[&str] = &["text"];
 
     fn apply(&mut self, text: String) {
-        self.0 = text;
+        self.0.text = text;
     }
 }
 
@@ -249,7 +279,7 @@ impl State for Misread {
 fn a_long_log_before_a_snapshot_is_kept_while_it_has_the_digest_for_that_snapshot() {
     let mut disks = disks(1, 0);
     disks.config.consistency_check_interval = Some(100 * DEADLINE);
-    let [replica] = disks.bootstrap::<Text, 1>();
+    let [replica] = disks.bootstrap::<Note, 1>();
     for _ in 0..10 {
         replica.submit(padding()).wait().unwrap();
     }

@@ -265,7 +265,7 @@ fn a_bad_rule_is_noticed_after_an_unfinished_rollout_and_its_leader_hands_over()
 }
 
 #[test]
-fn two_voters_that_differ_both_serve_until_the_operator_replaces_the_data_of_one() {
+fn two_voters_that_differ_refuse_calls_until_the_operator_replaces_the_data_of_one() {
     let bank = Bank::on_disk(2);
     let [first, second] = bank.open();
     let second = bank.restart(2, second, Release::HigherFee);
@@ -274,7 +274,9 @@ fn two_voters_that_differ_both_serve_until_the_operator_replaces_the_data_of_one
     wait_until("the dispute", || {
         first.health().members.iter().all(|it| it.last_check.is_some_and(|check| check.differs))
     });
-    assert_eq!([&first, &second].map(balance), [Ok(198), Ok(197)]);
+    for replica in [&first, &second] {
+        assert!(matches!(balance(replica), Err(Error::Disputed { .. })));
+    }
     let second = bank.restart(2, second, Release::Original);
     make_leader(&second);
     wait_until("the next dispute", || {

@@ -146,10 +146,11 @@ fn a_test_finds_the_field_that_a_new_release_would_read_differently() {
     let file = dir.path().join("backup");
     backup::write(&file, &first::Account { balance: (1 << 24) + 1 }).unwrap();
     assert!(backup::read_exactly::<second::Account>(&file).is_ok());
-    assert!(backup::read::<Rounded>(&file).is_ok());
-    let error = backup::read_exactly::<Rounded>(&file).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::InvalidData);
-    assert!(error.to_string().contains("`balance`"), "{error}");
+    for result in [backup::read::<Rounded>(&file), backup::read_exactly::<Rounded>(&file)] {
+        let error = result.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidData);
+        assert!(error.to_string().contains("`balance`"), "{error}");
+    }
 }
 
 #[test]
