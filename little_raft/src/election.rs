@@ -92,7 +92,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // Forget the leader and restart the timer, so that we try again if this attempt fails.
             self.follow(None);
             // Ask for pre-votes. The request is early if we suspect that the leader is down.
-            self.request_votes(/* pre_vote */ true, self.suspects());
+            self.campaign(/* pre_vote */ true, self.suspects());
             // A pre-vote promises nothing, so our own counts without waiting for the disk.
             self.dispatch(self.id, Body::Vote { pre_vote: true });
         }
@@ -100,17 +100,14 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.lead();
     }
 
-    /// Starts a new term and asks for votes (§5.2). Our own vote only counts once it is durable;
-    /// see [`persisted`](Self::persisted). The election timer keeps running, so we try again if
-    /// this attempt fails.
-    pub(crate) fn start_election(&mut self, early: bool) {
-        self.enter_term(self.term.saturating_add(1));
-        self.voted_for = Some(self.id);
-        self.request_votes(/* pre_vote */ false, early);
-    }
-
-    /// Begins one round of an election.
-    fn request_votes(&mut self, pre_vote: bool, early: bool) {
+    /// Begins one round of an election. The round for real votes starts a new term (§5.2), and our
+    /// own vote only counts once it is durable; see [`persisted`](Self::persisted). The election
+    /// timer keeps running, so we try again if this attempt fails.
+    pub(crate) fn campaign(&mut self, pre_vote: bool, early: bool) {
+        if !pre_vote {
+            self.enter_term(self.term.saturating_add(1));
+            self.voted_for = Some(self.id);
+        }
         self.role = Role::Candidate { pre_vote, votes: BTreeSet::new() };
         // Even a replica without a vote becomes a candidate, because that role tells the loop to
         // stop waiting for the outcome of our proposals, and a removed leader may still have some.
@@ -146,7 +143,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
         let is_won = self.log.membership().reached_by_quorum(|id| votes.contains(&id));
         if is_won && *pre_vote {
-            self.start_election(self.suspects());
+            self.campaign(/* pre_vote */ false, self.suspects());
         } else if is_won {
             log::info!("{} is the leader for term {}", self.name, self.term);
             self.leader = Some(self.id);
