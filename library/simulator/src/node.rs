@@ -66,6 +66,11 @@ pub(crate) struct Running<S: Subject> {
 
 impl<S: Subject> Running<S> {
     pub(crate) fn new(hosted: Hosted<S>, storage: S::Storage, machine: S::Machine) -> Running<S> {
+        // The entries that the state machine kept on its own disk count towards the next snapshot.
+        let raft = hosted.raft();
+        let kept = raft.log.snapshot_last().index + 1..=raft.applied;
+        let entries = kept.filter_map(|index| raft.log.entry(index));
+        let applied_since_snapshot = entries.map(|entry| entry.transitions.len()).sum();
         Running {
             observed: Observed::of(hosted.raft()),
             snapshot_index: hosted.raft().log.snapshot_last().index,
@@ -80,7 +85,7 @@ impl<S: Subject> Running<S> {
             open: Map::default(),
             persisting: None,
             applied_in_entry: 0,
-            applied_since_snapshot: 0,
+            applied_since_snapshot,
             unfinished_snapshot: None,
         }
     }
