@@ -40,6 +40,10 @@ pub trait Cluster<T, D = Vec<u8>> {
 
     /// Called when the leader changes, with `None` if there is no leader at the moment. Only the
     /// leader accepts transitions.
+    ///
+    /// A new leader may have applied nothing yet, so this call does not mean that its state is up
+    /// to date. To read the latest state, use
+    /// [`get_pending_reads`](crate::StateMachine::get_pending_reads).
     fn register_leader(&mut self, leader_id: Option<ReplicaID>);
 
     /// Reports this replica's status at the end of each iteration of its loop, which means at least
