@@ -149,7 +149,7 @@ EnterTerm(i, term) ==
 \* `follow`. The vote stays.
 StepDown(i) == Become(i, [node[i] EXCEPT !.role = "follower"])
 
-\* `start_election` (§5.2)
+\* `campaign` (§5.2)
 Campaign(i) ==
     LET n == [node[i] EXCEPT !.term = @ + 1, !.vote = i, !.role = "candidate"]
     IN BecomeAndQueue(i, n, RequestVote(i, n.term, Last(n.log)), "RequestAfterWrite")
