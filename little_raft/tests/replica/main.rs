@@ -6,11 +6,13 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod backlog;
 mod clock;
 mod clusters;
 mod logging;
 mod notifications;
 mod outcomes;
+mod own_disk;
 mod published;
 mod reads;
 mod slow;
