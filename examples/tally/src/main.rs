@@ -40,6 +40,7 @@ fn identity(config: &Config, replica: ReplicaID) -> Result<Identity> {
 fn run(config: &Config, id: ReplicaID) -> Result<()> {
     let (address, for_clients) = config.replicas.get(&id).ok_or("that ID has no addresses")?;
     let storage = DiskStorage::open(format!("data/{id}"), identity(config, id)?)?;
+    let storage = storage.with_initial_members(INITIAL_MEMBERS)?;
     let network = TcpNetwork::bind(identity(config, id)?, address)?;
     for (peer, (address, _)) in &config.replicas {
         network.set_peer(*peer, address)?;

@@ -1,12 +1,13 @@
 //! The storage for your own types. It encodes them by name, and keeps the bytes in the log.
 
+use super::initial_members::check_or_record;
 use super::wal::identity::create_empty;
 use super::wal::log::Wal;
 use super::wal::{create_beside, identity};
 use crate::protocol::convert::{convert_snapshot, convert_update};
 use crate::protocol::identity::Identity;
 use bytes::Bytes;
-use little_raft::{LogUpdate, Storage};
+use little_raft::{LogUpdate, ReplicaID, Storage};
 use little_raft_codec::{decode, encode, encode_large};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -26,6 +27,7 @@ use std::path::{Path, PathBuf};
 ///
 /// // At every start. Pass the result to `Replica::with_storage`.
 /// let storage: DiskStorage<String> = DiskStorage::open(&dir, identity)?;
+/// let storage = storage.with_initial_members([1, 2, 3])?;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 ///
@@ -56,6 +58,27 @@ impl<T, D> DiskStorage<T, D> {
     pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<DiskStorage<T, D>> {
         let dir = dir.as_ref().to_path_buf();
         Ok(DiskStorage { wal: Wal::open(&dir, identity)?, dir, unchecked: &[], data: PhantomData })
+    }
+
+    /// Records the members that the cluster began with, and refuses any other list from then on.
+    /// Call this at every start, with the same list at every replica, including those that join later.
+    /// The order does not matter, and neither do later changes of the members.
+    ///
+    /// Without this call, editing the list can destroy your data: if the new, empty replicas are a
+    /// quorum of the new list, they elect a leader, which overwrites this replica's log.
+    ///
+    /// You can add the call to an existing service. It then checks the list against the first entry of
+    /// the log. If that entry has been compacted, it has to trust the first list that it gets.
+    ///
+    /// # Errors
+    /// * [`ErrorKind::InvalidInput`] if the list is empty, or the cluster began with other members.
+    /// * [`ErrorKind::InvalidData`] if the record is damaged, or has another format version.
+    /// * Any error of the disk. If there is no record yet, that includes a corrupt log.
+    pub fn with_initial_members(
+        self, members: impl IntoIterator<Item = ReplicaID>,
+    ) -> io::Result<DiskStorage<T, D>> {
+        check_or_record(&self.wal, &self.dir, &members.into_iter().collect())?;
+        Ok(self)
     }
 
     /// Uses segments of this many bytes instead of 64 MiB. Space is freed a segment at a time.

@@ -25,6 +25,7 @@
 // * `deleter`: frees old segments and snapshots in the background.
 // * `applied`, `crash_marker`: the files `applied` and `applying`.
 // * `disk_storage`, `memory`, `updates`: the public storages, and the rule for merging updates.
+// * `initial_members`: the file in which a `DiskStorage` records how its cluster began.
 // * `files`, `format`, `paced`: helpers for durable writes, file headers and large files.
 // * `space`: checks for free disk space and file descriptors.
 
@@ -36,6 +37,7 @@ pub(crate) mod disk_storage;
 pub(crate) mod files;
 pub(crate) mod format;
 pub(crate) mod group_dir;
+pub(crate) mod initial_members;
 pub(crate) mod log;
 pub(crate) mod memory;
 pub(crate) mod paced;

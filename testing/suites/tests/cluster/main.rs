@@ -15,6 +15,7 @@ mod formats;
 mod groups;
 mod health;
 mod identity;
+mod initial_members;
 mod joining;
 mod large_states;
 mod lost_files;

@@ -542,6 +542,11 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
         Wal::open_for_reading(dir.as_ref())?.read_all(Access::Read)
     }
 
+    /// Like [`read`](Self::read), but for the directory that we have locked ourselves.
+    pub(crate) fn peek(&self) -> io::Result<Option<LogUpdate<T, D>>> {
+        Wal::new(self.dir.clone(), self.identity, None).read_all(Access::Read)
+    }
+
     /// Returns all entries that the segments still have, compacted or not, along with the ID of the
     /// entry before them.
     pub(crate) fn read_with_compacted(dir: &Path) -> io::Result<(LogId, Vec<Entry<T>>)> {
