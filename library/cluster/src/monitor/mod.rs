@@ -8,7 +8,9 @@
 //! * `group_health`: the leader's report on all members.
 //! * `placement`: decides when a leader hands over, and to whom.
 //! * `notes`: a few bytes that the user's program publishes to the other members.
+//! * `announcements`: the log lines for a new leader, new members and an installed snapshot.
 
+pub(crate) mod announcements;
 pub(crate) mod group_health;
 pub(crate) mod index_history;
 pub(crate) mod notes;

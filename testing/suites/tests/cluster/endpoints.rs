@@ -2,10 +2,11 @@
 
 use crate::support::*;
 use crate::wire::append;
-use little_raft::{Cluster, Status};
+use little_raft::{Body, Cluster, LogId, Membership, Message, Snapshot, Status};
 use little_raft_cluster::endpoint::TcpNetwork;
 use little_raft_cluster::transport::ChannelNetwork;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 #[test]
@@ -47,7 +48,10 @@ fn an_endpoint_with_other_initial_members_is_kept_out() {
         [(0, 3), (1, 3), (2, 4)].map(|(index, initial_members)| {
             networks[index].endpoint("strict", 1..=initial_members).unwrap()
         });
-    let warning = format!("of strict ignores {}", networks[2].address());
+    let warning = format!(
+        "of strict ignores {}, which has other initial members: restore the original list",
+        networks[2].address()
+    );
     let mut senders = BTreeSet::new();
     wait_until("a message from each", || {
         friend.send_message(1, append::<u8>(2, 1, 0, Vec::new()));
@@ -102,4 +106,68 @@ fn a_control_shows_no_leader_while_its_replica_is_stuck_and_no_status_once_it_ha
     wait_until_eq(leader, Some(None));
     drop(endpoint);
     assert_eq!(leader(), None);
+}
+
+#[test]
+fn an_endpoint_logs_each_leader_and_each_committed_membership_once() {
+    keep_warnings();
+    let mut endpoint = ChannelNetwork::default().endpoint(701);
+    let mut report = |term, leader, learners: &[usize], is_changing| {
+        let mut membership = Membership::default();
+        membership.voters.extend([701, 80, 9]);
+        membership.learners.extend(learners);
+        let mut status = Status::default();
+        status.term = term;
+        status.leader = Some(leader);
+        status.membership = Arc::new(membership);
+        status.is_changing = is_changing;
+        Cluster::<u8>::register_status(&mut endpoint, status.clone());
+        Cluster::<u8>::register_status(&mut endpoint, status);
+    };
+    report(1, 9, &[], false);
+    report(1, 9, &[4], true);
+    report(2, 701, &[5], false);
+    let lines = |text| warnings_with(&format!("replica 701 {text}"));
+    assert_eq!(lines("follows 9 in term 1"), 1);
+    assert_eq!(lines("has the voters 9, 80, 701, and no learners"), 1);
+    assert_eq!(lines("has the voters 9, 80, 701, and the learners 5"), 1);
+    assert_eq!(lines(""), 3);
+}
+
+#[test]
+fn an_endpoint_logs_only_the_snapshots_that_are_installed_and_then_the_catch_up() {
+    keep_warnings();
+    let network = ChannelNetwork::default();
+    let [mut leader, mut follower] = [1, 702].map(|id| network.endpoint(id));
+    let mut iterate = |body: Body<u8>, applied| {
+        leader.send_message(702, Message::new(1, 702, 1, body));
+        assert_eq!(Cluster::<u8>::receive_messages(&mut follower).len(), 1);
+        let mut status = Status::default();
+        status.commit = applied;
+        status.applied = applied;
+        Cluster::<u8>::register_status(&mut follower, status);
+    };
+    let sent_at = Duration::ZERO;
+    let snapshot = |index| Body::InstallSnapshot {
+        snapshot: Snapshot { last_included_index: index, last_included_term: 1, data: Vec::new() },
+        membership: Arc::default(),
+        sent_at,
+    };
+    let heartbeat =
+        |commit| Body::Append { prev: LogId::default(), entries: Vec::new(), commit, sent_at };
+    let lines = |text| warnings_with(&format!("replica 702 {text}"));
+
+    // The core has the entries up to 10 already, so it ignores the snapshot and applies them.
+    iterate(snapshot(10), 0);
+    iterate(heartbeat(10), 10);
+    assert_eq!(lines(""), 0);
+
+    iterate(snapshot(50), 50);
+    iterate(snapshot(50), 50);
+    iterate(heartbeat(60), 55);
+    assert_eq!((lines("installed a snapshot up to index 50"), lines("")), (1, 1));
+
+    iterate(heartbeat(60), 60);
+    iterate(heartbeat(61), 61);
+    assert_eq!((lines("has caught up with the leader at index 60"), lines("")), (1, 2));
 }

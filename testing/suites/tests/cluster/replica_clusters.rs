@@ -1,6 +1,6 @@
 //! The test cluster for the two traits, and what a `Control` does with the members.
 
-use crate::support::{DEADLINE, keep_warnings, wait_until_eq, warnings_with};
+use crate::support::{DEADLINE, keep_warnings, wait_for_warning, wait_until_eq, warnings_with};
 use little_raft::RejectionReason::{InvalidTransferee, NoQuorum, NotLeader};
 use little_raft::{
     LogUpdate, ReplicaID, Snapshot, StateMachine, StateMachineTransition, Storage, TransitionState,
@@ -268,4 +268,22 @@ fn a_lone_leader_takes_requests_although_no_packet_wakes_it() {
     assert_eq!(control.transfer_leadership(2, DEADLINE), Err(Rejected(InvalidTransferee)));
     cluster.change_members(&[1, 4], &[]);
     assert_eq!(voters_of(&cluster), [1, 4]);
+}
+
+#[test]
+fn a_newcomer_logs_its_leader_its_snapshot_its_catch_up_and_the_members() {
+    keep_warnings();
+    let mut cluster: Cluster =
+        ReplicaCluster::start_with(1, Add(0), |_| Sum::default(), |_, it| it.with_snapshots(2));
+    (1..=10).for_each(|number| add(&cluster, number));
+    cluster.change_members(&[1, 703], &[]);
+    for line in [
+        "replica 703 follows 1 in term",
+        "replica 703 installed a snapshot up to index",
+        "replica 703 has caught up with the leader",
+        "replica 703 has the voters 1, 703, and no learners",
+        "replica 1 has the voters 1, 703, and no learners",
+    ] {
+        wait_for_warning(line);
+    }
 }
