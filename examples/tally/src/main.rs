@@ -1,5 +1,4 @@
-use crossbeam_channel::bounded;
-use little_raft::{Replica, ReplicaID};
+use little_raft::ReplicaID;
 use little_raft_cluster::endpoint::TcpNetwork;
 use little_raft_cluster::storage::{DiskStorage, Identity};
 use serde::{Deserialize, Serialize};
@@ -9,7 +8,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{env, error::Error, fs, thread};
-use tally::{Answer, Counter, NOOP, Request};
+use tally::{Answer, Counter, Request};
 
 type Result<V> = std::result::Result<V, Box<dyn Error>>;
 
@@ -40,66 +39,50 @@ fn identity(config: &Config, replica: ReplicaID) -> Result<Identity> {
 fn run(config: &Config, id: ReplicaID) -> Result<()> {
     let (address, for_clients) = config.replicas.get(&id).ok_or("that ID has no addresses")?;
     let storage = DiskStorage::open(format!("data/{id}"), identity(config, id)?)?;
+    let storage = storage.with_initial_members(INITIAL_MEMBERS)?;
     let network = TcpNetwork::bind(identity(config, id)?, address)?;
     for (peer, (address, _)) in &config.replicas {
         network.set_peer(*peer, address)?;
     }
-    let endpoint = network.endpoint("tally", INITIAL_MEMBERS)?;
-    let endpoint = endpoint.with_election_timeout(5 * HEARTBEAT);
-    let control = endpoint.control();
-    let recv_msg = endpoint.notifications();
-    let (notify, recv_transition) = bounded(1);
-
-    let peers = INITIAL_MEMBERS.into_iter().filter(|peer| *peer != id).collect();
-    let cluster = Arc::new(Mutex::new(endpoint));
     let counter = Arc::new(Mutex::new(Counter::default()));
-    let election = (5 * HEARTBEAT, 10 * HEARTBEAT);
-    let mut replica = Replica::new(id, peers, cluster, counter.clone(), NOOP, HEARTBEAT, election)
-        .with_storage(storage)
-        .with_snapshots(10_000);
-    if !INITIAL_MEMBERS.contains(&id) {
-        replica = replica.joining();
-    }
+    let callers = counter.lock().unwrap().callers.clone();
+    let endpoint = network.endpoint("tally", INITIAL_MEMBERS)?.with_callers(&callers);
+    let (recv_msg, recv_transition) = (endpoint.notifications(), callers.notifications());
+    let control = endpoint.control();
+    let replica =
+        endpoint.into_replica(INITIAL_MEMBERS, counter.clone(), Request::Noop.into(), HEARTBEAT);
 
-    let answer = {
-        let counter = counter.clone();
-        move |call| -> Result<Answer> {
-            let answer = match call {
-                Call::Write(request) => counter.lock().unwrap().submit(request),
-                Call::Read => counter.lock().unwrap().read(),
-                Call::SetVoters(voters) => {
-                    control.change_members(&voters, &[], TIMEOUT)?;
-                    return Ok(Answer::Done);
-                }
-            };
-            // If the channel is full, the replica has been notified already.
-            let _ = notify.try_send(());
-            match answer.recv_timeout(TIMEOUT) {
-                Ok(Answer::Busy) => Err("this replica is busy".into()),
-                Ok(answer) => Ok(answer),
-                Err(_) => Err("this replica does not lead, or is not keeping up".into()),
-            }
+    serve(for_clients, move |call| match call {
+        Call::Write(request) => Ok(callers.submit(request).wait()?),
+        Call::Read => {
+            callers.read_barrier().wait()?;
+            Ok(Answer::Sum(counter.lock().unwrap().data.sum))
         }
-    };
-    let listener = Arc::new(TcpListener::bind(for_clients)?);
-    for _ in 0..CLIENT_THREADS {
-        let listener = listener.clone();
-        let answer = answer.clone();
-        thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let _ = serve(&stream, &answer);
-            }
-        });
-    }
-    let result = replica.start(recv_msg, recv_transition);
-    counter.lock().unwrap().stop();
-    Ok(result?)
+        Call::SetVoters(ids) => {
+            Ok(control.change_members(&ids, &[], TIMEOUT).map(|()| Answer::Done)?)
+        }
+    })?;
+    Ok(replica.with_storage(storage).with_snapshots(10_000).start(recv_msg, recv_transition)?)
 }
 
 /// A connection carries one call and one reply, each as a line of JSON.
-fn serve(mut stream: &TcpStream, answer: impl Fn(Call) -> Result<Answer>) -> Result<()> {
-    let reply = answer(receive(stream)?).map_err(|error| error.to_string());
-    Ok(writeln!(stream, "{}", serde_json::to_string(&reply)?)?)
+fn serve(
+    address: &str, answer: impl Fn(Call) -> Result<Answer> + Send + Sync + 'static,
+) -> Result<()> {
+    let listener = TcpListener::bind(address)?;
+    let serve_one = Arc::new(move || -> Result<()> {
+        let (mut stream, _) = listener.accept()?;
+        let reply = answer(receive(&stream)?).map_err(|error| error.to_string());
+        Ok(writeln!(stream, "{}", serde_json::to_string(&reply)?)?)
+    });
+    for serve_one in vec![serve_one; CLIENT_THREADS] {
+        thread::spawn(move || {
+            loop {
+                let _ = serve_one();
+            }
+        });
+    }
+    Ok(())
 }
 
 fn receive<V: serde::de::DeserializeOwned>(stream: &TcpStream) -> Result<V> {

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 /// on to it. Give a clone to whoever has requests.
 ///
 /// ```
-/// use little_raft::{ReadState, Replica, StateMachine, TransitionState};
+/// use little_raft::{ReadState, StateMachine, TransitionState};
 /// use little_raft_cluster::endpoint::{Attempt, Callers};
 /// use little_raft_cluster::transport::ChannelNetwork;
 /// use std::sync::{Arc, Mutex};
@@ -65,21 +65,18 @@ use std::time::{Duration, Instant};
 /// }
 ///
 /// let network = ChannelNetwork::default();
-/// let start = |id, peers| {
+/// let start = |id| {
 ///     let callers = Callers::default();
 ///     let counter = Arc::new(Mutex::new(Counter { sum: 0, callers: callers.clone() }));
 ///     let endpoint = network.endpoint(id).with_callers(&callers);
 ///     let (recv_msg, recv_transition) = (endpoint.notifications(), callers.notifications());
-///     let cluster = Arc::new(Mutex::new(endpoint));
 ///     let heartbeat = Duration::from_millis(100);
-///     let election = (5 * heartbeat, 10 * heartbeat);
-///     let replica =
-///         Replica::new(id, peers, cluster, counter.clone(), Attempt::NOOP, heartbeat, election);
+///     let replica = endpoint.into_replica([1, 2], counter.clone(), Attempt::NOOP, heartbeat);
 ///     std::thread::spawn(move || replica.start(recv_msg, recv_transition));
 ///     (callers, counter)
 /// };
-/// let (first, _) = start(1, vec![2]);
-/// let (second, counter) = start(2, vec![1]);
+/// let (first, _) = start(1);
+/// let (second, counter) = start(2);
 ///
 /// assert_eq!(first.submit(5).wait()?, 5);
 /// second.read_barrier().wait()?;
