@@ -92,6 +92,7 @@ fn wait_until_disputed<S: Store>(replica: &Handle<S>) {
 /// The states of the first two replicas differ, and the third is down.
 fn begin_dispute(group: &Group) -> [Handle<Rows>; 2] {
     let [first, second, third] = group.bootstrap();
+    wait_for_agreement(&third);
     drop(third);
     group.machine(2).garbles_next_row.store(true, SeqCst);
     drop(first.submit("row".into()));
@@ -102,7 +103,9 @@ fn begin_dispute(group: &Group) -> [Handle<Rows>; 2] {
 #[test]
 fn replicas_in_a_dispute_refuse_calls_until_the_third_voter_returns() {
     keep_warnings();
-    let group = Group::new(3, 0, true);
+    let mut group = Group::new(3, 0, true);
+    // A copy of the leader's state could not decide the dispute.
+    group.disks.config.catch_up_bytes = 64 << 20;
     let [first, second] = begin_dispute(&group);
     wait_for_dispute(&first);
     assert!(matches!(second.submit("row".into()).wait(), Err(Error::Disputed { .. })));

@@ -268,15 +268,15 @@ struct WriteOnly {
     count: u32,
 }
 
-/// Comes back as an even number.
+/// Comes back as a multiple of ten.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Forgetful {
-    #[serde(deserialize_with = "rounded_down")]
+    #[serde(deserialize_with = "rounded_up")]
     count: u32,
 }
 
-fn rounded_down<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
-    Ok(u32::deserialize(from)? & !1)
+fn rounded_up<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
+    Ok(u32::deserialize(from)?.next_multiple_of(10))
 }
 
 macro_rules! counters {

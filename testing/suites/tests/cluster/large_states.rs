@@ -132,8 +132,6 @@ impl<'de> Deserialize<'de> for MisreadTill {
 impl State for MisreadTill {
     type Command = ();
     type Outcome = ();
-    // Otherwise the snapshot itself would give the build away.
-    const UNCHECKED_FIELDS: &[&str] = &["sales"];
 
     fn apply(&mut self, (): ()) {}
 }
@@ -146,7 +144,10 @@ fn a_build_that_misreads_a_state_is_noticed_at_its_start_although_the_snapshot_l
     // The third replica has the result of the round once it has applied a later entry.
     replicas[2].probe_voters().wait().unwrap();
     drop(replicas);
-    wait_until_diverged(&disks.start::<MisreadTill>(3));
+    let third = disks.start::<MisreadTill>(3);
+    wait_until_eq(|| third.health().phase, Phase::Outdated);
+    assert!(third.read_stale(|_| ()).unwrap_err().to_string().contains("`sales`"));
+    drop(third);
     let third = disks.start::<Till>(3);
     wait_until_eq(|| third.read_stale(|till| till.sales), Ok(1));
 }

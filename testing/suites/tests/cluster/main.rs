@@ -6,6 +6,7 @@ mod audit;
 mod audit_on_disk;
 mod bootstrap;
 mod bootstrap_call;
+mod callers;
 mod commits;
 mod consistency;
 mod doubts;

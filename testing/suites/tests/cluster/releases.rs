@@ -278,7 +278,6 @@ fn two_voters_that_differ_refuse_calls_until_the_operator_replaces_the_data_of_o
         assert!(matches!(balance(replica), Err(Error::Disputed { .. })));
     }
     let second = bank.restart(2, second, Release::Original);
-    make_leader(&second);
     wait_until("the next dispute", || {
         let members = second.health().members;
         let own = members.iter().find(|member| member.id == second.id());
