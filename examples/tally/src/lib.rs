@@ -21,6 +21,8 @@ pub enum Answer {
     SessionExpired,
     /// The client has sent a later request since, so nobody waits for this answer.
     TooLate,
+    /// The request would fail at any replica, for this reason.
+    Invalid(String),
 }
 
 /// What all replicas agree on.
@@ -67,7 +69,6 @@ impl Data {
     }
 }
 
-#[derive(Default)]
 pub struct Counter {
     pub data: Arc<Data>,
     pub callers: Callers<Request, Answer>,

@@ -1,5 +1,6 @@
 use little_raft::ReplicaID;
-use little_raft_cluster::endpoint::TcpNetwork;
+use little_raft_cluster::Advice;
+use little_raft_cluster::endpoint::{Callers, TcpNetwork};
 use little_raft_cluster::storage::{DiskStorage, Identity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -32,57 +33,46 @@ enum Call {
     SetVoters(Vec<ReplicaID>),
 }
 
-fn identity(config: &Config, replica: ReplicaID) -> Result<Identity> {
-    Ok(Identity { cluster: config.cluster.parse()?, replica })
-}
-
 fn run(config: &Config, id: ReplicaID) -> Result<()> {
     let (address, for_clients) = config.replicas.get(&id).ok_or("that ID has no addresses")?;
-    let storage = DiskStorage::open(format!("data/{id}"), identity(config, id)?)?;
+    let identity = Identity { cluster: config.cluster.parse()?, replica: id };
+    let storage = DiskStorage::open(format!("data/{id}"), identity)?;
     let storage = storage.with_initial_members(INITIAL_MEMBERS)?;
-    let network = TcpNetwork::bind(identity(config, id)?, address)?;
+    let network = TcpNetwork::bind(identity, address)?;
     for (peer, (address, _)) in &config.replicas {
         network.set_peer(*peer, address)?;
     }
-    let counter = Arc::new(Mutex::new(Counter::default()));
-    let callers = counter.lock().unwrap().callers.clone();
+
+    let callers = Callers::with_limits(TIMEOUT, 4_000_000);
+    let counter = Arc::new(Mutex::new(Counter { data: Arc::default(), callers: callers.clone() }));
     let endpoint = network.endpoint("tally", INITIAL_MEMBERS)?.with_callers(&callers);
     let (recv_msg, recv_transition) = (endpoint.notifications(), callers.notifications());
     let control = endpoint.control();
-    let replica =
-        endpoint.into_replica(INITIAL_MEMBERS, counter.clone(), Request::Noop.into(), HEARTBEAT);
+    let noop = Request::Noop.into();
+    let replica = endpoint.into_replica(INITIAL_MEMBERS, counter.clone(), noop, HEARTBEAT);
 
-    serve(for_clients, move |call| match call {
-        Call::Write(request) => Ok(callers.submit(request).wait()?),
-        Call::Read => {
-            callers.read_barrier().wait()?;
-            Ok(Answer::Sum(counter.lock().unwrap().data.sum))
-        }
+    let sum = move || Answer::Sum(counter.lock().unwrap().data.sum);
+    let answer = move |call| match call {
+        Call::Write(request) => match callers.submit(request).wait() {
+            Err(why) if why.advice() == Advice::GiveUp => Ok(Answer::Invalid(why.to_string())),
+            result => Ok(result?),
+        },
+        Call::Read => Ok(callers.read_barrier().wait().map(|()| sum())?),
         Call::SetVoters(ids) => {
             Ok(control.change_members(&ids, &[], TIMEOUT).map(|()| Answer::Done)?)
         }
-    })?;
+    };
+    let listener = Arc::new(TcpListener::bind(for_clients)?);
+    for (listener, answer) in vec![(listener, answer); CLIENT_THREADS] {
+        thread::spawn(move || listener.incoming().flatten().for_each(|it| _ = serve(&it, &answer)));
+    }
     Ok(replica.with_storage(storage).with_snapshots(10_000).start(recv_msg, recv_transition)?)
 }
 
 /// A connection carries one call and one reply, each as a line of JSON.
-fn serve(
-    address: &str, answer: impl Fn(Call) -> Result<Answer> + Send + Sync + 'static,
-) -> Result<()> {
-    let listener = TcpListener::bind(address)?;
-    let serve_one = Arc::new(move || -> Result<()> {
-        let (mut stream, _) = listener.accept()?;
-        let reply = answer(receive(&stream)?).map_err(|error| error.to_string());
-        Ok(writeln!(stream, "{}", serde_json::to_string(&reply)?)?)
-    });
-    for serve_one in vec![serve_one; CLIENT_THREADS] {
-        thread::spawn(move || {
-            loop {
-                let _ = serve_one();
-            }
-        });
-    }
-    Ok(())
+fn serve(mut stream: &TcpStream, answer: impl Fn(Call) -> Result<Answer>) -> Result<()> {
+    let reply = answer(receive(stream)?).map_err(|error| error.to_string());
+    Ok(writeln!(stream, "{}", serde_json::to_string(&reply)?)?)
 }
 
 fn receive<V: serde::de::DeserializeOwned>(stream: &TcpStream) -> Result<V> {
@@ -104,6 +94,7 @@ fn call(config: &Config, call: Call) -> Result<Answer> {
     while began.elapsed() < 3 * TIMEOUT {
         for (id, (_, address)) in &config.replicas {
             match ask(address) {
+                Ok(Answer::Invalid(reason)) => return Err(reason.into()),
                 Ok(answer) => return Ok(answer),
                 Err(error) => errors.insert(id, error.to_string()),
             };
@@ -119,8 +110,8 @@ fn main() -> Result<()> {
     let arguments = Vec::from_iter(env::args().skip(1));
     let answer = match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
         ["init", id] => {
-            let id = id.parse()?;
-            return Ok(DiskStorage::create(format!("data/{id}"), identity(&config, id)?)?);
+            let identity = Identity { cluster: config.cluster.parse()?, replica: id.parse()? };
+            return Ok(DiskStorage::create(format!("data/{}", identity.replica), identity)?);
         }
         ["run", id] => return run(&config, id.parse()?),
         ["add", amount] => {

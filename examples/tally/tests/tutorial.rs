@@ -6,8 +6,12 @@ const TUTORIAL: &str = include_str!("../../../docs/traits.md");
 
 #[test]
 fn the_tutorial_shows_all_of_this_program_and_no_other_code() {
-    let files =
-        [include_str!("../src/lib.rs"), include_str!("cluster.rs"), include_str!("../src/main.rs")];
+    let files = [
+        include_str!("../src/lib.rs"),
+        include_str!("cluster.rs"),
+        include_str!("../src/main.rs"),
+        include_str!("own_disk.rs"),
+    ];
     assert_eq!(Vec::from_iter(code_blocks(TUTORIAL, "rust")).join("\n"), files.join("\n"));
 }
 
