@@ -68,8 +68,9 @@ def old_programs(release: Release) -> Path:
 def new_programs(release: Release) -> Path:
     """Checks the release's programs against today's libraries, and returns those that we run."""
     kv = TODAYS_PROGRAMS / "kv"
-    if not kv.exists():
-        raise Failure(f"{kv} is missing: run `cargo build -p kv` first")
+    for program in (kv, TODAYS_PROGRAMS / "tally"):
+        if not program.exists():
+            raise Failure(f"{program} is missing: run `cargo build -p kv -p tally` first")
     ported = WORK / release.version / "ported"
     _port(release, ported)
     subject = f"of {release.version} on today's libraries"

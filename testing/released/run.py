@@ -2,7 +2,8 @@
 """Checks our promises to the users of every release in `releases.txt`.
 
 Their programs still compile, their data still opens, and their clusters can be upgraded one node at
-a time. Today's kv must be in `target/debug`. The nodes listen on ports from 21000 to 21499.
+a time. Today's kv and tally must be in `target/debug`. The nodes listen on ports from 21000 to
+21499.
 """
 
 import argparse
@@ -13,7 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -26,7 +27,7 @@ from failure import Failure
 from releases import minor, releases, todays_version
 from services import Bookings, BoxOffice, Reminders
 from stories import Story, stories_for
-from tally import Tally
+from tally import Tally, followers
 
 PRODUCTS: list[type[Cluster]] = [Tally, BoxOffice, Bookings, Reminders, Kv]
 
@@ -78,6 +79,18 @@ def _fixture_trials(version: str, product: type[Cluster], programs: Build) -> li
     return trials
 
 
+def _todays_tally_trials(version: str, old: Build) -> list[Trial]:
+    """The tutorial's program has changed since 0.3, and its readers may upgrade to the new one."""
+    today = Build(build.TODAYS_PROGRAMS)
+    stories = stories_for(Tally) + ([followers] if minor(version) == "0.3" else [])
+    trials = [
+        Trial(Tally, f"{version} story {story.__name__}", partial(_play, story, old, today))
+        for story in stories
+    ]
+    trials += _fixture_trials(version, Tally, today)
+    return [replace(trial, title=f"{trial.title}, with today's program") for trial in trials]
+
+
 def checks() -> list[Trial]:
     """Builds the programs, which is a check in itself, and returns what to do with them."""
     trials = []
@@ -92,6 +105,7 @@ def checks() -> list[Trial]:
                 title = f"{release.version} story {story.__name__}"
                 trials.append(Trial(product, title, partial(_play, story, old, new)))
             trials += _fixture_trials(release.version, product, new)
+        trials += _todays_tally_trials(release.version, old)
     # The next release may have its fixtures already.
     version = todays_version()
     if all(minor(release.version) != minor(version) for release in releases()):

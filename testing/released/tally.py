@@ -2,10 +2,12 @@
 
 import json
 import socket
+from functools import partial
 from typing import Any
 
-from cluster import NODES, REQUEST_TIMEOUT, Cluster, expect
-from failure import NotYet
+from cluster import NODES, REQUEST_TIMEOUT, Build, Cluster, expect
+from failure import Failure, NotYet
+from stories import found, restart, still_works
 
 
 class Tally(Cluster):
@@ -28,11 +30,10 @@ class Tally(Cluster):
     def try_write(self, node: int, number: int) -> None:
         if number == 1:
             self._call_leader({"Write": "OpenSession"})
-        add = {"session": 1, "sequence": number, "amount": number}
-        expect(node, self._call_leader({"Write": {"Add": add}}), _sum_up_to(number))
+        expect(node, self._call_leader(_add(number)), _sum_up_to(number))
 
     def try_verify(self, node: int) -> None:
-        # Only the leader answers reads.
+        # In 0.3, only the leader answers reads.
         self.make_leader(node)
         expect(node, self._call(node, "Read"), _sum_up_to(self.written))
 
@@ -44,8 +45,31 @@ class Tally(Cluster):
         self.eventually("the transfer", lambda: self._call_leader({"SetVoters": [node]}))
         self.eventually("the other voters", lambda: self._call(node, {"SetVoters": NODES}))
 
+    def require_refusal(self, node: int, leader: int) -> None:
+        """Fails unless the node refuses the next write and a read, and names the leader."""
+
+        def attempt(call: object) -> None:
+            try:
+                answer = self._call(node, call)
+            except NotYet as refusal:
+                if f"ask replica {leader}" in str(refusal):
+                    return
+                raise
+            raise Failure(f"node {node} answered {answer!r} instead of refusing {call!r}")
+
+        self.eventually("a refused write", lambda: attempt(_add(self.written + 1)))
+        self.eventually("a refused read", lambda: attempt("Read"))
+
+    def write_and_read(self, node: int) -> None:
+        """Makes the next write and a read at this very node, and leaves the leader as it is."""
+        number = self.written + 1
+        for call in (_add(number), "Read"):
+            answer = self.eventually(f"{call} at node {node}", partial(self._call, node, call))
+            expect(node, answer, _sum_up_to(number))
+        self.written = number
+
     def _call_leader(self, call: object) -> Any:
-        """Only the leader takes writes, so we try each node, as tally's own client does."""
+        """In 0.3, only the leader takes writes, so we try each node, as tally's own client does."""
         errors = {}
         for node in NODES:
             try:
@@ -63,6 +87,31 @@ class Tally(Cluster):
         if "Ok" not in reply:
             raise NotYet(f"node {node} answered {reply}")
         return reply["Ok"]
+
+
+def followers(cluster: Cluster, old: Build, new: Build) -> None:
+    """A follower with `Callers` passes calls on to a new leader, but not to one of 0.3."""
+    assert isinstance(cluster, Tally)
+    found(cluster, old)
+    restart(cluster, 2, new)
+    cluster.make_leader(1)
+    cluster.require_refusal(2, leader=1)
+    cluster.verify_all()
+
+    restart(cluster, 3, new)
+    cluster.make_leader(3)
+    cluster.write_and_read(2)
+    cluster.make_leader(1)
+    cluster.require_refusal(2, leader=1)
+
+    # The old build has to read the write that node 2 passed on, from its own disk too.
+    cluster.kill_all()
+    cluster.start_all(old)
+    still_works(cluster)
+
+
+def _add(number: int) -> object:
+    return {"Write": {"Add": {"session": 1, "sequence": number, "amount": number}}}
 
 
 def _sum_up_to(number: int) -> dict[str, int]:
