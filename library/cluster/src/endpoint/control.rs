@@ -1,11 +1,15 @@
 //! How other threads watch, reconfigure and stop the replica behind an endpoint.
+//!
+//! The core only takes whole lists of members, so a request that was derived from an old membership
+//! would undo whatever has happened since. A call therefore keeps its [`Goal`], and derives each
+//! request from the latest status. It does that under the lock of the status, and the status shows
+//! a change from the moment that the request is queued. So no two requests have the same basis.
 
 use crate::transport::mailbox::Mailbox;
 use crossbeam_channel::{Sender, unbounded};
-use little_raft::{Progress, RejectionReason, ReplicaID, Request, Role, Status};
+use little_raft::{Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
@@ -31,7 +35,68 @@ pub(super) struct LatestStatus {
     /// How many requests have been sent, and how many of them `status` reflects.
     pub(super) requests_sent: usize,
     pub(super) requests_shown: usize,
+    /// The goals of the calls that are changing the members right now.
+    pub(super) running: Vec<Goal>,
     pub(super) is_removed: bool,
+}
+
+impl LatestStatus {
+    /// As for [`Control::status`].
+    fn status(&self) -> Option<Status> {
+        let mut status = self.status.clone()?;
+        // Otherwise we would derive a request from members that a queued request is about to change.
+        status.is_changing |= self.requests_shown < self.requests_sent;
+        if system::now() - self.reported_at > self.election_timeout {
+            status.leader = None;
+            status.role = Role::Follower;
+        }
+        Some(status)
+    }
+}
+
+/// How a caller wants the members to be.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Goal {
+    Voter(ReplicaID),
+    Removed(ReplicaID),
+    List(Membership),
+}
+
+impl Goal {
+    fn is_list(&self) -> bool {
+        matches!(self, Goal::List(_))
+    }
+
+    fn applied_to(&self, current: &Membership) -> Membership {
+        let mut wanted = current.clone();
+        match self {
+            Goal::Voter(id) => {
+                wanted.learners.remove(id);
+                wanted.voters.insert(*id);
+            }
+            Goal::Removed(id) => {
+                wanted.learners.remove(id);
+                wanted.voters.remove(id);
+            }
+            Goal::List(list) => wanted.clone_from(list),
+        }
+        wanted
+    }
+}
+
+/// Keeps a goal in [`LatestStatus::running`] until its call ends.
+struct RunningCall<'a> {
+    latest: &'a Mutex<LatestStatus>,
+    goal: &'a Goal,
+}
+
+impl Drop for RunningCall<'_> {
+    fn drop(&mut self) {
+        let running = &mut self.latest.lock().running;
+        if let Some(position) = running.iter().position(|goal| goal == self.goal) {
+            running.swap_remove(position);
+        }
+    }
 }
 
 /// The endpoint's side of a [`Control`]. It withdraws the status however the replica ends.
@@ -54,6 +119,8 @@ pub enum ControlError {
     /// This replica was to become a voter, but has not acknowledged the log in time. It is a learner
     /// now, and the voters have not changed.
     NotCaughtUp(ReplicaID),
+    /// This replica was to become a voter, but another call has removed it in the meantime.
+    Removed(ReplicaID),
 }
 
 /// What a [`Control`] has to do next for a request.
@@ -61,12 +128,20 @@ enum Step {
     Request(Request),
     /// An obstacle stands in the way, but may go away by itself.
     Wait(ControlError),
-    Done,
+    Finish(Result<(), ControlError>),
+}
+
+/// What a call bases its next step on.
+struct View<'a> {
+    status: &'a Status,
+    running: &'a [Goal],
+    /// Whether the core has accepted the call's latest request.
+    is_accepted: bool,
 }
 
 impl Control {
-    /// Changes the members to exactly these voters and learners (§6), and blocks until the change is
-    /// committed. Call it at the leader.
+    /// Makes the replica `id` a voter (§6), and blocks until the change is committed. Call it at the
+    /// leader. All other members stay as they are, whatever other calls do at the same time.
     ///
     /// Start a new replica with [`joining`](little_raft::Replica::joining) first. We add it as a
     /// learner, and only give it a vote once it has answered during this call, and has the entries
@@ -74,32 +149,98 @@ impl Control {
     /// to answer after that, so you can replace one voter while another is down.
     ///
     /// # Errors
-    /// [`RejectionReason::NotLeader`] unless this replica leads. After `timeout`, the error says what
-    /// stood in the way, which is [`ControlError::NotCaughtUp`] for a mistyped ID. A part of the change
-    /// may still happen, and the call is safe to repeat.
+    /// [`RejectionReason::NotLeader`] unless this replica leads throughout, and
+    /// [`ControlError::Removed`] if another call removes the learner. After `timeout`, the error says
+    /// what stood in the way, which is [`ControlError::NotCaughtUp`] for a mistyped ID. A part of the
+    /// change may still happen, and the call is safe to repeat.
+    pub fn add_voter(&self, id: ReplicaID, timeout: Duration) -> Result<(), ControlError> {
+        self.pursue(&Goal::Voter(id), timeout)
+    }
+
+    /// Removes the voter or learner `id` (§6), and blocks until the change is committed. You can
+    /// stop that replica then. Call this method at the leader, which may also remove itself. All
+    /// other members stay as they are, and if `id` is not a member, the call succeeds.
+    ///
+    /// # Errors
+    /// [`RejectionReason::NoQuorum`] if too few of the remaining voters answer within `timeout`, and
+    /// otherwise as for [`add_voter`](Self::add_voter).
+    pub fn remove_member(&self, id: ReplicaID, timeout: Duration) -> Result<(), ControlError> {
+        self.pursue(&Goal::Removed(id), timeout)
+    }
+
+    /// Changes the members to exactly these voters and learners (§6), and blocks until the change is
+    /// committed. Call it at the leader. New voters catch up first, as with
+    /// [`add_voter`](Self::add_voter).
+    ///
+    /// The list also overrides any change that has finished since you looked at the members. So if
+    /// there may be other callers, use [`add_voter`](Self::add_voter) and
+    /// [`remove_member`](Self::remove_member). Those two wait while this call runs.
+    ///
+    /// # Errors
+    /// [`RejectionReason::ChangeInProgress`] at once if another call is changing the members, or if
+    /// [`Status::is_changing`] is set, which it also is for a moment after an election. Look at the
+    /// members again before you retry. Otherwise as for [`add_voter`](Self::add_voter).
     pub fn change_members(
         &self, voters: &[ReplicaID], learners: &[ReplicaID], timeout: Duration,
     ) -> Result<(), ControlError> {
-        let voters = BTreeSet::from_iter(voters.iter().copied());
-        let learners = &BTreeSet::from_iter(learners.iter().copied()) - &voters;
+        let mut list = Membership::default();
+        list.voters.extend(voters);
+        list.learners.extend(learners.iter().filter(|id| !voters.contains(id)));
+        self.pursue(&Goal::List(list), timeout)
+    }
+
+    /// Registers a call, and returns the status at its beginning.
+    fn begin<'a>(&'a self, goal: &'a Goal) -> Result<(RunningCall<'a>, Status), ControlError> {
+        let mut latest = self.latest.lock();
+        let status = latest.status().filter(|it| it.leader == Some(self.mailbox.id()));
+        let status = status.ok_or(ControlError::Rejected(RejectionReason::NotLeader))?;
+        if goal.is_list() && (status.is_changing || !latest.running.is_empty()) {
+            return Err(ControlError::Rejected(RejectionReason::ChangeInProgress));
+        }
+        latest.running.push(goal.clone());
+        Ok((RunningCall { latest: &self.latest, goal }, status))
+    }
+
+    /// Changes the members in up to two steps: new voters become learners, and then the rest happens.
+    /// We never repeat a step that the core has accepted, because another call may have reversed it
+    /// on purpose.
+    fn pursue(&self, goal: &Goal, timeout: Duration) -> Result<(), ControlError> {
+        use ControlError::Rejected;
         let own_id = self.mailbox.id();
-        let before = self.status().unwrap_or_default();
+        let (_running, before) = self.begin(goal)?;
         let mut when_ready = None;
-        self.request_until_done(timeout, |status| {
-            let Status { membership, is_changing, .. } = status;
-            if *is_changing {
-                return Step::Wait(ControlError::Rejected(RejectionReason::ChangeInProgress));
+        let mut has_had_learners = false;
+        let mut is_last_request = false;
+        self.request_until_done(timeout, |View { status, running, is_accepted }| {
+            // A list that is between its steps would overwrite our change, so it goes first.
+            if status.is_changing || running.iter().any(|other| other.is_list() && other != goal) {
+                when_ready = None;
+                return Step::Wait(Rejected(RejectionReason::ChangeInProgress));
             }
-            if membership.voters == voters && membership.learners == learners {
-                return Step::Done;
+            let current = &*status.membership;
+            let wanted = goal.applied_to(current);
+            if wanted == *current {
+                return Step::Finish(Ok(()));
             }
-            let newcomers = &voters - &membership.members();
-            if !newcomers.is_empty() {
-                let learners = &membership.learners | &newcomers;
-                let voters = membership.voters.clone();
+            // Another leader may have dropped our steps, or made changes of its own.
+            if status.term != before.term {
+                return Step::Finish(Err(Rejected(RejectionReason::NotLeader)));
+            }
+            if is_accepted && is_last_request {
+                return Step::Finish(Ok(()));
+            }
+            let newcomers = &wanted.voters - &current.members();
+            if let Some(id) = newcomers.first() {
+                if is_accepted || has_had_learners {
+                    return Step::Finish(Err(ControlError::Removed(*id)));
+                }
+                let learners = &current.learners | &newcomers;
+                let voters = current.voters.clone();
                 return Step::Request(Request::ChangeMembers { voters, learners });
             }
-            let mut promoted = voters.difference(&membership.voters);
+            has_had_learners = true;
+            let Membership { voters, learners, .. } = wanted;
+            let mut promoted = voters.difference(&current.voters);
             if let Some(id) = promoted.find(|id| !has_caught_up(**id, &before, status)) {
                 return Step::Wait(ControlError::NotCaughtUp(*id));
             }
@@ -108,11 +249,10 @@ impl Control {
             let since = when_ready.get_or_insert_with(|| status.clone());
             let is_up = |id: &&ReplicaID| **id == own_id || has_answered(**id, since, status);
             if 2 * voters.iter().filter(is_up).count() <= voters.len() {
-                return Step::Wait(ControlError::Rejected(RejectionReason::NoQuorum));
+                return Step::Wait(Rejected(RejectionReason::NoQuorum));
             }
             when_ready = None;
-            let voters = voters.clone();
-            let learners = learners.clone();
+            is_last_request = true;
             Step::Request(Request::ChangeMembers { voters, learners })
         })
     }
@@ -122,31 +262,39 @@ impl Control {
     ///
     /// # Errors
     /// [`RejectionReason::InvalidTransferee`] if `to` is no voter, and otherwise as for
-    /// [`change_members`](Self::change_members).
+    /// [`add_voter`](Self::add_voter).
     pub fn transfer_leadership(
         &self, to: ReplicaID, timeout: Duration,
     ) -> Result<(), ControlError> {
-        self.request_until_done(timeout, |status| match status.leader {
-            Some(leader) if leader == to => Step::Done,
+        self.request_until_done(timeout, |view| match view.status.leader {
+            Some(leader) if leader == to => Step::Finish(Ok(())),
             _ => Step::Request(Request::TransferLeadership(to)),
         })
     }
 
     /// Keeps taking the step that `next` derives from the status, until there is none.
     fn request_until_done(
-        &self, timeout: Duration, mut next: impl FnMut(&Status) -> Step,
+        &self, timeout: Duration, mut next: impl FnMut(View<'_>) -> Step,
     ) -> Result<(), ControlError> {
         use ControlError::Rejected;
         use RejectionReason::{ChangeInProgress, InvalidTransferee, NotLeader};
         let began = system::now();
         let id = self.mailbox.id();
-        let mut status =
-            self.status().filter(|it| it.leader == Some(id)).ok_or(Rejected(NotLeader))?;
-        let (reply, results) = unbounded();
+        self.status().filter(|it| it.leader == Some(id)).ok_or(Rejected(NotLeader))?;
+        let (reply, results): (Reply, _) = unbounded();
         let mut obstacle = Rejected(ChangeInProgress);
+        let mut is_accepted = false;
         loop {
-            let request = match next(&status) {
-                Step::Done => return Ok(()),
+            // We hold the lock until our request is queued, so that no other call gets in between.
+            let mut latest = self.latest.lock();
+            let status = latest.status().ok_or(Rejected(NotLeader))?;
+            for result in results.try_iter() {
+                is_accepted = result == Ok(());
+                obstacle = Rejected(result.err().unwrap_or(ChangeInProgress));
+            }
+            let view = View { status: &status, running: &latest.running, is_accepted };
+            let request = match next(view) {
+                Step::Finish(result) => return result,
                 Step::Request(request) => Some(request),
                 Step::Wait(reason) => {
                     obstacle = reason;
@@ -161,15 +309,13 @@ impl Control {
             }
             if let Some(request) = request.filter(|_| !status.is_changing) {
                 obstacle = Rejected(ChangeInProgress);
-                self.latest.lock().requests_sent += 1;
+                is_accepted = false;
+                latest.requests_sent += 1;
                 self.send_request.send((request, reply.clone())).or(Err(Rejected(NotLeader)))?;
                 self.mailbox.wake();
             }
+            drop(latest);
             system::thread::sleep(POLL_INTERVAL);
-            status = self.status().ok_or(Rejected(NotLeader))?;
-            for result in results.try_iter() {
-                obstacle = Rejected(result.err().unwrap_or(ChangeInProgress));
-            }
         }
     }
 
@@ -179,7 +325,7 @@ impl Control {
     /// replica.
     ///
     /// A removed replica may miss the news, because the leader only sends the notice once. So don't
-    /// wait for `is_removed`: once [`change_members`](Self::change_members) has returned, you can
+    /// wait for `is_removed`: once [`remove_member`](Self::remove_member) has returned, you can
     /// stop the replica anyway.
     pub fn is_removed(&self) -> bool {
         self.latest.lock().is_removed
@@ -201,15 +347,7 @@ impl Control {
     /// A replica that has been stuck for an election timeout, for example on its disk, may have
     /// been replaced. Its status then shows a follower without a leader.
     pub fn status(&self) -> Option<Status> {
-        let latest = self.latest.lock();
-        let mut status = latest.status.clone()?;
-        // Otherwise a call that undoes a request which has timed out would seem to be done already.
-        status.is_changing |= latest.requests_shown < latest.requests_sent;
-        if system::now() - latest.reported_at > latest.election_timeout {
-            status.leader = None;
-            status.role = Role::Follower;
-        }
-        Some(status)
+        self.latest.lock().status()
     }
 }
 
@@ -236,10 +374,16 @@ impl fmt::Display for ControlError {
                 "replica {id} has not acknowledged the log, so it stays a learner and the voters are \
                  unchanged: check its ID and its addresses, and try again"
             ),
+            ControlError::Removed(id) => &format!(
+                "another call has removed replica {id} before it got its vote: add it again if you \
+                 still want it"
+            ),
             ControlError::Rejected(NotLeader) => "this replica is not the leader: ask the leader",
             ControlError::Rejected(NoQuorum) => "too few of those voters are up to form a quorum",
             ControlError::Rejected(InvalidTransferee) => "only a voter can become the leader",
-            ControlError::Rejected(ChangeInProgress) => "a change is still under way: try again",
+            ControlError::Rejected(ChangeInProgress) => {
+                "a change is still under way: check the members, and try again"
+            }
             ControlError::Rejected(_) => "the leader is handing over: try again",
         };
         f.write_str(text)

@@ -1,11 +1,12 @@
 //! The test cluster for the two traits, and what a `Control` does with the members.
 
-use crate::support::{DEADLINE, keep_warnings, wait_until_eq, warnings_with};
-use little_raft::RejectionReason::{InvalidTransferee, NoQuorum, NotLeader};
+use crate::support::{DEADLINE, insist, keep_warnings, wait_until, wait_until_eq, warnings_with};
+use little_raft::RejectionReason::{ChangeInProgress, InvalidTransferee, NoQuorum, NotLeader};
 use little_raft::{
     LogUpdate, ReplicaID, Snapshot, StateMachine, StateMachineTransition, Storage, TransitionState,
 };
-use little_raft_cluster::endpoint::ControlError::{NotCaughtUp, Rejected};
+use little_raft_cluster::endpoint::ControlError::{NotCaughtUp, Rejected, Removed};
+use little_raft_cluster::endpoint::{Control, ControlError};
 use little_raft_cluster::testing::ReplicaCluster;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -157,6 +158,126 @@ fn a_voter_that_dies_while_a_change_waits_for_a_learner_does_not_count_as_up() {
     cluster.restart(4);
     assert!(change.join().unwrap().is_err());
     add(&cluster, 7);
+}
+
+/// Begins a call at replica 1 that is to give replica 4 a vote. Replica 4 is not running, so the call
+/// stays between its two steps.
+fn begin_adding_4(
+    cluster: &Cluster, call: fn(&Control) -> Result<(), ControlError>,
+) -> thread::JoinHandle<Result<(), ControlError>> {
+    add(cluster, 1);
+    let control = cluster.control(1).clone();
+    let adding = thread::spawn(move || call(&control));
+    cluster.wait_until("the learner", || {
+        let status = cluster.control(1).status();
+        status.is_some_and(|it| it.membership.learners.contains(&4) && !it.is_changing)
+    });
+    adding
+}
+
+#[test]
+fn a_whole_list_is_refused_while_another_call_is_between_its_steps() {
+    let as_list = |it: &Control| it.change_members(&[1, 4], &[], DEADLINE);
+    let as_difference = |it: &Control| it.add_voter(4, DEADLINE);
+    for first in [as_list, as_difference] {
+        let mut cluster = start(1);
+        cluster.restart(5);
+        let adding = begin_adding_4(&cluster, first);
+        let second = cluster.control(1).change_members(&[1, 5], &[], DEADLINE);
+        assert_eq!(second, Err(Rejected(ChangeInProgress)));
+        cluster.restart(4);
+        assert_eq!(adding.join().unwrap(), Ok(()));
+        assert_eq!(voters_of(&cluster), [1, 4]);
+    }
+}
+
+#[test]
+fn a_voter_that_is_slow_to_join_neither_holds_up_nor_undoes_other_changes() {
+    let mut cluster = start(1);
+    cluster.change_members(&[1], &[2]);
+    cluster.restart(5);
+    let adding = begin_adding_4(&cluster, |it| it.add_voter(4, DEADLINE));
+    assert_eq!(cluster.control(1).remove_member(2, DEADLINE), Ok(()));
+    assert_eq!(cluster.control(1).add_voter(5, DEADLINE), Ok(()));
+    cluster.restart(4);
+    assert_eq!(adding.join().unwrap(), Ok(()));
+    assert_eq!(cluster.control(1).status().unwrap().membership.members(), [1, 4, 5].into());
+    assert_eq!(voters_of(&cluster), [1, 4, 5]);
+}
+
+#[test]
+fn a_removal_waits_for_a_whole_list_that_would_undo_it() {
+    let mut cluster = start(1);
+    cluster.change_members(&[1], &[2]);
+    let adding = begin_adding_4(&cluster, |it| it.change_members(&[1, 4], &[2], DEADLINE));
+    assert_eq!(cluster.control(1).remove_member(2, SHORT), Err(Rejected(ChangeInProgress)));
+    cluster.restart(4);
+    assert_eq!(cluster.control(1).remove_member(2, DEADLINE), Ok(()));
+    assert_eq!(adding.join().unwrap(), Ok(()));
+    assert_eq!(cluster.control(1).status().unwrap().membership.members(), [1, 4].into());
+}
+
+#[test]
+fn add_voter_does_not_bring_back_a_learner_that_another_call_has_removed() {
+    let cluster = start(1);
+    let adding = begin_adding_4(&cluster, |it| it.add_voter(4, DEADLINE));
+    assert_eq!(cluster.control(1).remove_member(4, DEADLINE), Ok(()));
+    assert_eq!(adding.join().unwrap(), Err(Removed(4)));
+    assert_eq!(cluster.control(1).status().unwrap().membership.members(), [1].into());
+}
+
+#[test]
+fn a_request_that_is_still_queued_is_not_undone() {
+    let mut cluster = start(1);
+    cluster.change_members(&[1], &[2, 3]);
+    let control = cluster.control(1);
+    thread::scope(|scope| {
+        // The replica cannot finish an iteration while we hold its state machine.
+        cluster.with(1, |_| {
+            for id in [2, 3] {
+                scope.spawn(move || insist(|| control.remove_member(id, DEADLINE)));
+            }
+            wait_until("a request", || control.status().is_some_and(|it| it.is_changing));
+        });
+    });
+    assert_eq!(control.status().unwrap().membership.members(), [1].into());
+}
+
+#[test]
+fn two_voters_of_three_can_be_retired_at_once_and_stopped() {
+    let mut cluster = start(3);
+    add(&cluster, 1);
+    let leader = cluster.wait_for_leader();
+    let retired = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    let controls = [1, 2, 3].map(|id| cluster.control(id).clone());
+    let remove = |id| controls.iter().any(|it| it.remove_member(id, DEADLINE).is_ok());
+    thread::scope(|scope| {
+        for id in retired {
+            scope.spawn(move || wait_until("the removal", || remove(id)));
+        }
+    });
+    for id in retired {
+        cluster.crash(id);
+    }
+    add(&cluster, 2);
+    assert_eq!(voters_of(&cluster), [leader]);
+}
+
+#[test]
+fn a_call_that_has_timed_out_or_succeeded_can_be_repeated() {
+    let mut cluster = start(1);
+    add(&cluster, 1);
+    wait_until_eq(|| cluster.control(1).add_voter(4, SHORT), Err(NotCaughtUp(4)));
+    assert_eq!(cluster.control(1).remove_member(1, SHORT), Err(Rejected(NoQuorum)));
+    cluster.restart(4);
+    for _ in 0..2 {
+        assert_eq!(cluster.control(1).add_voter(4, DEADLINE), Ok(()));
+        assert_eq!(voters_of(&cluster), [1, 4]);
+    }
+    for _ in 0..2 {
+        assert_eq!(cluster.control(1).remove_member(4, DEADLINE), Ok(()));
+        assert_eq!(voters_of(&cluster), [1]);
+    }
 }
 
 #[test]
