@@ -310,6 +310,18 @@ impl<S: Store> Handle<S> {
         self.shared.add(address, false)
     }
 
+    /// Turns the voter at `address` into a learner, and leaves all other members as they are. If
+    /// that voter is the leader, it hands over to another voter first. A learner stays a learner,
+    /// and no longer waits for a vote. A replica that [asks](crate::Config::joining()) for a vote
+    /// itself gets it back.
+    ///
+    /// # Errors
+    /// As for [`remove_member`](Self::remove_member). A leader that runs 0.3 ignores this call, which
+    /// then ends with [`Error::OutcomeUnknown`].
+    pub fn demote_voter(&self, address: &str) -> Pending<()> {
+        self.shared.change(parse(address).map(Change::Demote))
+    }
+
     /// Removes the voter or learner at `address`. If that member is the leader, it hands over to
     /// another voter first. The removed replica is [fenced](crate::error::FenceReason) as soon as
     /// it finds out, even if it is down right now.
@@ -327,8 +339,14 @@ impl<S: Store> Handle<S> {
     /// members already. All other members are removed. A learner has to be ready before it gets a
     /// vote.
     ///
+    /// The list also overrides any change that has finished before the current leader hears of this
+    /// call. So if there may be other callers, use [`add_voter`](Self::add_voter),
+    /// [`demote_voter`](Self::demote_voter) and [`remove_member`](Self::remove_member).
+    ///
     /// # Errors
-    /// As for [`remove_member`](Self::remove_member).
+    /// [`Error::ChangeInProgress`] if another change is under way or gets ahead of this one, or if
+    /// the list would call off a [promotion](crate::health::MemberHealth::promotion). Otherwise as
+    /// for [`remove_member`](Self::remove_member).
     pub fn change_members(&self, voters: &[&str], learners: &[&str]) -> Pending<()> {
         self.shared.change_members(voters, learners)
     }

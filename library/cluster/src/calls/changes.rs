@@ -208,6 +208,7 @@ impl Changes {
         }
         let result = result.map_err(|error| match error {
             ChangeError::NotReady(_)
+            | ChangeError::ChangeInProgress
             | ChangeError::WrongAddress(AddressError::Removed | AddressError::Unknown)
                 if call.has_asked_earlier_leader =>
             {
@@ -218,6 +219,7 @@ impl Changes {
             ChangeError::NotReady(phase) => Error::NotReady(phase),
             ChangeError::NotPromoted(phase) => Error::NotPromoted(phase),
             ChangeError::OutcomeUnknown => Error::OutcomeUnknown,
+            ChangeError::ChangeInProgress => Error::ChangeInProgress,
         });
         self.waiting.remove(position).promise.resolve(result, wakers);
     }

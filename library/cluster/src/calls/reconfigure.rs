@@ -16,6 +16,7 @@ use little_raft_system as system;
 use little_raft_system::simulator::Action;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
+use std::sync::Arc;
 
 #[derive(Default)]
 pub(crate) struct Reconfigurer {
@@ -64,6 +65,8 @@ struct ChangeRecord {
     /// The commit index at the change's first step. A new voter must have applied the log up to
     /// this index.
     first_commit: Index,
+    /// The members at the change's first step, or `None` if another change was under way then.
+    first_members: Option<Arc<Membership>>,
     /// Once we have proposed a probe, an index that was not committed yet at that time.
     probe: Option<Index>,
     stage: ChangeStage,
@@ -114,9 +117,7 @@ impl Reconfigurer {
         output: &mut Output,
     ) {
         for asked in take(&mut self.change_requests) {
-            if self.request.is_none() {
-                self.take_step(asked, status, addresses, group_health, output);
-            }
+            self.take_step(asked, status, addresses, group_health, output);
         }
     }
 
@@ -135,10 +136,15 @@ impl Reconfigurer {
         let new = ChangeRecord {
             caller,
             first_commit: status.commit,
+            first_members: settled_members(status),
             probe: None,
             stage: ChangeStage::Begun,
         };
         let record = session.records.entry(id.number).or_insert(new);
+        // A change that has to wait still needs its record, to notice that it has been overtaken.
+        if self.request.is_some() {
+            return;
+        }
         // Only changes to the nominees wait for our `Nominate` entry, because a leader whose store
         // hangs may never append that entry.
         if self.is_nominating && change.concerns_nominees() {
@@ -237,6 +243,12 @@ fn next_step(
         return Step::Finish(result);
     }
     let Role::Leader { peers, transferee, .. } = &status.role else { return Step::Wait };
+    if let Change::Set { voters, learners } = change
+        && record.stage != ChangeStage::Appended
+        && would_undo(listed(voters, learners, status, addresses), record, status, nominees)
+    {
+        return Step::Finish(Err(ChangeError::ChangeInProgress));
+    }
     if transferee.is_some() || status.is_changing {
         return Step::Wait;
     }
@@ -300,14 +312,18 @@ fn next_step(
             wanted.voters.retain(|id| addresses.get(id) != Some(address));
             wanted.learners.retain(|id| addresses.get(id) != Some(address));
         }
+        Change::Demote(address) if member_at(address, &current.members(), addresses).is_none() => {
+            return Step::Finish(Err(ChangeError::WrongAddress(AddressError::Unknown)));
+        }
+        Change::Demote(address) => {
+            let demoted = wanted.voters.extract_if(.., |id| addresses.get(id) == Some(address));
+            wanted.learners.extend(demoted);
+        }
         Change::Set { voters, learners } => {
-            let voters = members_at(voters, current, addresses);
-            let Some((voters, learners)) = voters.zip(members_at(learners, current, addresses))
-            else {
+            let Some(list) = listed(voters, learners, status, addresses) else {
                 return Step::Finish(Err(ChangeError::WrongAddress(AddressError::Unknown)));
             };
-            wanted.learners = &learners - &voters;
-            wanted.voters = voters;
+            wanted = list;
         }
     }
     // A voter whose store is behind soon takes no more entries, and would hold up the quorum (thesis
@@ -325,13 +341,48 @@ fn next_step(
             return Step::Wait;
         }
     }
-    let remaining = nominees_after(change, current, &wanted, nominees);
+    let remaining = nominees_after(change, current, &wanted, addresses, nominees);
     match step_to_members(wanted, record, status, peers, group_health) {
         Step::ChangeMembers(_) | Step::Finish(Ok(())) if remaining != *nominees => {
             Step::SetNominees(remaining)
         }
         step => step,
     }
+}
+
+/// The members, unless they are being changed. A new leader's first entry repeats the membership,
+/// which the core counts as a change, but we don't.
+fn settled_members(status: &Status) -> Option<Arc<Membership>> {
+    let is_new = matches!(status.role, Role::Leader { since, .. } if status.commit < since);
+    (is_new || !status.is_changing).then(|| status.membership.clone())
+}
+
+/// The membership that a whole list asks for, or `None` if it names somebody who is not a member.
+fn listed(
+    voters: &BTreeSet<Address>, learners: &BTreeSet<Address>, status: &Status,
+    addresses: &Addresses,
+) -> Option<Membership> {
+    let mut list = Membership::default();
+    list.voters = members_at(voters, &status.membership, addresses)?;
+    list.learners = &members_at(learners, &status.membership, addresses)? - &list.voters;
+    Some(list)
+}
+
+/// Whether a whole list could undo another change. Suppose that two callers each list the members
+/// without a different voter. Both probe, and the first list is committed. The second list still
+/// names the voter that the first has dropped, and would bring it back.
+///
+/// A list that matches the latest members undoes nothing. It may be the very change that is under
+/// way, if its caller has timed out or has asked an earlier leader.
+fn would_undo(
+    list: Option<Membership>, record: &ChangeRecord, status: &Status, nominees: &Nominees,
+) -> bool {
+    let current = &status.membership;
+    let is_overtaken = record.first_members.as_ref() != Some(current);
+    let Some(list) = list else { return is_overtaken };
+    let is_latest = list.voters == current.voters && list.learners == current.learners;
+    let is_called_off = |id| current.learners.contains(id) && !list.voters.contains(id);
+    (is_overtaken && !is_latest) || nominees.keys().any(is_called_off)
 }
 
 /// If `new` is no learner, the `Promote` that follows finds out why.
@@ -351,10 +402,11 @@ fn step_to_nominee(
 /// The nominees that remain after `change`. A nominee loses its nomination if the change explicitly
 /// names it as a learner, or turns it back into a learner.
 fn nominees_after(
-    change: &Change, current: &Membership, wanted: &Membership, nominees: &Nominees,
+    change: &Change, current: &Membership, wanted: &Membership, addresses: &Addresses,
+    nominees: &Nominees,
 ) -> Nominees {
     let is_withdrawn = |id: &ReplicaID| match change {
-        Change::Set { .. } => true,
+        Change::Demote(address) if addresses.get(id) == Some(address) => true,
         Change::AddLearner(new) => new.id == *id,
         _ => !current.learners.contains(id),
     };

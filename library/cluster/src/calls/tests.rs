@@ -351,6 +351,42 @@ fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
     assert_eq!((id.number, *result), (1, Ok(())));
 }
 
+/// The leader hears of a list together with another change, or while that change is in the log. The
+/// list's caller only asks again once the other change is committed.
+#[test]
+fn a_whole_list_is_refused_if_another_change_was_under_way_when_it_arrived() {
+    let list = Change::Set { voters: [Address::of(LEADER)].into(), learners: [].into() };
+    let add = (1, Change::Add(newcomer(4)));
+    let list = (2, list);
+    for rounds in [[vec![&add, &list], vec![]], [vec![&add], vec![&list]]] {
+        let mut raft = Raft::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
+        let addresses = Addresses::from([LEADER, 4].map(|id| (id, Address::of(id))));
+        let mut reconfigurer = Reconfigurer::default();
+        let mut output = Output::default();
+        for (round, changes) in rounds.into_iter().chain([vec![&list]]).enumerate() {
+            while round != 1 && (raft.status().leader.is_none() || raft.status().is_changing) {
+                raft.now = raft.now.max(raft.deadline());
+                raft.tick();
+                raft.persisted();
+            }
+            for (number, change) in changes.into_iter().cloned() {
+                let id = ChangeID { incarnation: 7, number };
+                let asked = ChangeRequest { caller: FOLLOWER, id, oldest: 1, change };
+                reconfigurer.on_change_request(asked);
+            }
+            reconfigurer.on_status(&raft.status(), &addresses, &Default::default(), &mut output);
+            if let Some(request) = reconfigurer.request() {
+                reconfigurer.on_request_result(raft.request(request), &mut output);
+            }
+        }
+        assert_eq!(raft.status().membership.learners, [4].into());
+        let Some((_, PeerMessage::Changed { id, result })) = output.messages.pop() else {
+            panic!("it answers the list")
+        };
+        assert_eq!((id.number, result), (2, Err(ChangeError::ChangeInProgress)));
+    }
+}
+
 #[test]
 fn a_late_message_for_a_forgotten_change_is_ignored() {
     let output = ask_leader([

@@ -145,12 +145,15 @@ pub(crate) enum Change {
     Nominate(Newcomer),
     /// The replica is a member, as for `Add`, but not a nominee.
     AddLearner(Newcomer),
+    /// The member at this address is a learner, and not a nominee. A leader of 0.3 cannot decode
+    /// this variant and drops the packet, so the call times out.
+    Demote(Address),
 }
 
 impl Change {
     pub(crate) fn concerns_nominees(&self) -> bool {
-        use Change::{Add, AddLearner, Nominate, Promote, Set};
-        matches!(self, Add(_) | AddLearner(_) | Nominate(_) | Promote(_) | Set { .. })
+        use Change::{Add, AddLearner, Demote, Nominate, Promote, Set};
+        matches!(self, Add(_) | AddLearner(_) | Demote(_) | Nominate(_) | Promote(_) | Set { .. })
     }
 }
 
@@ -163,6 +166,8 @@ pub(crate) enum ChangeError {
     NotReady(Option<Phase>),
     NotPromoted(Phase),
     OutcomeUnknown,
+    /// A caller of 0.3 cannot decode this variant and drops the packet, so its call times out.
+    ChangeInProgress,
 }
 
 /// The leader of a term. A later term compares as greater.

@@ -122,6 +122,40 @@ fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
 }
 
 #[test]
+fn two_voters_that_are_demoted_at_once_both_become_learners() {
+    let cluster = TestCluster::start(calm(3), Sum::default());
+    make_leader(cluster.replica(1));
+    let demotions = ["1", "2"].map(|address| cluster.replica(3).demote_voter(address));
+    assert_eq!(demotions.map(|it| it.wait()), [Ok(()), Ok(())]);
+    let replica = cluster.replica(3);
+    assert_eq!(replica.demote_voter("1").wait(), Ok(()));
+    assert_eq!(replica.demote_voter("3").wait(), Err(Error::NotReady(None)));
+    assert_eq!(replica.demote_voter("7").wait(), Err(Error::WrongAddress(AddressError::Unknown)));
+    assert_eq!(voters(&cluster), [3].into());
+    assert_eq!(replica.status().unwrap().membership.learners, [1, 2].into());
+}
+
+#[test]
+fn a_whole_list_does_not_call_off_a_promotion_but_a_demotion_does() {
+    let cluster = TestCluster::start(calm(3), Sum::default());
+    let disk = TestDisk::new();
+    let _newcomer = newcomer(&cluster, &disk);
+    let _gate = disk.close();
+    let replica = cluster.at_leader().unwrap();
+    let adding = replica.add_voter("4");
+    wait_until("the nomination", || {
+        replica.health().members.iter().any(|member| member.promotion.is_some())
+    });
+    for learners in [&[][..], &["4"]] {
+        let list = replica.change_members(&["1", "2", "3"], learners);
+        assert_eq!(list.wait(), Err(Error::ChangeInProgress));
+    }
+    assert_eq!(replica.demote_voter("4").wait(), Ok(()));
+    assert_eq!(adding.wait(), Err(Error::WrongAddress(AddressError::Removed)));
+    assert_eq!(replica.change_members(&["1", "2", "3"], &[]).wait(), Ok(()));
+}
+
+#[test]
 fn a_removal_that_times_out_in_the_log_is_unknown_and_still_happens() {
     let mut config = Config::for_tests(1);
     config.call_timeout = Duration::from_secs(2);

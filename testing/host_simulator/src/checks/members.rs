@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 pub(crate) enum Change {
     Add(MachineID),
     AddLearner(MachineID),
+    Demote(MachineID),
     Remove(MachineID),
     Set { voters: BTreeSet<MachineID>, learners: BTreeSet<MachineID> },
     Transfer(MachineID),
@@ -90,6 +91,7 @@ impl Call {
         match &self.change {
             Change::Add(machine) => meanwhile.any(|it| is_on(machine, &it.voters)),
             Change::AddLearner(machine) => meanwhile.any(|it| is_on(machine, &it.members())),
+            Change::Demote(machine) => meanwhile.any(|it| !is_on(machine, &it.voters)),
             Change::Remove(machine) => meanwhile.any(|it| !is_on(machine, &it.members())),
             Change::Set { voters, learners } => {
                 meanwhile.any(|it| self.is_set(it, voters, learners))
@@ -144,6 +146,11 @@ impl Call {
             _ if is_refused => false,
             Change::Add(machine) => has_newcomer(*machine),
             Change::AddLearner(machine) => has_newcomer(*machine) && !is_promotion,
+            Change::Demote(machine) => {
+                let is_other = |id: &ReplicaID| machine_of(self.group, *id) != Some(*machine);
+                after.voters == before.voters.iter().copied().filter(is_other).collect()
+                    && after.learners == &before.members() - &after.voters
+            }
             Change::Remove(machine) => {
                 // A learner that has never loaded its log may have been on any machine.
                 let is_right = |id: &ReplicaID| match machine_of(self.group, *id) {

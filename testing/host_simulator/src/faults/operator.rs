@@ -26,6 +26,7 @@ pub(crate) fn ask(machine: MachineID, group: GroupID) {
         7 => Change::AddLearner(member),
         // Until it has bootstrapped its own group, it is an empty replica, which anybody may add.
         8 if scheduler::counted("strangers") > 0 => Change::Add(STRANGER),
+        9 => Change::Demote(member),
         _ => Change::Transfer(member),
     };
     program::call(machine, group, "operator", move |client| client.change(&change));

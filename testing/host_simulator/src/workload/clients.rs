@@ -482,6 +482,7 @@ impl<S: Release> AnyClient for Client<S> {
             let result = self.call(|handle| match change {
                 Change::Add(machine) => handle.add_voter(&spell(*machine)),
                 Change::AddLearner(machine) => handle.add_learner(&spell(*machine)),
+                Change::Demote(machine) => handle.demote_voter(&spell(*machine)),
                 Change::Remove(machine) => handle.remove_member(&spell(*machine)),
                 Change::Set { voters, learners } => {
                     let names =
