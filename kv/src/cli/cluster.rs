@@ -225,6 +225,11 @@ enum Change {
         #[arg(long)]
         learner: bool,
     },
+    /// Turn a running voter into a learner; `add` gives it its vote back
+    Demote {
+        /// The node's name or ID
+        name: String,
+    },
     /// Remove a node permanently
     Remove {
         /// The node's name or ID
@@ -365,6 +370,9 @@ pub(crate) async fn members(
     let members = match members.change {
         None => current,
         Some(Change::Add { node, learner }) => add(client, &node, learner).await?.members,
+        Some(Change::Demote { name }) => {
+            add(client, &NewNode { name, id: None, raft: None }, true).await?.members
+        }
         Some(Change::Remove { name }) => remove(client, find(current, &name)?.id).await?,
         Some(Change::Replace { old, node }) => {
             replace(client, find(current, &old)?.id, &node).await?

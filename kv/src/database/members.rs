@@ -121,16 +121,10 @@ impl Database {
                           and add it again";
             return Err(Failure::Refused(reason.into()));
         }
-        // We have to name all members, and so would remove one that is added in the meantime.
-        if self.store()?.nodes().values().any(|node| node.id != id && node.unstarted.is_some()) {
-            return Err(Failure::Refused("another member is being added; try again later".into()));
-        }
-        let addresses = |votes: bool| {
-            let chosen = replicas.iter().filter(|it| (it.is_voter && it.id != id) == votes);
-            Vec::from_iter(chosen.map(|member| member.address.as_str()))
-        };
-        let change = self.replica.call(|it| it.change_members(&addresses(true), &addresses(false)));
-        change.await.map_err(change_failure)
+        self.replica
+            .call(|handle| handle.demote_voter(&voter.address))
+            .await
+            .map_err(change_failure)
     }
 
     /// Removes a member, but leaves its records in the store.

@@ -235,6 +235,21 @@ async fn closing_the_terminal_stops_a_node_gracefully() {
 }
 
 #[tokio::test]
+async fn two_members_that_are_demoted_at_once_both_become_learners() {
+    let cluster = Processes::start(3, "").await;
+    let nodes = &cluster.addresses();
+    let count = |word: &str| run(nodes, &["members"]).out.matches(word).count();
+    eventually("all have names", async || count("node2") == 1 && count("node3") == 1).await;
+    let outcomes = std::thread::scope(|scope| {
+        let demote = |name| scope.spawn(move || run(nodes, &["members", "demote", name]));
+        ["node2", "node3"].map(demote).map(|call| call.join().unwrap())
+    });
+    assert!(outcomes.iter().all(|outcome| outcome.code == 0), "{outcomes:?}");
+    eventually("one voter is left", async || (count("voter"), count("learner")) == (1, 2)).await;
+    run(nodes, &["members", "demote", "node9"]).fails(2, "node9 is not a member");
+}
+
+#[tokio::test]
 async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
     let mut cluster = Processes::start(2, "").await;
     let nodes = cluster.addresses();

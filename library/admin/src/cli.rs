@@ -59,6 +59,8 @@ enum Command {
     AddVoter { address: String },
     /// Adds a member that serves calls, but has no vote
     AddLearner { address: String },
+    /// Turns a voter into a learner
+    Demote { address: String },
     /// Removes a voter or a learner
     Remove { address: String },
     /// Transfers the leadership. The new leader stays in place until the next election, if it stays
@@ -180,6 +182,7 @@ fn carry_out<S: Store>(
         Command::Wait { seconds } => client()?.wait(Duration::from_secs(*seconds)),
         Command::AddVoter { address } => client()?.add_voter(address),
         Command::AddLearner { address } => change(Action::AddLearner, address, "is a member"),
+        Command::Demote { address } => change(Action::Demote, address, "is a learner"),
         Command::Remove { address } => change(Action::Remove, address, "is no longer a member"),
         Command::MakeLeader { address } => change(Action::MakeLeader, address, "is the leader"),
         Command::Check => client()?.check(),

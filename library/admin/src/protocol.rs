@@ -43,6 +43,7 @@ pub(crate) enum AdminRequest {
 pub(crate) enum Action {
     AddVoter(String),
     AddLearner(String),
+    Demote(String),
     Remove(String),
     MakeLeader(String),
     Probe,

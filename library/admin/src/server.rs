@@ -531,6 +531,7 @@ impl<S: Store> DynHandle for Handle<S> {
         let call = match action {
             Action::AddVoter(address) => self.add_voter(&address),
             Action::AddLearner(address) => self.add_learner(&address),
+            Action::Demote(address) => self.demote_voter(&address),
             Action::Remove(address) => self.remove_member(&address),
             Action::MakeLeader(address) => self.transfer_leadership(&address),
             Action::Probe => self.probe_voters(),

@@ -240,6 +240,8 @@ fn members_change_in_all_groups_or_in_one() {
     machines.run(0, &format!("add-voter {newcomer} --group other"));
     wait_until(|| members("other") == [true, true]);
     assert!(members("main").contains(&false));
+    machines.run(0, &format!("demote {newcomer} --group other"));
+    wait_until(|| matches!(members("other")[..], [true, false] | [false, true]));
     machines.run(0, &format!("remove {newcomer}"));
     wait_until(|| machines.json(1, "status")["other"]["fenced"] == "Removed");
 
