@@ -185,10 +185,12 @@ fn is_joining(group: GroupID, before: &Membership, after: &Membership) -> bool {
     }
 }
 
-/// Whether a change only drops learners whose place a voter has taken.
+/// Whether a change only drops learners whose place another member has taken. That member is a
+/// learner itself if its predecessor was demoted while it was joining.
 fn drops_predecessors(group: GroupID, before: &Membership, after: &Membership) -> bool {
+    let members = &after.voters | &after.learners;
     let is_succeeded = |id: &ReplicaID| {
-        replicas::with(group, |it| after.voters.iter().any(|voter| it.is_successor(*voter, *id)))
+        replicas::with(group, |it| members.iter().any(|member| it.is_successor(*member, *id)))
     };
     after.voters == before.voters
         && after.learners.is_subset(&before.learners)
