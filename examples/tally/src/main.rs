@@ -1,6 +1,6 @@
-use little_raft::ReplicaID;
+use little_raft::{RejectionReason::ChangeInProgress, ReplicaID};
 use little_raft_cluster::Advice;
-use little_raft_cluster::endpoint::{Callers, TcpNetwork};
+use little_raft_cluster::endpoint::{Callers, ControlError::Rejected, TcpNetwork};
 use little_raft_cluster::storage::{DiskStorage, Identity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -58,9 +58,11 @@ fn run(config: &Config, id: ReplicaID) -> Result<()> {
             result => Ok(result?),
         },
         Call::Read => Ok(callers.read_barrier().wait().map(|()| sum())?),
-        Call::SetVoters(ids) => {
-            Ok(control.change_members(&ids, &[], TIMEOUT).map(|()| Answer::Done)?)
-        }
+        Call::SetVoters(ids) => match control.change_members(&ids, &[], TIMEOUT) {
+            // A retry would undo the other change.
+            Err(why @ Rejected(ChangeInProgress)) => Ok(Answer::Invalid(why.to_string())),
+            result => Ok(result.map(|()| Answer::Done)?),
+        },
     };
     let listener = Arc::new(TcpListener::bind(for_clients)?);
     for (listener, answer) in vec![(listener, answer); CLIENT_THREADS] {

@@ -37,10 +37,22 @@ pub(super) struct LatestStatus {
     pub(super) requests_shown: usize,
     /// The goals of the calls that are changing the members right now.
     pub(super) running: Vec<Goal>,
+    /// The latest members that were not changing, or else the first that we have seen.
+    pub(super) settled: Option<Arc<Membership>>,
     pub(super) is_removed: bool,
 }
 
 impl LatestStatus {
+    /// Unlike [`Status::is_changing`], this does not count a new leader's first entry.
+    fn is_change_under_way(&self, status: &Status) -> bool {
+        let is_queued = self.requests_shown < self.requests_sent;
+        let is_settled = self.settled.as_ref() == Some(&status.membership);
+        is_queued
+            || !self.running.is_empty()
+            || !is_settled
+            || !status.membership.outgoing.is_empty()
+    }
+
     /// As for [`Control::status`].
     fn status(&self) -> Option<Status> {
         let mut status = self.status.clone()?;
@@ -177,8 +189,7 @@ impl Control {
     /// [`remove_member`](Self::remove_member). Those two wait while this call runs.
     ///
     /// # Errors
-    /// [`RejectionReason::ChangeInProgress`] at once if another call is changing the members, or if
-    /// [`Status::is_changing`] is set, which it also is for a moment after an election. Look at the
+    /// [`RejectionReason::ChangeInProgress`] at once if another change is under way. Look at the
     /// members again before you retry. Otherwise as for [`add_voter`](Self::add_voter).
     pub fn change_members(
         &self, voters: &[ReplicaID], learners: &[ReplicaID], timeout: Duration,
@@ -194,7 +205,7 @@ impl Control {
         let mut latest = self.latest.lock();
         let status = latest.status().filter(|it| it.leader == Some(self.mailbox.id()));
         let status = status.ok_or(ControlError::Rejected(RejectionReason::NotLeader))?;
-        if goal.is_list() && (status.is_changing || !latest.running.is_empty()) {
+        if goal.is_list() && latest.is_change_under_way(&status) {
             return Err(ControlError::Rejected(RejectionReason::ChangeInProgress));
         }
         latest.running.push(goal.clone());

@@ -7,6 +7,7 @@ use crate::checks::{logs, saving};
 use crate::os::scheduler::{self, MachineID, check, count, now, trace};
 use crate::os::{dice, disk};
 use crate::scenario::{GroupID, Scenario, scenario};
+use crate::workload::clients::AnyClient;
 use crate::workload::program::{self, group_dir};
 use little_raft::{Membership, ReplicaID};
 use little_raft_cluster::config::Joining;
@@ -156,6 +157,9 @@ pub(crate) fn expect_service(faulty: &BTreeSet<MachineID>) {
                     try_calls(id, group, is_served);
                 } else if !saving::with(group, id, |it| it.has_finished_snapshots(began_at)) {
                     complaints.push(format!("m{id} of g{group} has lost a snapshot that it began"));
+                } else if replicas::is_any_rotten() {
+                    // It may have served just before a dispute, which now holds up the others.
+                    program::call(id, group, "repair", move |it| repair_if_needed(id, group, it));
                 }
             }
         }
@@ -169,18 +173,22 @@ fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
     if !is_still_trying {
         let is_served = is_served.clone();
         program::call(id, group, "health check", move |client| {
-            // A situation has its own plans for a state that differs.
-            let health = client.health();
-            let gives_in = health.is_disputed && health.leader != Some(health.address);
-            let differs = gives_in || matches!(health.phase, Phase::Diverged | Phase::Outdated);
-            if differs && scenario().situation.is_none() && replicas::is_any_rotten() {
-                count("states that were replaced after random faults");
-                // In a dispute, even a replica that is right counts as diverged from now on.
-                replicas::with(group, |replicas| replicas.dir(id).is_rotten = true);
-                client.replace_data();
-            }
+            repair_if_needed(id, group, client);
             is_served.set(client.is_served() && is_compact(id, group));
         });
+    }
+}
+
+/// Does what the runbook says about a state that differs, unless a situation has its own plans.
+fn repair_if_needed(id: MachineID, group: GroupID, client: &dyn AnyClient) {
+    let health = client.health();
+    let gives_in = health.is_disputed && health.leader != Some(health.address);
+    let differs = gives_in || matches!(health.phase, Phase::Diverged | Phase::Outdated);
+    if differs && scenario().situation.is_none() && replicas::is_any_rotten() {
+        count("states that were replaced after random faults");
+        // In a dispute, even a replica that is right counts as diverged from now on.
+        replicas::with(group, |replicas| replicas.dir(id).is_rotten = true);
+        client.replace_data();
     }
 }
 

@@ -1,5 +1,6 @@
 //! `Callers` takes the calls of a state machine on the two traits, at any replica.
 
+use crate::support::{DEADLINE, wait_until};
 use little_raft::{Cluster, Message, ReadState, Replica, ReplicaID, Snapshot, StateMachine};
 use little_raft::{Status, TransitionState};
 use little_raft_cluster::endpoint::{Attempt, Callers, Control};
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 /// No test waits for this long, so a call that ends has ended for another reason.
@@ -241,11 +242,9 @@ fn leader_and_learner<L: Item, R: Item>(is_forwarding: bool) -> (Running<L>, Run
 
     let network = ChannelNetwork::default();
     let (leader, learner) = (run(&network, 1, is_forwarding), run(&network, 2, true));
-    let began = Instant::now();
-    while let Err(error) = leader.control.change_members(&[1], &[2], 10 * HEARTBEAT) {
-        assert!(began.elapsed() < 300 * HEARTBEAT, "{error}");
-        thread::yield_now();
-    }
+    wait_until("the leader", || leader.control.status().is_some_and(|it| it.leader == Some(1)));
+    // The leader's first entry is no change of the members that would stand in the way.
+    leader.control.change_members(&[1], &[2], DEADLINE).unwrap();
     (leader, learner)
 }
 
