@@ -8,6 +8,7 @@ use crate::protocol::meta::GroupID;
 use crate::protocol::packet::Packet;
 use crate::util::subjects::SNAPSHOTS;
 use little_raft::ReplicaID;
+use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -142,7 +143,7 @@ impl Links {
 
 /// Returns what an unreliable network delivers now. It may hold `message` back in `delayed`.
 fn mistreat<M: Clone>(message: M, delayed: &mut Option<M>) -> Vec<M> {
-    match rand::random_range(0..10) {
+    match system::random() % 10 {
         0 => Vec::new(),
         1 => vec![message.clone(), message],
         2 => Vec::from_iter(delayed.replace(message)),
