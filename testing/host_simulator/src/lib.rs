@@ -43,7 +43,7 @@
 // 1. `scenario` draws a kind of run, and `phases` directs it.
 // 2. `workload` is the program on each machine, and `checks` is what we demand of the library.
 // 3. `faults` makes trouble at random, and `situations` by a script.
-// 4. `services` stand apart from all that, and only use the testkit's public API.
+// 4. `services` stand apart from all that, and are written as a user would write them.
 mod checks;
 mod faults;
 mod phases;

@@ -1,6 +1,7 @@
-//! Services that we run through the testkit's public API, as a user would.
+//! Services that we write as a user would. All but `callers` run through the testkit's public API.
 
 mod account;
+mod callers;
 mod leases;
 
 use crate::os::scheduler::Report;
@@ -15,6 +16,8 @@ pub enum Service {
     Methods,
     /// Good and bad upgrades of a `State`, and of a `Store` in memory or on disk.
     Upgrades,
+    /// A state machine on the two traits, with `Callers` and an `Endpoint`.
+    Callers,
 }
 
 impl Service {
@@ -30,6 +33,7 @@ impl Service {
         match self {
             Service::Methods => leases::run(seed, is_traced),
             Service::Upgrades => account::run(seed, is_traced),
+            Service::Callers => callers::run(seed, is_traced),
         }
     }
 }

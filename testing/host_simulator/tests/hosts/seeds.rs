@@ -97,6 +97,40 @@ fn methods_keep_their_promises_about_timers_keys_time_and_migrations() {
     }
 }
 
+#[test]
+fn callers_on_the_two_traits_get_linearizable_answers_at_any_replica() {
+    let events = serve(Service::Callers, 20);
+    for event in [
+        "writes at followers",
+        "reads at followers",
+        "writes with an unknown outcome",
+        "writes that had no effect",
+        "calls during an outage",
+        "snapshots installed under waiting writes",
+        "half-applied entries",
+        "refused proposals",
+        "abandoned reads",
+        "leadership transfers",
+        "crashes in a write",
+        "restarts with the same callers",
+    ] {
+        assert!(events.contains(event), "there were no {event}");
+    }
+}
+
+#[test]
+#[ignore = "scripts/long-tests runs it"]
+fn callers_on_the_two_traits_survive_many_seeds() {
+    serve(Service::Callers, 300);
+}
+
+#[test]
+fn a_seed_of_the_callers_repeats() {
+    let mut run = Run::new(1);
+    run.service = Some(Service::Callers);
+    assert_eq!(run.finish(), run.finish());
+}
+
 /// Returns the kinds of events that have happened.
 fn serve(service: Service, seeds: u64) -> BTreeSet<&'static str> {
     let mut events = BTreeSet::new();
