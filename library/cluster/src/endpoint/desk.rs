@@ -63,6 +63,8 @@ struct Office {
     are_reads_due: bool,
     /// The requests that the core has taken, with the ID and the time of their read.
     confirming: VecDeque<(u64, Instant, ReadRequests)>,
+    /// When a quorum last showed a sign of life, on the core's clock.
+    quorum_active_at: Option<Duration>,
 }
 
 type ReadRequests = BTreeMap<ReplicaID, ReadRequestID>;
@@ -238,10 +240,14 @@ impl Desk {
             self.run.office.get_or_insert_with(|| Office::new(term));
             self.run.takes_calls = self.run.leadership.map(|own| (own, true));
         }
-        if status.leader.is_some() {
+        // A leader that is cut off takes several election timeouts to step down, and its callers
+        // should not have to wait for that.
+        let is_in_touch = self.run.office.as_mut().is_none_or(|it| it.has_heard_quorum(status));
+        if is_leader && status.membership.all_voters().len() == 1 {
             // Nobody could take over from the only voter, however long it is stuck.
-            let is_replaceable = status.membership.all_voters().len() > 1 || !is_leader;
-            self.run.patience = is_replaceable.then_some((election, now + election));
+            self.run.patience = None;
+        } else if status.leader.is_some() && is_in_touch {
+            self.run.patience = Some((election, now + election));
         }
         self.check_hooks(status, now, wakers);
         self.send_calls(now, wakers);
@@ -341,7 +347,17 @@ impl Office {
             read_requests: ReadRequests::new(),
             are_reads_due: false,
             confirming: VecDeque::new(),
+            quorum_active_at: None,
         }
+    }
+
+    /// Whether a quorum has shown a new sign of life since the previous call.
+    fn has_heard_quorum(&mut self, status: &Status) -> bool {
+        let Role::Leader { peers, .. } = &status.role else { return false };
+        // The only member that is missing from `peers` is the leader itself.
+        let active_at = |id| peers.get(&id).map_or(Duration::MAX, |peer| peer.active_at);
+        let latest = status.membership.reached_by_quorum(active_at);
+        self.quorum_active_at.replace(latest) != Some(latest)
     }
 
     /// Proposals that were put off wait for the next tick.
