@@ -107,6 +107,7 @@ fn callers_on_the_two_traits_get_linearizable_answers_at_any_replica() {
         "writes that had no effect",
         "calls during an outage",
         "snapshots installed under waiting writes",
+        "leaders replaced behind a snapshot",
         "half-applied entries",
         "refused proposals",
         "abandoned reads",

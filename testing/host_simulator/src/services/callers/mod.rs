@@ -135,11 +135,11 @@ impl Cluster {
         let node = if chance(0.4) { self.leader() } else { self.any() };
         let until = now() + dice::around(one_of([ELECTION / 5, ELECTION, 2 * ELECTION]));
         trace!("replica {} is the victim, until {until:.3?}", node.id);
-        match dice::within(0..12) {
+        match dice::within(0..14) {
             0..2 => node.harm(|faults| extend(&mut faults.frozen_until, until)),
             2 => node.harm(|faults| extend(&mut faults.down_until, until)),
             3 => node.harm(|faults| faults.crashes_in_write = true),
-            // Most runs do without this, because it slows down all later elections.
+            // This is rare, because it slows down all later elections.
             4 if chance(0.2) => node.harm(|faults| extend(&mut faults.hung_until, until)),
             4 => self.cut(|_, _| chance(0.3)),
             5 => self.cut(|from, to| from == node.id || to == node.id),
@@ -147,11 +147,32 @@ impl Cluster {
             // The leader appends the victim's writes, and compacts them before the victim hears of it.
             7..9 => self.cut(|_, to| to == node.id),
             9 => self.transfer(node.id),
+            10..12 => self.replace_leader_behind_snapshot(node),
             // This transfer fails, so the leader turns proposals down and then carries on in its term.
             _ => {
                 node.harm(|faults| extend(&mut faults.frozen_until, until));
                 self.transfer(node.id);
             }
+        }
+    }
+
+    /// Makes the victim find a snapshot and the next leader's entries in the same iteration, so that
+    /// its callers see those entries before any status tells them of the snapshot. Random faults
+    /// hardly ever do that, because a leader sends no entries until its snapshot is acknowledged.
+    fn replace_leader_behind_snapshot(&self, victim: &Node) {
+        self.network.heal();
+        self.cut(|_, to| to == victim.id);
+        scheduler::sleep(dice::around(ELECTION / 3));
+        self.network.heal();
+        let leader = self.leader();
+        let others = self.nodes.iter().filter(|it| it.id != victim.id && it.id != leader.id);
+        if scheduler::watch(now() + 2 * HEARTBEAT, || leader.is_sending_snapshot(victim.id))
+            && let Some(successor) = dice::any(others)
+        {
+            count("leaders replaced behind a snapshot");
+            victim.harm(|faults| extend(&mut faults.frozen_until, now() + 3 * HEARTBEAT));
+            self.transfer(successor.id);
+            scheduler::sleep(3 * HEARTBEAT);
         }
     }
 

@@ -8,7 +8,7 @@ use crate::os::dice::{self, chance, one_of};
 use crate::os::scheduler::{self, NEVER, Time, check, count, now, trace};
 use crate::scenario::GroupID;
 use little_raft::{Index, LogUpdate, ReadState, ReplicaID, Snapshot, StateMachine, Storage, Term};
-use little_raft::{TransitionAbandonedReason::NotLeader, TransitionState, raft::Raft};
+use little_raft::{Role, TransitionAbandonedReason::NotLeader, TransitionState, raft::Raft};
 use little_raft_cluster::endpoint::{Attempt, Callers, Control};
 use little_raft_cluster::storage::MemoryStorage;
 use little_raft_cluster::transport::ChannelNetwork;
@@ -31,7 +31,7 @@ pub(super) struct Node {
     pub(super) waiting_writers: Cell<usize>,
     setup: Setup,
     program: RefCell<Option<Rc<Program>>>,
-    is_leader: Cell<bool>,
+    role: RefCell<Role>,
     is_retired: Cell<bool>,
     disk: Disk,
     /// What the state machine keeps on its own disk, if it has one.
@@ -64,6 +64,8 @@ pub(super) struct Faults {
 struct Setup {
     members: usize,
     snapshot_delta: usize,
+    /// Whether the state machine also hands in snapshots by itself, as often as it can.
+    offers_snapshots: bool,
     max_batch: usize,
     has_own_disk: bool,
     /// How likely a time slice is to end after each write.
@@ -77,6 +79,7 @@ pub(super) fn start(network: &ChannelNetwork, members: usize) -> Vec<Rc<Node>> {
     let setup = Setup {
         members,
         snapshot_delta: one_of([1, 2, 5, 50]),
+        offers_snapshots: chance(0.5),
         max_batch: one_of([2, 4096]),
         has_own_disk: chance(0.3),
         slice_ends: one_of([0.0, 0.1, 0.5]),
@@ -89,7 +92,7 @@ pub(super) fn start(network: &ChannelNetwork, members: usize) -> Vec<Rc<Node>> {
             waiting_writers: Cell::new(0),
             setup,
             program: RefCell::default(),
-            is_leader: Cell::new(false),
+            role: RefCell::new(Role::Follower),
             is_retired: Cell::new(false),
             disk: Disk::default(),
             saved: Cell::new((0, Summary::initial(GROUP))),
@@ -109,7 +112,12 @@ impl Node {
     }
 
     pub(super) fn is_leader(&self) -> bool {
-        self.is_leader.get()
+        matches!(*self.role.borrow(), Role::Leader { .. })
+    }
+
+    pub(super) fn is_sending_snapshot(&self, to: ReplicaID) -> bool {
+        let Role::Leader { peers, .. } = &*self.role.borrow() else { return false };
+        peers.get(&to).is_some_and(|peer| peer.snapshot_sent_at.is_some())
     }
 
     pub(super) fn harm(&self, harm: impl FnOnce(&mut Faults)) {
@@ -140,7 +148,7 @@ impl Node {
             trace!("has stopped with {result:?}");
             let is_ours = |error: &io::Error| error.kind() == ErrorKind::Interrupted;
             check!(result.as_ref().err().is_none_or(is_ours), HEALTHY, "it failed: {result:?}");
-            self.is_leader.set(false);
+            self.role.replace(Role::Follower);
             scheduler::sleep_until(self.faults().down_until.max(now() + dice::up_to(ELECTION)));
             if chance(0.5) {
                 callers = Callers::default();
@@ -163,7 +171,12 @@ impl Node {
             alarm: AtomicBool::new(false),
         });
         self.program.replace(Some(program.clone()));
-        let machine = Machine { node: self.clone(), program: program.clone(), is_in_entry: false };
+        let machine = Machine {
+            node: self.clone(),
+            program: program.clone(),
+            is_in_entry: false,
+            offer: None,
+        };
         #[expect(clippy::arc_with_non_send_sync, reason = "a replica takes nothing but an `Arc`")]
         let machine = Arc::new(Mutex::new(machine));
         let mut replica = endpoint
@@ -195,7 +208,7 @@ impl Node {
             program.alarm.store(false, Relaxed);
             let has_calls = || has_room && users.try_recv().is_ok();
             wake_at = replica.iterate(peers.try_recv().is_ok(), has_calls, &program.alarm)?;
-            self.is_leader.set(replica.raft.leader == Some(self.id));
+            self.role.replace(replica.raft.role.clone());
         }
     }
 }
@@ -236,6 +249,8 @@ struct Machine {
     program: Rc<Program>,
     /// Whether we have applied only a part of an entry.
     is_in_entry: bool,
+    /// The snapshot that we hand in next.
+    offer: Option<Snapshot<Summary>>,
 }
 
 impl Machine {
@@ -278,6 +293,7 @@ impl StateMachine<Write, Summary> for Machine {
     fn register_applied_index(&mut self, index: Index, term: Term) {
         trace!("has applied {index}@{term}, and has {} writes", self.program.state.get().count);
         self.is_in_entry = false;
+        self.offer = self.node.setup.offers_snapshots.then(|| self.create_snapshot(index, term));
         self.save(index);
         self.program.callers.register_applied_index(index, term);
     }
@@ -303,7 +319,7 @@ impl StateMachine<Write, Summary> for Machine {
         if self.is_in_entry {
             count("half-applied entries");
         }
-        None
+        self.offer.take()
     }
 
     fn set_snapshot(&mut self, snapshot: Snapshot<Summary>) {
@@ -312,6 +328,7 @@ impl StateMachine<Write, Summary> for Machine {
             count("snapshots installed under waiting writes");
         }
         self.is_in_entry = false;
+        self.offer = None;
         self.program.state.set(snapshot.data);
         self.save(snapshot.last_included_index);
     }
