@@ -87,10 +87,10 @@ use std::time::{Duration, Instant};
 /// Never wait for a call while you hold the state machine's lock, because the replica needs it.
 ///
 /// # When the leader changes
-/// A request that the old leader has lost goes to the new leader by itself. If no new leader appears
-/// within an election timeout, or this replica is stuck for that long, the calls end before their
-/// own timeout: with [`Error::OutcomeUnknown`] if a leader may have got them, and otherwise with
-/// [`Error::Timeout`].
+/// A request that the old leader has lost goes to the new leader by itself. But calls do not wait for
+/// long if a follower has given up on its leader and finds no other, if a leader hears no quorum, or
+/// if this replica is stuck. After one more election timeout they end, with
+/// [`Error::OutcomeUnknown`] if a leader may have got them, and otherwise with [`Error::Timeout`].
 ///
 /// # With a `Cluster` of your own
 /// Call [`register_status`](Self::register_status) from it. Calls then work at the leader, and fail
