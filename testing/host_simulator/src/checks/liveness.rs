@@ -182,7 +182,10 @@ fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
 /// Does what the runbook says about a state that differs, unless a situation has its own plans.
 fn repair_if_needed(id: MachineID, group: GroupID, client: &dyn AnyClient) {
     let health = client.health();
-    let gives_in = health.is_disputed && health.leader != Some(health.address);
+    // In a dispute, the machines give in one at a time, with a second in between.
+    let turn = now().as_secs() as usize % (2 * scenario().machines().count());
+    let gives_in =
+        turn == 2 * (id - 1) && health.is_disputed && health.leader != Some(health.address);
     let differs = gives_in || matches!(health.phase, Phase::Diverged | Phase::Outdated);
     if differs && scenario().situation.is_none() && replicas::is_any_rotten() {
         count("states that were replaced after random faults");
