@@ -14,13 +14,16 @@ pub(crate) fn is_byte<T>() -> bool {
 /// Adds up the hashes of entries that [are bytes](is_byte).
 #[inline]
 pub(crate) fn sum_of_bytes(bytes: impl Iterator<Item: Serialize>, hashes: &[u64; 256]) -> u64 {
-    bytes.fold(0, |sum, entry| {
-        // Serializing an entry is the only way to get at its value. The optimizer reduces the
-        // serialization to a single load.
-        let mut byte = [0];
-        let _ = postcard::to_slice(&entry, &mut byte);
-        sum.wrapping_add(hashes[usize::from(byte[0])])
-    })
+    bytes.fold(0, |sum, entry| sum.wrapping_add(hashes[usize::from(as_byte(&entry))]))
+}
+
+/// Serializing an entry is the only way to get at its value. The optimizer reduces the serialization
+/// to a single load.
+#[inline]
+pub(crate) fn as_byte(entry: &impl Serialize) -> u8 {
+    let mut byte = [0];
+    let _ = postcard::to_slice(entry, &mut byte);
+    byte[0]
 }
 
 #[cfg(test)]

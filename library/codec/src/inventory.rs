@@ -10,7 +10,7 @@
 //! We take the inventory with a serializer that writes nothing. Its [`Measure`] says what the sums
 //! cover.
 
-use crate::byte_list::{is_byte, sum_of_bytes};
+use crate::byte_list::{as_byte, is_byte, sum_of_bytes};
 use crate::measure::{Measure, keeps_order, names_a_lock};
 use crate::structure::{Between, mix, mix_bytes, structure_of};
 use crate::values::MAX_DEPTH;
@@ -35,6 +35,9 @@ pub(crate) type PlaceID = u32;
 pub(crate) const ROOT: PlaceID = 0;
 
 pub(crate) type Inventory = BTreeMap<PlaceID, Place>;
+
+/// For each place, the entries of its ordered lists, plus 2³² for each byte in a list of bytes.
+pub(crate) type OrderedLists = BTreeMap<PlaceID, u64>;
 
 /// The name of a field or a variant. Nearly all names are constants, which we need not copy.
 type Name = Cow<'static, str>;
@@ -70,13 +73,14 @@ impl Count {
 
 /// Takes the inventory of a value, whose depth must have been checked.
 pub(crate) fn inventory_of(value: &impl Serialize, measure: Measure) -> Result<Inventory, String> {
+    Walk::default().take_inventory(value, measure)
+}
+
+/// Takes the inventory for [`Measure::Arrangement`]. Also returns a number for each place that has
+/// lists whose order has counted. Two sums are only comparable if the same lists were ordered.
+pub(crate) fn arrangement_of(value: &impl Serialize) -> Result<(Inventory, OrderedLists), String> {
     let walk = Walk::default();
-    let sum = walk.run(value, measure)?;
-    let count = Count { written: 1, skipped: 0 };
-    let place = Place { name: Name::default(), kind: Kind::Field, parent: ROOT, count, sum };
-    let mut inventory = walk.inventory.take();
-    inventory.insert(ROOT, place);
-    Ok(inventory)
+    Ok((walk.take_inventory(value, Measure::Arrangement)?, walk.ordered.take()))
 }
 
 /// Whether a value has a lock or an atomic. We miss one that only few entries of a collection have,
@@ -120,9 +124,21 @@ struct Walk {
     /// The structs and enums that we are inside of, outermost first, and where each began.
     types: RefCell<Vec<(Type, Cursor)>>,
     has_lock: Cell<bool>,
+    ordered: RefCell<OrderedLists>,
 }
 
 impl Walk {
+    fn take_inventory(
+        &self, value: &impl Serialize, measure: Measure,
+    ) -> Result<Inventory, String> {
+        let sum = self.run(value, measure)?;
+        let count = Count { written: 1, skipped: 0 };
+        let place = Place { name: Name::default(), kind: Kind::Field, parent: ROOT, count, sum };
+        let mut inventory = self.inventory.take();
+        inventory.insert(ROOT, place);
+        Ok(inventory)
+    }
+
     /// Returns the sum of what is in no field.
     fn run(&self, value: &impl Serialize, measure: Measure) -> Result<u64, String> {
         let sum = &Cell::new(0);
@@ -169,6 +185,8 @@ struct Parts<'a> {
     /// Whether this is a struct with `#[serde(flatten)]`, which serde presents as a map of unknown
     /// length.
     is_flattened: bool,
+    /// Whether this is a list whose order counts.
+    is_ordered: bool,
     /// How many parts we have had.
     count: u64,
     /// In a map, the digest of the key whose value comes next.
@@ -280,7 +298,30 @@ impl<'a> Context<'a> {
             self.add(mix_bytes(variant.as_bytes()));
             self = self.variant(variant.into());
         }
-        Parts { context: self, depth, is_flattened: false, count: 0, key: 0 }
+        Parts { context: self, depth, is_flattened: false, is_ordered: false, count: 0, key: 0 }
+    }
+
+    /// Begins a list that is written from a value of the type `source`.
+    fn list(self, source: &str) -> Parts<'a> {
+        let is_ordered = self.measure.follows_order()
+            && (keeps_order(self.rust_type)
+                || (self.measure == Measure::Arrangement && keeps_order(source)));
+        Parts { is_ordered, ..self.parts("", None) }
+    }
+
+    fn add_bytes_in_order(self, bytes: impl Iterator<Item = u8>) {
+        let add = |(sum, count): (u64, u64), byte| {
+            (sum.wrapping_add(mix(count, u64::from(byte))), count + 1)
+        };
+        let (sum, count) = bytes.fold((0, 0), add);
+        self.add(sum);
+        self.count_ordered(count << 32);
+    }
+
+    fn count_ordered(self, entries: u64) {
+        let mut ordered = self.walk.ordered.borrow_mut();
+        let total = ordered.entry(self.cursor.place).or_default();
+        *total = total.wrapping_add(entries);
     }
 }
 
@@ -296,6 +337,9 @@ impl Parts<'_> {
     }
 
     fn finish(self) -> Done {
+        if self.is_ordered {
+            self.context.count_ordered(self.count);
+        }
         self.context.leave(self.depth);
         Ok(())
     }
@@ -320,6 +364,13 @@ fn add_signed(context: Context<'_>, number: impl Into<i128>) {
 
 fn add_unsigned(context: Context<'_>, number: impl Into<u128>) {
     context.add(context.measure.of_integer(false, number.into()));
+}
+
+fn add_bytes(context: Context<'_>, bytes: &[u8]) {
+    match context.measure {
+        measure if measure.follows_order() => context.add_bytes_in_order(bytes.iter().copied()),
+        measure => context.add(measure.of_bytes(bytes)),
+    }
 }
 
 fn add_float(context: Context<'_>, number: impl Into<f64>) {
@@ -353,7 +404,7 @@ impl<'a> Serializer for Context<'a> {
         serialize_f64(f64): add_float;
         serialize_char(char): |context, letter| context.add_text(letter.to_string().as_bytes());
         serialize_str(&str): |context, text| context.add_text(text.as_bytes());
-        serialize_bytes(&[u8]): |context, bytes| context.add(context.measure.of_bytes(bytes));
+        serialize_bytes(&[u8]): add_bytes;
         serialize_unit_struct(&'static str): |context, name| context.add_type(name);
     }
 
@@ -394,12 +445,14 @@ impl<'a> Serializer for Context<'a> {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
-        Ok(self.parts("", None))
+        Ok(self.list(""))
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Done {
-        let mut parts = self.parts("", None);
-        if is_byte::<I::Item>()
+        let mut parts = self.list(type_name::<I>());
+        if is_byte::<I::Item>() && parts.is_ordered {
+            self.add_bytes_in_order(list.into_iter().map(|entry| as_byte(&entry)));
+        } else if is_byte::<I::Item>()
             && let Some(table) = self.measure.byte_table()
         {
             self.add(sum_of_bytes(list.into_iter(), table));
@@ -468,8 +521,7 @@ impl SerializeSeq for Parts<'_> {
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
         self.begin_entry()?;
-        let Context { measure, rust_type, .. } = self.context;
-        if measure == Measure::Order && keeps_order(rust_type) {
+        if self.is_ordered {
             return self.context.salted(self.count).visit(value);
         }
         self.context.visit(value)

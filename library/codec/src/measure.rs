@@ -17,6 +17,9 @@ pub(crate) enum Measure {
     Content,
     /// Like `Content`, but order counts in the types that [keep it](keeps_order).
     Order,
+    /// Like `Order`, but for all that may have an order: each string, and each list that is written
+    /// from a type that keeps its order. A seal has these sums too.
+    Arrangement,
     /// Nothing. We only look at the types of a few entries of each collection.
     Locks,
 }
@@ -32,7 +35,11 @@ fn byte_table(measure: Measure) -> [u64; 256] {
 impl Measure {
     /// Whether it matters under which key, and in which variant, a value is.
     pub(crate) fn follows_keys(self) -> bool {
-        matches!(self, Measure::Content | Measure::Order)
+        matches!(self, Measure::Content | Measure::Order | Measure::Arrangement)
+    }
+
+    pub(crate) fn follows_order(self) -> bool {
+        matches!(self, Measure::Order | Measure::Arrangement)
     }
 
     #[inline]
@@ -52,7 +59,7 @@ impl Measure {
         match self {
             Measure::Shape => 1,
             // x86 and ARM compute different NaNs.
-            Measure::Order if number.is_nan() => 1,
+            Measure::Order | Measure::Arrangement if number.is_nan() => 1,
             _ => mix(number.to_bits(), 2),
         }
     }
@@ -62,6 +69,7 @@ impl Measure {
             Measure::Values => mix_bytes(text),
             Measure::Shape | Measure::Locks => u64::from(!text.is_empty()),
             _ if text.is_empty() => 0,
+            Measure::Arrangement => mix_bytes(text),
             Measure::Order if keeps_order(rust_type) => mix_bytes(text),
             Measure::Content | Measure::Order => mix(hash_in_any_order(text), 4),
         }
@@ -80,7 +88,7 @@ impl Measure {
 
     pub(crate) fn of_none(self) -> u64 {
         // Only one of two versions may have this field at all.
-        if self == Measure::Order { 0 } else { mix(0, 3) }
+        if self.follows_order() { 0 } else { mix(0, 3) }
     }
 
     /// What each byte of a `Vec<u8>` adds, if that does not depend on its position.
@@ -88,7 +96,7 @@ impl Measure {
         match self {
             Measure::Values => Some(&BYTE_VALUES),
             Measure::Content => Some(&BYTE_CONTENTS),
-            Measure::Shape | Measure::Order | Measure::Locks => None,
+            Measure::Shape | Measure::Order | Measure::Arrangement | Measure::Locks => None,
         }
     }
 }
@@ -109,5 +117,7 @@ pub(crate) fn keeps_order(rust_type: &str) -> bool {
 /// Whether this type names something that can change behind a shared reference. None of these
 /// implements `Clone`, so the clones of a state most likely share it.
 pub(crate) fn names_a_lock(rust_type: &str) -> bool {
-    ["Mutex<", "RwLock<", "::Atomic", "DashMap<"].iter().any(|name| rust_type.contains(name))
+    ["Mutex<", "RwLock<", "::Atomic", "DashMap<", "ArcSwapAny<"]
+        .iter()
+        .any(|name| rust_type.contains(name))
 }

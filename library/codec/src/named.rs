@@ -16,7 +16,7 @@
 use crate::inventory::{Count, Inventory, Kind, Place, PlaceID, find, inventory_of, path_of};
 use crate::lenient::Lenient;
 use crate::measure::Measure;
-use crate::seal::Seal;
+use crate::seal::{self, Seal};
 use crate::structure::{Between, Structure, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
 use crate::values::{check_depth, read_ron, write_value};
@@ -98,6 +98,13 @@ pub struct Encoded {
 /// # Errors
 /// As for [`encode`].
 pub fn encode_state<V: Serialize + DeserializeOwned>(value: &V) -> Result<Encoded, CodecError> {
+    Ok(encode_and_copy(value)?.0)
+}
+
+/// Like [`encode_state`], but also returns the copy that we have read back, unless it has changed.
+pub(crate) fn encode_and_copy<V: Serialize + DeserializeOwned>(
+    value: &V,
+) -> Result<(Encoded, Option<V>), CodecError> {
     encode_with(value, Fidelity::Readable)
 }
 
@@ -108,12 +115,12 @@ pub fn encode_state<V: Serialize + DeserializeOwned>(value: &V) -> Result<Encode
 /// As for [`encode`], or if the value comes back as another variant of an `untagged` enum, for
 /// example.
 pub fn encode_command<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
-    Ok(encode_with(value, Fidelity::SameShape)?.bytes)
+    Ok(encode_with(value, Fidelity::SameShape)?.0.bytes)
 }
 
 fn encode_with<V: Serialize + DeserializeOwned>(
     value: &V, required: Fidelity,
-) -> Result<Encoded, CodecError> {
+) -> Result<(Encoded, Option<V>), CodecError> {
     let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
     let inventory = inventory_of(value, Measure::Values)?;
     let mut best: Option<(Fidelity, Vec<u8>, Inventory)> = None;
@@ -129,7 +136,7 @@ fn encode_with<V: Serialize + DeserializeOwned>(
         };
         if digest_of(&copy)? == original.digest {
             let bytes = Footer::new(original.digest, &inventory, &inventory).append_to(bytes);
-            return Ok(Encoded { bytes, is_lossy: false });
+            return Ok((Encoded { bytes, is_lossy: false }, Some(copy)));
         }
         let fidelity = match mode {
             _ if shape_of(&copy)? == shape_of(value)? => Fidelity::SameShape,
@@ -152,7 +159,7 @@ fn encode_with<V: Serialize + DeserializeOwned>(
         ));
     }
     let bytes = Footer::new(original.digest, &inventory, &read_back).append_to(bytes);
-    Ok(Encoded { bytes, is_lossy: true })
+    Ok((Encoded { bytes, is_lossy: true }, None))
 }
 
 /// Hashes a value in the same way in all releases of a program. The names of types, the order of
@@ -309,21 +316,25 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     let malformed = || CodecError("it is not an encoded value".into());
     let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
     let value: V = read(written)?;
-    if postcard::from_bytes(footer) != Ok(digest_of(&value)?) {
-        let (footer, seal): (Footer<'_>, _) =
-            postcard::take_from_bytes(footer).map_err(|_| malformed())?;
+    let has_same_digest = postcard::from_bytes(footer) == Ok(digest_of(&value)?);
+    if has_same_digest && footer.last() != Some(&seal::END) {
+        return Ok(value);
+    }
+    let (footer, seal): (Footer<'_>, _) =
+        postcard::take_from_bytes(footer).map_err(|_| malformed())?;
+    let seal = (!seal.is_empty()).then(|| postcard::from_bytes::<Seal>(seal));
+    let seal = seal.transpose().map_err(|_| malformed())?;
+    if !has_same_digest {
         let theirs = footer.inventory();
         let ours = inventory_of(&value, Measure::Values)?;
         check_names(&theirs, &ours, unchecked)?;
         if check == Check::NamesAndValues {
             check_values(&theirs, &ours, unchecked)?;
         }
-        if !seal.is_empty() {
-            let seal: Seal = postcard::from_bytes(seal).map_err(|_| malformed())?;
-            seal.check(&value, unchecked)?;
-        }
+        seal.as_ref().map_or(Ok(()), |seal| seal.check(&value, unchecked))?;
     }
-    Ok(value)
+    let Some(seal) = seal else { return Ok(value) };
+    Ok(seal.check_order(value, || read(written), unchecked)?)
 }
 
 impl<'a> Footer<'a> {

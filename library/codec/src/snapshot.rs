@@ -4,9 +4,9 @@
 use crate::blocks::Blocks;
 use crate::inventory::{Place, find, has_lock, inventory_of};
 use crate::measure::Measure;
-use crate::named::{CodecError, Encoded, Footer, decode, encode_state, split_footer};
+use crate::named::{CodecError, Encoded, Footer, decode, encode_and_copy, split_footer};
 use crate::named::{digest_of, read_message_pack, shape_of};
-use crate::seal::Seal;
+use crate::seal::{self, Seal};
 use crate::values::{Format, write_message_pack};
 use rmp_serde::config::BytesMode;
 use serde::Serialize;
@@ -24,13 +24,21 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub fn encode_snapshot<V: Serialize + DeserializeOwned>(
     value: &V, unchecked: &[&str],
 ) -> Result<Encoded, CodecError> {
-    let Encoded { bytes, is_lossy } = encode_state(value)?;
-    if !is_lossy {
-        return Ok(Encoded { bytes: sealed(bytes, value)?, is_lossy });
+    let (Encoded { bytes, is_lossy }, copy) = encode_without_loss(value, unchecked)?;
+    Ok(Encoded { bytes: sealed(bytes, &Seal::of(&copy)?), is_lossy })
+}
+
+/// Also returns the copy that we have read back.
+fn encode_without_loss<V: Serialize + DeserializeOwned>(
+    value: &V, unchecked: &[&str],
+) -> Result<(Encoded, V), CodecError> {
+    let (encoded, copy) = encode_and_copy(value)?;
+    if let Some(copy) = copy {
+        return Ok((encoded, copy));
     }
-    let copy: V = decode(&bytes, unchecked)?;
+    let copy = decode(&encoded.bytes, unchecked)?;
     check_nothing_is_dropped(value, &copy, unchecked)?;
-    Ok(Encoded { bytes: sealed(bytes, &copy)?, is_lossy })
+    Ok((encoded, copy))
 }
 
 /// Like [`encode_snapshot`], but for a large value that you want to keep. The check uses up the bytes
@@ -51,12 +59,13 @@ pub fn encode_large<V: Serialize + DeserializeOwned>(
     };
     let digest = digest_of(value)?;
     let copy = write().and_then(|it| read_message_pack::<V>(rmp_serde::Deserializer::new(it)));
-    if copy.and_then(|copy| digest_of(&copy)) != Ok(digest) {
+    let seal = copy.ok().filter(|copy| digest_of(copy) == Ok(digest)).map(|copy| Seal::of(&copy));
+    let Some(seal) = seal.transpose()? else {
         return encode_snapshot(value, unchecked).map(|encoded| encoded.bytes.into());
-    }
+    };
     let mut blocks = write()?;
     blocks.push_front(vec![Format::MessagePack as u8]);
-    blocks.push_back(sealed_footer(digest, value)?);
+    blocks.push_back(sealed(footer_of(digest, value)?, &seal));
     Ok(blocks)
 }
 
@@ -76,7 +85,7 @@ pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
     writer.write_all(&[Format::MessagePack as u8])?;
     write_message_pack(&value, BytesMode::ForceIterables, &mut writer).map_err(io::Error::other)?;
     writer.into_inner().map_err(|error| error.into_error())?;
-    let footer = sealed_footer(digest, &value).map_err(io::Error::other)?;
+    let footer = footer_of(digest, &value).map_err(io::Error::other)?;
     drop(value);
 
     file.seek(SeekFrom::Start(start + 1))?;
@@ -86,7 +95,7 @@ pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
         return Err(io::Error::other("it would come back changed"));
     }
     file.seek(SeekFrom::End(0))?;
-    file.write_all(&footer)
+    file.write_all(&sealed(footer, &Seal::of(&copy).map_err(io::Error::other)?))
 }
 
 /// Returns a copy that does not change with the original. That is a clone, unless the value has
@@ -100,20 +109,20 @@ pub fn detached_copy<V: Clone + Serialize + DeserializeOwned>(
     if !has_lock(value) {
         return Ok(value.clone());
     }
-    decode(&encode_snapshot(value, unchecked)?.bytes, unchecked)
+    Ok(encode_without_loss(value, unchecked)?.1)
 }
 
 /// The footer of a value that comes back unchanged.
-fn sealed_footer(digest: u64, value: &impl Serialize) -> Result<Vec<u8>, String> {
+fn footer_of(digest: u64, value: &impl Serialize) -> Result<Vec<u8>, String> {
     let inventory = inventory_of(value, Measure::Values)?;
-    sealed(Footer::new(digest, &inventory, &inventory).append_to(Vec::new()), value)
+    Ok(Footer::new(digest, &inventory, &inventory).append_to(Vec::new()))
 }
 
-/// Adds the seal of `copy` to the footer at the end of `bytes`.
-fn sealed(mut bytes: Vec<u8>, copy: &impl Serialize) -> Result<Vec<u8>, String> {
+/// Adds a seal to the footer at the end of `bytes`.
+fn sealed(mut bytes: Vec<u8>, seal: &Seal) -> Vec<u8> {
     let (written, _) = split_footer(&bytes).expect("we have just written the footer");
     let start = written.len();
-    let seal = postcard::serialize_with_flavor(&Seal::of(copy)?, Vec::new());
+    let seal = postcard::serialize_with_flavor(&(seal, seal::END), Vec::new());
     let seal = seal.expect("postcard supports a seal");
     // The vector may be large, so it must not double.
     bytes.reserve_exact(seal.len());
@@ -121,7 +130,7 @@ fn sealed(mut bytes: Vec<u8>, copy: &impl Serialize) -> Result<Vec<u8>, String> 
     bytes.extend(seal);
     let length = (bytes.len() - start) as u32;
     bytes.extend(length.to_le_bytes());
-    Ok(bytes)
+    bytes
 }
 
 fn check_nothing_is_dropped<V: Serialize>(

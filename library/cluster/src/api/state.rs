@@ -16,8 +16,8 @@ use serde::{Serialize, de::DeserializeOwned};
 /// far longer.
 ///
 /// A snapshot fails if the value would lose a field or a variant when it is loaded, as a variant of
-/// an `untagged` enum does that looks like an earlier one. The log then keeps the data, and grows
-/// until you correct the type.
+/// an `untagged` enum does whose fields fit an earlier one. The log then keeps the data, and grows
+/// until you correct the type. We cannot notice that if serde writes both variants just alike.
 ///
 /// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 128
 /// levels, and at about 100,000 the clone overflows the stack at every replica.

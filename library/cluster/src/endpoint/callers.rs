@@ -205,7 +205,8 @@ impl<R, A> Callers<R, A> {
 
 impl<R: Serialize + DeserializeOwned, A: Send + 'static> Callers<R, A> {
     /// Begins a write, and returns at once. [`wait`](Pending::wait) for the answer, or `.await` it.
-    /// The requests of one replica are applied in the order in which they were submitted.
+    /// The requests of one replica are applied in the order in which they were submitted. Every replica
+    /// applies a decoded copy, which lacks any fields that serde skips.
     ///
     /// # Errors
     /// * [`Error::Invalid`] if the request fails [`check_transition`](super::check_transition), or

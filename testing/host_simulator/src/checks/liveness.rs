@@ -3,7 +3,7 @@
 
 use crate::checks::members::Change;
 use crate::checks::replicas::{self, is_intact, machine_of};
-use crate::checks::{logs, saving};
+use crate::checks::{logs, rules, saving};
 use crate::os::scheduler::{self, MachineID, check, count, now, trace};
 use crate::os::{dice, disk};
 use crate::scenario::{GroupID, Scenario, scenario};
@@ -72,6 +72,10 @@ pub(crate) fn expect_repair() {
             for id in membership.members().into_iter().filter(|id| !is_intact(group, *id)) {
                 complaints.push(format!("g{group} still has the member {id}"));
                 repair(group, id, &members, &repairing);
+            }
+            // Nobody gets a vote during a dispute.
+            for &id in members.iter().filter(|_| may_differ()) {
+                program::call(id, group, "repair", move |it| repair_if_needed(id, group, it));
             }
             for machine in scenario().machines() {
                 if replicas::dir(group, machine).is_damaged() {
@@ -157,7 +161,7 @@ pub(crate) fn expect_service(faulty: &BTreeSet<MachineID>) {
                     try_calls(id, group, is_served);
                 } else if !saving::with(group, id, |it| it.has_finished_snapshots(began_at)) {
                     complaints.push(format!("m{id} of g{group} has lost a snapshot that it began"));
-                } else if replicas::is_any_rotten() {
+                } else if may_differ() {
                     // It may have served just before a dispute, which now holds up the others.
                     program::call(id, group, "repair", move |it| repair_if_needed(id, group, it));
                 }
@@ -179,6 +183,10 @@ fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
     }
 }
 
+fn may_differ() -> bool {
+    replicas::is_any_rotten() || rules::with(0, |evidence| evidence.may_spread)
+}
+
 /// Does what the runbook says about a state that differs, unless a situation has its own plans.
 fn repair_if_needed(id: MachineID, group: GroupID, client: &dyn AnyClient) {
     let health = client.health();
@@ -187,7 +195,7 @@ fn repair_if_needed(id: MachineID, group: GroupID, client: &dyn AnyClient) {
     let gives_in =
         turn == 2 * (id - 1) && health.is_disputed && health.leader != Some(health.address);
     let differs = gives_in || matches!(health.phase, Phase::Diverged | Phase::Outdated);
-    if differs && scenario().situation.is_none() && replicas::is_any_rotten() {
+    if differs && scenario().situation.is_none() && may_differ() {
         count("states that were replaced after random faults");
         // In a dispute, even a replica that is right counts as diverged from now on.
         replicas::with(group, |replicas| replicas.dir(id).is_rotten = true);

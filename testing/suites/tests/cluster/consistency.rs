@@ -115,6 +115,20 @@ fn replicas_in_a_dispute_refuse_calls_until_the_third_voter_returns() {
 }
 
 #[test]
+fn a_restart_takes_back_a_surrender_in_a_dispute_in_case_the_other_side_has_given_in_too() {
+    let group = Group::new(3, 0, true);
+    let [first, second] = begin_dispute(&group);
+    drop(second);
+    let _call = first.replace_data();
+    wait_until_diverged(&first);
+    drop(first);
+    let replicas = [1, 2].map(|id| group.start(id));
+    replicas.iter().for_each(wait_until_disputed);
+    replicas[1].replace_data().wait().unwrap();
+    assert_eq!(replicas.each_ref().map(rows_at), [1, 1]);
+}
+
+#[test]
 fn a_dispute_ends_when_either_side_replaces_its_data() {
     for (loser, row) in [(1, "row"), (0, "row?")] {
         let group = Group::new(3, 0, true);

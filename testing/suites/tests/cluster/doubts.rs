@@ -8,7 +8,7 @@ use little_raft_cluster::{
 use little_raft_codec::{CodecError, decode, detached_copy, digests_in_order, encode_snapshot};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -52,6 +52,11 @@ misreadings! {
     (u8, u8): |(one, other)| (other, one);
     BTreeMap<u8, u8>: |map| map.keys().copied().zip(map.values().rev().copied()).collect();
     Vec<Result<u8, u8>>: |list| list.into_iter().map(|it| it.map_or_else(Ok, Err)).collect();
+    Box<str>: |text| text.chars().rev().collect::<String>().into();
+    Vec<u32>: |list| list.into_iter().rev().collect();
+    VecDeque<u8>: |list| list.into_iter().rev().collect();
+    Vec<Vec<u8>>: |lists| lists.concat().rchunks(2).rev().map(Vec::from).collect();
+    Vec<(u8, u8)>: |rows| vec![(rows[0].0, rows[1].1), (rows[1].0, rows[0].1)];
 }
 
 fn load_as<V: Serialize + DeserializeOwned>(
@@ -78,6 +83,63 @@ fn a_snapshot_that_loads_as_another_value_is_refused() {
     assert_refused((1, 2));
     assert_refused(BTreeMap::from([(1, 10), (2, 20)]));
     assert_refused(vec![Ok(1), Err(2)]);
+}
+
+#[test]
+fn a_snapshot_that_loads_in_another_order_is_refused() {
+    assert_refused(Box::<str>::from("12.50"));
+    assert_refused(vec![1_u32, 2]);
+    assert_refused(VecDeque::from([1_u8, 2]));
+    assert_refused(vec![vec![1_u8, 2], vec![3]]);
+    assert_refused(vec![(1, 2), (3, 4)]);
+}
+
+#[test]
+fn a_set_that_is_written_as_a_list_or_a_string_may_load_in_any_order() {
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(from = "Vec<char>", into = "Vec<char>")]
+    struct AsList(HashSet<char>);
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(from = "String", into = "String")]
+    struct AsText(HashSet<char>);
+    /// Its order is always the same after a load, but not the one that it was written in.
+    #[derive(Serialize)]
+    struct Sorted(Vec<u8>);
+
+    impl From<Vec<char>> for AsList {
+        fn from(list: Vec<char>) -> AsList {
+            AsList(list.into_iter().collect())
+        }
+    }
+    impl From<AsList> for Vec<char> {
+        fn from(set: AsList) -> Vec<char> {
+            set.0.into_iter().collect()
+        }
+    }
+    impl From<String> for AsText {
+        fn from(text: String) -> AsText {
+            AsText(text.chars().collect())
+        }
+    }
+    impl From<AsText> for String {
+        fn from(set: AsText) -> String {
+            set.0.into_iter().collect()
+        }
+    }
+    impl<'de> Deserialize<'de> for Sorted {
+        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Sorted, D::Error> {
+            Ok(Sorted(Vec::from_iter(BTreeSet::deserialize(from)?)))
+        }
+    }
+
+    for round in 0..200 {
+        let set = || HashSet::from_iter(('a'..='z').take(2 + round % 3));
+        load_as::<AsList>(&AsList(set()), &[]).unwrap();
+        load_as::<Bank<AsText>>(&Bank { accounts: AsText(set()) }, &[]).unwrap();
+    }
+    load_as::<Sorted>(&Sorted(vec![2, 1]), &[]).unwrap();
+    let names = vec!["b".to_string(), "a".to_string()];
+    load_as::<Bank<BTreeSet<String>>>(&Bank { accounts: names }, &[]).unwrap();
 }
 
 #[test]
