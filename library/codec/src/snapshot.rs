@@ -16,7 +16,8 @@ use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 /// Serde reads and writes a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Like [`encode_state`], but [`decode`] refuses to read the result as another value.
+/// Like [`encode_state`](crate::encode_state), but [`decode`] refuses to read the result as another
+/// value.
 ///
 /// # Errors
 /// As for [`encode`](crate::encode), or if a field or a variant would be lost, unless it is within
