@@ -128,7 +128,7 @@ impl Lifecycle {
             Standing::Good | Standing::Unconfirmed => Ok(()),
             Standing::ScanFailed => Err(Error::ScanFailed),
             Standing::Disputed { index } => Err(Error::Disputed { index }),
-            Standing::Verifying => Err(Error::NotCurrent),
+            Standing::Doubted | Standing::Verifying => Err(Error::NotCurrent),
             Standing::Diverged { index } => Err(Error::Diverged { index }),
         }
     }

@@ -44,6 +44,21 @@ fn new_data_is_only_served_once_the_replay_on_top_of_it_has_been_compared() {
 }
 
 #[test]
+fn a_replica_in_doubt_can_serve_the_member_that_its_round_needs() {
+    let mut disputed = verifier(CheckMeta::default());
+    disputed.on_start(8, None);
+    let dispute = CheckResult { round: 9, finding: Finding::Disputed, ..AGREED };
+    disputed.on_result(dispute, Instant::now());
+    let mut restored = verifier(CheckMeta::default());
+    restored.on_group(false, true);
+    restored.on_restoring(9, false);
+    for verifier in [disputed, restored] {
+        assert_eq!(verifier.standing(), Standing::Doubted);
+        assert!(verifier.trusts_state());
+    }
+}
+
+#[test]
 fn a_repair_that_is_asked_for_twice_only_takes_one_snapshot() {
     let mut verifier = restart(CheckMeta::default(), 6);
     verifier.replace_data(Instant::now());
