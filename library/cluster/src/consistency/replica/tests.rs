@@ -142,7 +142,7 @@ fn a_replica_that_cannot_be_compared_or_outvoted_never_waits() {
 fn a_restored_store_only_hides_from_stale_reads_while_it_has_a_leader() {
     let mut verifier = verifier(CheckMeta::default());
     verifier.on_restoring(8, false);
-    for (has_leader, standing) in [(true, Standing::Verifying), (false, Standing::Unconfirmed)] {
+    for (has_leader, standing) in [(true, Standing::Doubted), (false, Standing::Unconfirmed)] {
         verifier.on_group(false, has_leader);
         assert_eq!(verifier.standing(), standing);
     }
