@@ -3,7 +3,7 @@
 import base64
 import json
 import shutil
-from functools import partial
+import time
 from typing import Any
 
 from cluster import BACKUP, NODES, Build, Cluster, expect
@@ -55,10 +55,7 @@ class Kv(Cluster):
         cause two, of which the second begins after the data has reached the state that we mean.
         """
         for _ in range(2):
-            before = self.eventually("the metrics", partial(self._applied_index, 1))
-            self.eventually("a write", partial(self.request, 1, "PUT", "/kv/marker", "compare"))
-            for node in NODES:
-                self.eventually("the comparison", partial(self._require_index, node, before + 3))
+            self.eventually("the comparison", self._cause_comparison)
         # A node that has diverged refuses reads.
         for node in NODES:
             self.verify(node)
@@ -96,9 +93,15 @@ class Kv(Cluster):
                 return int(line.split()[-1])
         raise NotYet(f"node {node} reports no applied index")
 
-    def _require_index(self, node: int, index: int) -> None:
-        if self._applied_index(node) < index:
-            raise NotYet(f"node {node} has not applied entry {index}")
+    def _cause_comparison(self) -> None:
+        """On a busy machine, 0.3.0 does not always compare after a write, so repeat this."""
+        index = self._applied_index(1) + 3
+        self.request(1, "PUT", "/kv/marker", "compare")
+        deadline = time.monotonic() + 15
+        while any(self._applied_index(node) < index for node in NODES):
+            if time.monotonic() > deadline:
+                raise NotYet(f"not all nodes have applied entry {index}")
+            time.sleep(0.1)
 
 
 def _encode(text: str) -> str:

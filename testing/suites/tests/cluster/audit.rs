@@ -57,8 +57,15 @@ macro_rules! state {
     };
 }
 
+/// With checks, the replicas may notice that they differ before the audit gets to say why.
+fn without_checks<S: State<Outcome: PartialEq + Debug> + Default>() -> TestCluster<S> {
+    let mut config = Config::for_tests(3);
+    config.consistency_check_interval = None;
+    TestCluster::start(config, S::default())
+}
+
 fn test_state<S: State<Command = Edit, Outcome = ()> + Default>() {
-    short_test(TestCluster::of(S::default(), 3), EDITS, |_| ());
+    short_test(without_checks::<S>(), EDITS, |_| ());
 }
 
 #[test]
@@ -216,7 +223,7 @@ fn a_random_number() {
 fn a_priority_queue_that_breaks_ties_differently() {
     let add = |job| JobCommand::Add { job, priority: job % 2 };
     let commands = [add(1), add(2), add(3), add(4), add(5), JobCommand::Take];
-    short_test(TestCluster::of(Jobs::default(), 3), commands, |_| ());
+    short_test(without_checks::<Jobs>(), commands, |_| ());
 }
 
 /// slotmap 1.1.1 does not store the order of its free slots.
