@@ -67,6 +67,14 @@ pub trait Cluster<T, D = Vec<u8>> {
     /// call to [`get_pending_requests`](Self::get_pending_requests). `Ok` only means that the
     /// change has started, so watch the [`Status`] to see whether it completes.
     fn register_request_result(&mut self, _result: Result<(), RejectionReason>) {}
+
+    /// Returns the bytes of the entries that you have sent or received in this iteration, in any form
+    /// that your storage knows. The replica passes them to
+    /// [`Storage::register_encodings`](crate::Storage::register_encodings), so that an entry need not
+    /// be encoded twice.
+    fn get_encodings(&mut self) -> Box<dyn std::any::Any> {
+        Box::new(())
+    }
 }
 
 /// Something that you know about the other replicas or the disks. Hints only affect timers, so a

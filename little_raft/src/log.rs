@@ -196,4 +196,8 @@ pub trait Storage<T, D = Vec<u8>>: Send {
     /// # Errors
     /// Fail unless you are certain that the update is durable.
     fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()>;
+
+    /// Gets the result of [`Cluster::get_encodings`](crate::Cluster::get_encodings) in each iteration,
+    /// before any `persist`.
+    fn register_encodings(&mut self, _encodings: Box<dyn std::any::Any>) {}
 }

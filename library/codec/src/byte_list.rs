@@ -28,7 +28,7 @@ pub(crate) fn as_byte(entry: &impl Serialize) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    use crate::inventory::{ROOT, inventory_of};
+    use crate::inventory::inventory_of;
     use crate::measure::Measure;
     use crate::structure::{Between, structure_of};
     use serde::ser::{Serialize, SerializeSeq, Serializer};
@@ -46,7 +46,7 @@ mod tests {
 
     fn hashes(value: &impl Serialize) -> [u64; 2] {
         let digest = structure_of(value, Between::RoundTrip, 9).unwrap().digest;
-        [digest, inventory_of(value, Measure::Values).unwrap()[&ROOT].sum]
+        [digest, inventory_of(value, Measure::Values).unwrap().0[0].sum]
     }
 
     #[test]

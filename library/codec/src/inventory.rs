@@ -12,13 +12,13 @@
 
 use crate::byte_list::{as_byte, is_byte, sum_of_bytes};
 use crate::measure::{Measure, keeps_order, names_a_lock};
+use crate::places::{Count, Inventory, Kind, Name, Place, PlaceID, ROOT, Tally};
 use crate::structure::{Between, mix, mix_bytes, structure_of};
 use crate::values::MAX_DEPTH;
+use serde::Serialize;
 use serde::de::value::Error;
 use serde::ser::{self, SerializeSeq, Serializer};
-use serde::{Deserialize, Serialize};
 use std::any::type_name;
-use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::iter;
@@ -28,130 +28,61 @@ use std::iter;
 const SAMPLED_ENTRIES: u64 = 8;
 const SAMPLED_LEVELS: u32 = 32;
 
-/// The ID of a place, which is a hash of the names on the way to that place.
-pub(crate) type PlaceID = u32;
-
-/// The place of the value as a whole.
-pub(crate) const ROOT: PlaceID = 0;
-
-pub(crate) type Inventory = BTreeMap<PlaceID, Place>;
+const ONCE: Count = Count { written: 1, skipped: 0 };
 
 /// For each place, the entries of its ordered lists, plus 2³² for each byte in a list of bytes.
 pub(crate) type OrderedLists = BTreeMap<PlaceID, u64>;
 
-/// The name of a field or a variant. Nearly all names are constants, which we need not copy.
-type Name = Cow<'static, str>;
-
-pub(crate) struct Place {
-    pub(crate) name: Name,
-    pub(crate) kind: Kind,
-    /// The place of the enclosing field.
-    pub(crate) parent: PlaceID,
-    pub(crate) count: Count,
-    /// The sum of the hashes of all that is in this field, but not in a field further down.
-    pub(crate) sum: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Kind {
-    Field,
-    Variant,
-}
-
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Count {
-    pub(crate) written: u64,
-    /// How often `skip_serializing_if` has left the field out.
-    skipped: u64,
-}
-
-impl Count {
-    pub(crate) fn known(self) -> u64 {
-        self.written.saturating_add(self.skipped)
-    }
-}
-
 /// Takes the inventory of a value, whose depth must have been checked.
 pub(crate) fn inventory_of(value: &impl Serialize, measure: Measure) -> Result<Inventory, String> {
-    Walk::default().take_inventory(value, measure)
+    Ok(Walk::over(value, measure)?.places.into_inner().finish())
 }
 
 /// Takes the inventory for [`Measure::Arrangement`]. Also returns a number for each place that has
 /// lists whose order has counted. Two sums are only comparable if the same lists were ordered.
 pub(crate) fn arrangement_of(value: &impl Serialize) -> Result<(Inventory, OrderedLists), String> {
-    let walk = Walk::default();
-    Ok((walk.take_inventory(value, Measure::Arrangement)?, walk.ordered.take()))
+    let walk = Walk::over(value, Measure::Arrangement)?;
+    Ok((walk.places.into_inner().finish(), walk.ordered.into_inner()))
 }
 
 /// Whether a value has a lock or an atomic. We miss one that only few entries of a collection have,
 /// unless the collection's type names it, and one that a handwritten `Serialize` hides.
 pub(crate) fn has_lock(value: &impl Serialize) -> bool {
-    let walk = Walk::default();
-    walk.run(value, Measure::Locks).is_ok() && walk.has_lock.get()
+    Walk::over(value, Measure::Locks).is_ok_and(|walk| walk.has_lock.get())
 }
 
-/// Returns the outermost place that is faulty and not unchecked, with its path.
-pub(crate) fn find<'a>(
-    inventory: &'a Inventory, unchecked: &[&str], is_faulty: impl Fn(PlaceID, &Place) -> bool,
-) -> Option<(String, &'a Place)> {
-    let faulty = inventory.iter().filter(|(id, place)| is_faulty(**id, place));
-    faulty
-        .map(|(_, place)| (path_of(inventory, place), place))
-        .filter(|(path, _)| !is_unchecked(path, unchecked))
-        .min_by_key(|(path, place)| (path.len(), place.kind == Kind::Variant))
-}
-
-/// Whether a path is one of the `unchecked` fields, or lies within one.
-pub fn is_unchecked(path: &str, unchecked: &[&str]) -> bool {
-    let mut rests = unchecked.iter().filter_map(|field| path.strip_prefix(field));
-    rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
-}
-
-/// The names of the fields that lead to a place, such as `users.address.street`.
-pub(crate) fn path_of(inventory: &Inventory, place: &Place) -> String {
-    let parent = |place: &&Place| inventory.get(&place.parent).filter(|_| place.parent != ROOT);
-    // The limit only matters if a faulty writer has sent us a cycle.
-    let ancestry = iter::successors(Some(place), parent).take(MAX_DEPTH);
-    let fields = ancestry.filter(|place| place.kind == Kind::Field);
-    let mut names = Vec::from_iter(fields.map(|place| &*place.name));
-    names.reverse();
-    names.join(".")
-}
-
-#[derive(Default)]
 struct Walk {
-    inventory: RefCell<Inventory>,
-    /// The structs and enums that we are inside of, outermost first, and where each began.
-    types: RefCell<Vec<(Type, Cursor)>>,
+    measure: Measure,
+    places: RefCell<Tally>,
     has_lock: Cell<bool>,
     ordered: RefCell<OrderedLists>,
 }
 
 impl Walk {
-    fn take_inventory(
-        &self, value: &impl Serialize, measure: Measure,
-    ) -> Result<Inventory, String> {
-        let sum = self.run(value, measure)?;
-        let count = Count { written: 1, skipped: 0 };
-        let place = Place { name: Name::default(), kind: Kind::Field, parent: ROOT, count, sum };
-        let mut inventory = self.inventory.take();
-        inventory.insert(ROOT, place);
-        Ok(inventory)
-    }
-
-    /// Returns the sum of what is in no field.
-    fn run(&self, value: &impl Serialize, measure: Measure) -> Result<u64, String> {
+    #[inline]
+    fn over(value: &impl Serialize, measure: Measure) -> Result<Walk, String> {
+        let places = RefCell::new(Tally::new());
+        let walk =
+            Walk { measure, places, has_lock: Cell::new(false), ordered: RefCell::default() };
         let sum = &Cell::new(0);
         let cursor = Cursor { path: 0, place: ROOT };
-        let root = Context { walk: self, measure, cursor, sum, salt: 1, level: 0, rust_type: "" };
+        let salt = u64::from(measure != Measure::Names);
+        let root = Context { walk: &walk, cursor, outer: None, sum, salt, level: 0, rust_type: "" };
         root.visit(value).map_err(|error| error.to_string())?;
-        Ok(sum.get())
+        root.record(ROOT, Name::default(), Kind::Field, ONCE, sum.get());
+        Ok(walk)
     }
 }
 
-/// Serde's name of a type, and Rust's. Serde's name lacks the module, and Rust's may name a wrapper
-/// such as a `Box`.
-type Type = [&'static str; 2];
+/// A struct or an enum that we are inside of.
+#[derive(Clone, Copy)]
+struct Enclosing<'a> {
+    /// Serde's name of the type, and Rust's. Serde's name lacks the module, and Rust's may name a
+    /// wrapper such as a `Box`.
+    names: [&'static str; 2],
+    began_at: Cursor,
+    outer: Option<&'a Enclosing<'a>>,
+}
 
 #[derive(Clone, Copy)]
 struct Cursor {
@@ -165,12 +96,13 @@ struct Cursor {
 #[derive(Clone, Copy)]
 struct Context<'a> {
     walk: &'a Walk,
-    measure: Measure,
     cursor: Cursor,
+    outer: Option<&'a Enclosing<'a>>,
     /// The sum for this occurrence of the field that we are in.
     sum: &'a Cell<u64>,
     /// An odd number by which we multiply each hash. It stands for the keys that lead here, so the
-    /// sum changes if two keys swap their values. It is 1 unless the measure follows keys.
+    /// sum changes if two keys swap their values. It is 1 unless the measure follows keys, and 0
+    /// if the measure has no sums.
     salt: u64,
     level: u32,
     /// The type of the value that is being serialized.
@@ -180,8 +112,8 @@ struct Context<'a> {
 /// Serializes the parts of a collection or a struct.
 struct Parts<'a> {
     context: Context<'a>,
-    /// How many enclosing types there were before we entered this value.
-    depth: usize,
+    /// The type of this value, if it has a name and is not inside of itself.
+    own_type: Option<Enclosing<'a>>,
     /// Whether this is a struct with `#[serde(flatten)]`, which serde presents as a map of unknown
     /// length.
     is_flattened: bool,
@@ -196,9 +128,10 @@ struct Parts<'a> {
 type Done = Result<(), Error>;
 
 impl<'a> Context<'a> {
+    #[inline]
     fn visit<V: Serialize + ?Sized>(self, value: &V) -> Done {
         let inside = Context { rust_type: type_name::<V>(), level: self.level + 1, ..self };
-        if self.measure != Measure::Locks {
+        if self.walk.measure != Measure::Locks {
             return value.serialize(inside);
         }
         if names_a_lock(inside.rust_type) {
@@ -215,97 +148,99 @@ impl<'a> Context<'a> {
         self.sum.update(|sum| sum.wrapping_add(hash.wrapping_mul(self.salt)));
     }
 
+    #[inline]
     fn add_text(self, text: &[u8]) {
-        self.add(self.measure.of_text(text, self.rust_type));
+        self.add(self.walk.measure.of_text(text, self.rust_type));
     }
 
     /// The name of a type may be all that tells two variants of an `untagged` enum apart.
     #[inline]
     fn add_type(self, name: &str) {
-        if self.measure == Measure::Shape {
+        if self.walk.measure == Measure::Shape {
             self.add(mix_bytes(name.as_bytes()));
         }
     }
 
+    #[inline]
     fn salted(mut self, hash: u64) -> Context<'a> {
-        if self.measure.follows_keys() {
+        if self.walk.measure.follows_keys() {
             self.salt = mix(self.salt, hash) | 1;
         }
         self
     }
 
     /// Continues the path with the name of a variant, or with another step that is not a field.
+    #[inline(always)]
     fn within(mut self, name: &str) -> Context<'a> {
         let hash = mix_bytes(name.as_bytes());
         self.cursor.path = mix(self.cursor.path, hash);
         self.salted(hash)
     }
 
-    /// Enters a named type, and returns the depth to [`leave`](Self::leave) to afterwards. A type
-    /// that contains itself starts over where it first began, or a tree would have a place for each
-    /// node.
-    fn enter(&mut self, name: &'static str) -> usize {
-        let mut types = self.walk.types.borrow_mut();
-        let depth = types.len();
-        match types.iter().find(|(outer, _)| *outer == [name, self.rust_type]) {
-            Some((_, cursor)) => self.cursor = *cursor,
-            None if name.is_empty() => {}
-            None => types.push(([name, self.rust_type], self.cursor)),
+    /// Enters a named type. A type that contains itself starts over where it first began, or a tree
+    /// would have a place for each node.
+    #[inline]
+    fn enter(&mut self, name: &'static str) -> Option<Enclosing<'a>> {
+        if name.is_empty() {
+            return None;
         }
-        depth
-    }
-
-    fn leave(self, depth: usize) {
-        self.walk.types.borrow_mut().truncate(depth);
+        let names = [name, self.rust_type];
+        let Some(itself) = iter::successors(self.outer, |it| it.outer).find(|it| it.names == names)
+        else {
+            return Some(Enclosing { names, began_at: self.cursor, outer: self.outer });
+        };
+        self.cursor = itself.began_at;
+        None
     }
 
     /// The place of the field or the variant whose name ends our path.
+    #[inline]
     fn place_id(self) -> PlaceID {
         (self.cursor.path as PlaceID).max(ROOT + 1)
     }
 
-    fn record(self, id: PlaceID, name: Name, kind: Kind, update: impl FnOnce(&mut Place)) {
+    #[inline]
+    fn record(self, id: PlaceID, name: Name, kind: Kind, count: Count, sum: u64) {
         let parent = self.cursor.place;
-        let new = || Place { name, kind, parent, count: Count::default(), sum: 0 };
-        update(self.walk.inventory.borrow_mut().entry(id).or_insert_with(new));
+        self.walk.places.borrow_mut().add(Place { id, name, kind, parent, count, sum });
     }
 
     /// Records one occurrence of a variant, and returns the context for its data.
+    #[inline(always)]
     fn variant(self, name: Name) -> Context<'a> {
         let inside = self.within(&name);
-        self.record(inside.place_id(), name, Kind::Variant, |place| place.count.written += 1);
+        self.record(inside.place_id(), name, Kind::Variant, ONCE, 0);
         inside
     }
 
     /// Records one occurrence of a field.
+    #[inline(always)]
     fn field<V: Serialize + ?Sized>(self, name: Name, value: &V) -> Done {
         let inside = self.within(&name);
         let cursor = Cursor { place: inside.place_id(), ..inside.cursor };
         let sum = Cell::new(0);
         Context { cursor, sum: &sum, ..inside }.visit(value)?;
-        self.record(cursor.place, name, Kind::Field, |place| {
-            place.count.written += 1;
-            place.sum = place.sum.wrapping_add(sum.get());
-        });
+        self.record(cursor.place, name, Kind::Field, ONCE, sum.get());
         Ok(())
     }
 
     /// Begins a collection, or with a `name`, a struct or a variant.
+    #[inline(always)]
     fn parts(mut self, name: &'static str, variant: Option<&'static str>) -> Parts<'a> {
-        let depth = self.enter(name);
+        let own_type = self.enter(name);
         self.add_type(name);
         if let Some(variant) = variant {
             self.add(mix_bytes(variant.as_bytes()));
             self = self.variant(variant.into());
         }
-        Parts { context: self, depth, is_flattened: false, is_ordered: false, count: 0, key: 0 }
+        Parts { context: self, own_type, is_flattened: false, is_ordered: false, count: 0, key: 0 }
     }
 
     /// Begins a list that is written from a value of the type `source`.
     fn list(self, source: &str) -> Parts<'a> {
-        let is_ordered = self.measure.follows_order()
+        let is_ordered = self.walk.measure.follows_order()
             && (keeps_order(self.rust_type)
-                || (self.measure == Measure::Arrangement && keeps_order(source)));
+                || (self.walk.measure == Measure::Arrangement && keeps_order(source)));
         Parts { is_ordered, ..self.parts("", None) }
     }
 
@@ -326,21 +261,28 @@ impl<'a> Context<'a> {
 }
 
 impl Parts<'_> {
+    /// The context for a part of a struct or a variant.
+    #[inline]
+    fn inside(&self) -> Context<'_> {
+        Context { outer: self.own_type.as_ref().or(self.context.outer), ..self.context }
+    }
+
     /// Counts an entry of a list or a map.
+    #[inline]
     fn begin_entry(&mut self) -> Done {
         self.count += 1;
-        if self.context.measure == Measure::Locks && self.count > SAMPLED_ENTRIES {
+        if self.context.walk.measure == Measure::Locks && self.count > SAMPLED_ENTRIES {
             return Err(ser::Error::custom("the sample is complete"));
         }
         self.context.add(1);
         Ok(())
     }
 
+    #[inline]
     fn finish(self) -> Done {
         if self.is_ordered {
             self.context.count_ordered(self.count);
         }
-        self.context.leave(self.depth);
         Ok(())
     }
 }
@@ -357,24 +299,26 @@ macro_rules! simple_values {
     )*};
 }
 
+#[inline]
 fn add_signed(context: Context<'_>, number: impl Into<i128>) {
     let number = number.into();
-    context.add(context.measure.of_integer(number < 0, number.unsigned_abs()));
+    context.add(context.walk.measure.of_integer(number < 0, number.unsigned_abs()));
 }
 
+#[inline]
 fn add_unsigned(context: Context<'_>, number: impl Into<u128>) {
-    context.add(context.measure.of_integer(false, number.into()));
+    context.add(context.walk.measure.of_integer(false, number.into()));
 }
 
 fn add_bytes(context: Context<'_>, bytes: &[u8]) {
-    match context.measure {
+    match context.walk.measure {
         measure if measure.follows_order() => context.add_bytes_in_order(bytes.iter().copied()),
         measure => context.add(measure.of_bytes(bytes)),
     }
 }
 
 fn add_float(context: Context<'_>, number: impl Into<f64>) {
-    context.add(context.measure.of_float(number.into()));
+    context.add(context.walk.measure.of_float(number.into()));
 }
 
 impl<'a> Serializer for Context<'a> {
@@ -412,9 +356,10 @@ impl<'a> Serializer for Context<'a> {
         Ok(())
     }
 
+    #[inline]
     fn serialize_none(self) -> Done {
         // Without a salt, a seal can tell how many `None`s another version leaves out.
-        Context { salt: 1, ..self }.add(self.measure.of_none());
+        Context { salt: 1, ..self }.add(self.walk.measure.of_none());
         Ok(())
     }
 
@@ -432,15 +377,17 @@ impl<'a> Serializer for Context<'a> {
         self.visit(value)
     }
 
+    #[inline]
     fn serialize_unit_variant(self, name: &'static str, _: u32, variant: &'static str) -> Done {
         self.parts(name, Some(variant)).finish()
     }
 
+    #[inline]
     fn serialize_newtype_variant<V: Serialize + ?Sized>(
         self, name: &'static str, _: u32, variant: &'static str, value: &V,
     ) -> Done {
         let parts = self.parts(name, Some(variant));
-        parts.context.visit(value)?;
+        parts.inside().visit(value)?;
         parts.finish()
     }
 
@@ -449,11 +396,14 @@ impl<'a> Serializer for Context<'a> {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Done {
+        if is_byte::<I::Item>() && self.walk.measure == Measure::Names {
+            return Ok(());
+        }
         let mut parts = self.list(type_name::<I>());
         if is_byte::<I::Item>() && parts.is_ordered {
             self.add_bytes_in_order(list.into_iter().map(|entry| as_byte(&entry)));
         } else if is_byte::<I::Item>()
-            && let Some(table) = self.measure.byte_table()
+            && let Some(table) = self.walk.measure.byte_table()
         {
             self.add(sum_of_bytes(list.into_iter(), table));
         } else {
@@ -470,6 +420,7 @@ impl<'a> Serializer for Context<'a> {
         Ok(self.parts(name, None))
     }
 
+    #[inline]
     fn serialize_tuple_variant(
         self, name: &'static str, _: u32, variant: &'static str, _: usize,
     ) -> Result<Parts<'a>, Error> {
@@ -480,10 +431,12 @@ impl<'a> Serializer for Context<'a> {
         Ok(Parts { is_flattened: length.is_none(), ..self.parts("", None) })
     }
 
+    #[inline]
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
         Ok(self.parts(name, None))
     }
 
+    #[inline]
     fn serialize_struct_variant(
         self, name: &'static str, _: u32, variant: &'static str, _: usize,
     ) -> Result<Parts<'a>, Error> {
@@ -536,9 +489,9 @@ macro_rules! unnamed_parts {
 
             fn $method<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
                 // A tuple of zeros is empty.
-                self.context.add(u64::from(!self.context.measure.follows_keys()));
+                self.context.add(u64::from(!self.context.walk.measure.follows_keys()));
                 self.context = self.context.within(",");
-                self.context.visit(value)
+                self.inside().visit(value)
             }
         }
     )*};
@@ -549,10 +502,11 @@ macro_rules! named_parts {
         impl ser::$trait for Parts<'_> {
             end!();
 
+            #[inline(always)]
             fn serialize_field<V: Serialize + ?Sized>(
                 &mut self, name: &'static str, value: &V,
             ) -> Done {
-                self.context.field(name.into(), value)?;
+                self.inside().field(name.into(), value)?;
                 self.count += 1;
                 if self.count == 1 && let Some(variant) = as_tag(value) {
                     self.context = self.context.variant(variant.into());
@@ -562,7 +516,8 @@ macro_rules! named_parts {
 
             fn skip_field(&mut self, name: &'static str) -> Done {
                 let id = self.context.within(name).place_id();
-                self.context.record(id, name.into(), Kind::Field, |place| place.count.skipped += 1);
+                let count = Count { written: 0, skipped: 1 };
+                self.context.record(id, name.into(), Kind::Field, count, 0);
                 Ok(())
             }
         }
@@ -584,7 +539,7 @@ impl ser::SerializeMap for Parts<'_> {
             self.context.variant(variant.into());
         }
         self.begin_entry()?;
-        if self.context.measure.follows_keys() {
+        if self.context.walk.measure.follows_keys() {
             let key = structure_of(key, Between::Replicas, MAX_DEPTH);
             self.key = key.map_err(ser::Error::custom)?.digest;
         }

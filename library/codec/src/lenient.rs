@@ -2,37 +2,50 @@
 //!
 //! MessagePack stores such a variant as just its name, and `rmp_serde` refuses to read that as a
 //! variant with fields, even if they all have defaults. So we stand between `rmp_serde` and the
-//! user's types. Only `struct_variant` does anything. The rest makes sure that we also get to see
-//! nested values.
+//! user's types. Only `struct_variant` changes anything. The rest makes sure that we also get to see
+//! nested values, and counts their levels, because the limit in `rmp_serde` does not count enums.
 
+use crate::values::MAX_DEPTH;
 use serde::de::value::MapDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess};
 use serde::de::{Error, VariantAccess, Visitor};
 use std::{fmt, iter};
 
 /// Wraps a deserializer, or anything that is passed to it or comes from it.
-pub(crate) struct Lenient<T>(pub(crate) T);
+pub(crate) struct Lenient<T> {
+    inner: T,
+    /// How many more levels we may descend.
+    depth: usize,
+}
+
+impl<T> Lenient<T> {
+    pub(crate) fn new(inner: T) -> Lenient<T> {
+        // A variant with fields takes two of these levels, and one without takes one.
+        Lenient { inner, depth: 2 * MAX_DEPTH + 1 }
+    }
+}
 
 impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Lenient<A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {
-        self.0.unit_variant()
+        self.inner.unit_variant()
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.newtype_variant_seed(Lenient(seed))
+        self.inner.newtype_variant_seed(Lenient { inner: seed, depth: self.depth })
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, size: usize, visitor: V) -> Result<V::Value, A::Error> {
-        self.0.tuple_variant(size, Lenient(visitor))
+        self.inner.tuple_variant(size, Lenient { inner: visitor, depth: self.depth })
     }
 
     fn struct_variant<V: Visitor<'de>>(
         self, fields: &'static [&'static str], visitor: V,
     ) -> Result<V::Value, A::Error> {
         let mut visitor = Some(visitor);
-        let result = self.0.newtype_variant_seed(VariantData { fields, visitor: &mut visitor });
+        let data = VariantData { fields, visitor: &mut visitor, depth: self.depth };
+        let result = self.inner.newtype_variant_seed(data);
         match visitor {
             Some(unused) => unused.visit_map(MapDeserializer::new(iter::empty::<((), ())>())),
             None => result,
@@ -45,6 +58,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Lenient<A> {
 struct VariantData<'a, V> {
     fields: &'static [&'static str],
     visitor: &'a mut Option<V>,
+    depth: usize,
 }
 
 impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for VariantData<'_, V> {
@@ -52,7 +66,7 @@ impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for VariantData<'_, V> {
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<V::Value, D::Error> {
         let visitor = self.visitor.take().expect("a seed runs only once");
-        from.deserialize_struct("", self.fields, Lenient(visitor))
+        from.deserialize_struct("", self.fields, Lenient { inner: visitor, depth: self.depth })
     }
 }
 
@@ -61,7 +75,7 @@ macro_rules! forward_requests {
         fn $method<V: Visitor<'de>>(
             self, $($argument: $type,)* visitor: V,
         ) -> Result<V::Value, D::Error> {
-            self.0.$method($($argument,)* Lenient(visitor))
+            self.inner.$method($($argument,)* Lenient { inner: visitor, depth: self.depth })
         }
     )*};
 }
@@ -85,14 +99,14 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<D> {
     }
 
     fn is_human_readable(&self) -> bool {
-        self.0.is_human_readable()
+        self.inner.is_human_readable()
     }
 }
 
 macro_rules! forward_values {
     ($($method:ident($type:ty))*) => {$(
         fn $method<E: Error>(self, value: $type) -> Result<V::Value, E> {
-            self.0.$method(value)
+            self.inner.$method(value)
         }
     )*};
 }
@@ -100,7 +114,9 @@ macro_rules! forward_values {
 macro_rules! forward_nested {
     ($($method:ident($trait:ident))*) => {$(
         fn $method<T: $trait<'de>>(self, inner: T) -> Result<V::Value, T::Error> {
-            self.0.$method(Lenient(inner))
+            let depth = self.depth.checked_sub(1);
+            let depth = depth.ok_or_else(|| Error::custom("depth limit exceeded"))?;
+            self.inner.$method(Lenient { inner, depth })
         }
     )*};
 }
@@ -122,15 +138,15 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Lenient<V> {
     }
 
     fn visit_none<E: Error>(self) -> Result<V::Value, E> {
-        self.0.visit_none()
+        self.inner.visit_none()
     }
 
     fn visit_unit<E: Error>(self) -> Result<V::Value, E> {
-        self.0.visit_unit()
+        self.inner.visit_unit()
     }
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.expecting(f)
+        self.inner.expecting(f)
     }
 }
 
@@ -138,7 +154,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Lenient<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<S::Value, D::Error> {
-        self.0.deserialize(Lenient(from))
+        self.inner.deserialize(Lenient { inner: from, depth: self.depth })
     }
 }
 
@@ -148,11 +164,11 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Lenient<A> {
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self, seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_element_seed(Lenient(seed))
+        self.inner.next_element_seed(Lenient { inner: seed, depth: self.depth })
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.0.size_hint()
+        self.inner.size_hint()
     }
 }
 
@@ -162,15 +178,15 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Lenient<A> {
     fn next_key_seed<S: DeserializeSeed<'de>>(
         &mut self, seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_key_seed(Lenient(seed))
+        self.inner.next_key_seed(Lenient { inner: seed, depth: self.depth })
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.next_value_seed(Lenient(seed))
+        self.inner.next_value_seed(Lenient { inner: seed, depth: self.depth })
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.0.size_hint()
+        self.inner.size_hint()
     }
 }
 
@@ -181,6 +197,7 @@ impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Lenient<A> {
     fn variant_seed<S: DeserializeSeed<'de>>(
         self, seed: S,
     ) -> Result<(S::Value, Self::Variant), A::Error> {
-        self.0.variant_seed(seed).map(|(name, variant)| (name, Lenient(variant)))
+        let (name, inner) = self.inner.variant_seed(seed)?;
+        Ok((name, Lenient { inner, depth: self.depth }))
     }
 }

@@ -2,8 +2,8 @@
 
 // `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make
 // sure that a reader with other types knows all names, and reads through `lenient`. `snapshot` adds
-// a `seal` to a whole state. `measure` says what an inventory adds up. `byte_list`
-// speeds up the hashing of a `Vec<u8>`. `outline` tells a test where two values differ. `blocks`
+// a `seal` to a whole state. `measure` says what an inventory adds up, and `places` holds
+// the result. `byte_list` speeds up the hashing of a `Vec<u8>`. `outline` tells a test where two values differ. `blocks`
 // holds a large encoded value.
 
 mod blocks;
@@ -13,6 +13,7 @@ mod lenient;
 mod measure;
 mod named;
 mod outline;
+mod places;
 mod seal;
 mod snapshot;
 
@@ -22,11 +23,11 @@ pub mod structure;
 mod values;
 
 pub use blocks::Blocks;
-pub use inventory::is_unchecked;
 pub use named::{
-    CodecError, Encoded, decode, decode_exactly, encode, encode_command, encode_state,
+    CodecError, Encoded, decode, decode_exactly, encode, encode_command, encode_names, encode_state,
 };
 pub use named::{FieldDigests, digest_of_state, digests_in_order, loaded_copy};
 pub use named::{StateDigest, digest, digest_exactly, digest_in_any_order, digest_of_loaded_copy};
 pub use outline::Outline;
+pub use places::is_unchecked;
 pub use snapshot::{detached_copy, encode_and_drop, encode_large, encode_snapshot};

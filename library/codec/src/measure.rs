@@ -6,7 +6,9 @@ use std::sync::LazyLock;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Measure {
-    /// Each value as it is, wherever it is in its field. A footer has these sums.
+    /// Nothing, so that we only count the names. That is enough for the footer of a command.
+    Names,
+    /// Each value as it is, wherever it is in its field. The footer of a state has these sums.
     Values,
     /// The types and the lengths, and whether each number or string is empty. A value that has lost
     /// a field or a variant has another shape, whereas "-0.00" has the shape of "0.00".
@@ -34,10 +36,12 @@ fn byte_table(measure: Measure) -> [u64; 256] {
 
 impl Measure {
     /// Whether it matters under which key, and in which variant, a value is.
+    #[inline]
     pub(crate) fn follows_keys(self) -> bool {
         matches!(self, Measure::Content | Measure::Order | Measure::Arrangement)
     }
 
+    #[inline]
     pub(crate) fn follows_order(self) -> bool {
         matches!(self, Measure::Order | Measure::Arrangement)
     }
@@ -45,6 +49,7 @@ impl Measure {
     #[inline]
     pub(crate) fn of_integer(self, is_negative: bool, magnitude: u128) -> u64 {
         match self {
+            Measure::Names => 0,
             Measure::Shape => u64::from(magnitude != 0),
             _ if magnitude == 0 && self != Measure::Values => 0,
             _ => mix(mix(magnitude as u64, (magnitude >> 64) as u64), is_negative.into()),
@@ -64,8 +69,10 @@ impl Measure {
         }
     }
 
+    #[inline]
     pub(crate) fn of_text(self, text: &[u8], rust_type: &str) -> u64 {
         match self {
+            Measure::Names => 0,
             Measure::Values => mix_bytes(text),
             Measure::Shape | Measure::Locks => u64::from(!text.is_empty()),
             _ if text.is_empty() => 0,
@@ -86,9 +93,10 @@ impl Measure {
         }
     }
 
+    #[inline]
     pub(crate) fn of_none(self) -> u64 {
         // Only one of two versions may have this field at all.
-        if self.follows_order() { 0 } else { mix(0, 3) }
+        if self.follows_order() || self == Measure::Names { 0 } else { mix(0, 3) }
     }
 
     /// What each byte of a `Vec<u8>` adds, if that does not depend on its position.
@@ -96,7 +104,7 @@ impl Measure {
         match self {
             Measure::Values => Some(&BYTE_VALUES),
             Measure::Content => Some(&BYTE_CONTENTS),
-            Measure::Shape | Measure::Order | Measure::Arrangement | Measure::Locks => None,
+            _ => None,
         }
     }
 }

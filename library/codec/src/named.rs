@@ -13,13 +13,14 @@
 //! value itself. So a program can read what it has written, unless its types come up with other
 //! names each time.
 
-use crate::inventory::{Count, Inventory, Kind, Place, PlaceID, find, inventory_of, path_of};
+use crate::inventory::inventory_of;
 use crate::lenient::Lenient;
 use crate::measure::Measure;
+use crate::places::{Count, Inventory, Kind, Place};
 use crate::seal::{self, Seal};
 use crate::structure::{Between, Structure, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
-use crate::values::{check_depth, read_ron, write_value};
+use crate::values::{read_ron, write_value};
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -35,30 +36,11 @@ const USUAL_PLACE_BYTES: usize = 32;
 pub struct CodecError(String);
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Footer<'a> {
+pub(crate) struct Footer {
     /// The digest of the writer's value. The reader's value nearly always has the same digest, and
-    /// then the reader need not look at the places.
+    /// then the reader need not look at the inventory.
     digest: u64,
-    /// The places of the writer's inventory, in the order of their IDs.
-    #[serde(borrow)]
-    places: Vec<(PlaceID, Listed<'a>)>,
-}
-
-/// A place of the writer's inventory.
-#[derive(Serialize, Deserialize)]
-struct Listed<'a> {
-    name: &'a str,
-    kind: Kind,
-    parent: PlaceID,
-    count: Count,
-    sum: u32,
-}
-
-/// What a reader compares with the writer's inventory.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Check {
-    Names,
-    NamesAndValues,
+    inventory: Inventory,
 }
 
 /// How far we trust an encoding from which the value comes back changed. Later variants are better.
@@ -105,24 +87,32 @@ pub fn encode_state<V: Serialize + DeserializeOwned>(value: &V) -> Result<Encode
 pub(crate) fn encode_and_copy<V: Serialize + DeserializeOwned>(
     value: &V,
 ) -> Result<(Encoded, Option<V>), CodecError> {
-    encode_with(value, Fidelity::Readable)
+    encode_with(value, Fidelity::Readable, Measure::Values)
 }
 
-/// Like [`encode`], but only numbers and strings may come back changed. It is better to refuse a
-/// command than to apply a different command.
+/// Like [`encode`], but cheaper, because it leaves out what only [`decode_exactly`] needs.
+///
+/// # Errors
+/// As for [`encode`].
+pub fn encode_names<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
+    Ok(encode_with(value, Fidelity::Readable, Measure::Names)?.0.bytes)
+}
+
+/// Like [`encode_names`], but only numbers and strings may come back changed. It is better to refuse
+/// a command than to apply a different command.
 ///
 /// # Errors
 /// As for [`encode`], or if the value comes back as another variant of an `untagged` enum, for
 /// example.
 pub fn encode_command<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
-    Ok(encode_with(value, Fidelity::SameShape)?.0.bytes)
+    Ok(encode_with(value, Fidelity::SameShape, Measure::Names)?.0.bytes)
 }
 
 fn encode_with<V: Serialize + DeserializeOwned>(
-    value: &V, required: Fidelity,
+    value: &V, required: Fidelity, measure: Measure,
 ) -> Result<(Encoded, Option<V>), CodecError> {
     let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
-    let inventory = inventory_of(value, Measure::Values)?;
+    let inventory = inventory_of(value, measure)?;
     let mut best: Option<(Fidelity, Vec<u8>, Inventory)> = None;
     let mut first_error = None;
     for (format, mode) in ATTEMPTS {
@@ -135,7 +125,7 @@ fn encode_with<V: Serialize + DeserializeOwned>(
             }
         };
         if digest_of(&copy)? == original.digest {
-            let bytes = Footer::new(original.digest, &inventory, &inventory).append_to(bytes);
+            let bytes = Footer::new(original.digest, inventory).append_to(bytes);
             return Ok((Encoded { bytes, is_lossy: false }, Some(copy)));
         }
         let fidelity = match mode {
@@ -144,7 +134,7 @@ fn encode_with<V: Serialize + DeserializeOwned>(
             _ => Fidelity::Readable,
         };
         if best.as_ref().is_none_or(|(known, ..)| fidelity > *known) {
-            best = Some((fidelity, bytes, inventory_of(&copy, Measure::Values)?));
+            best = Some((fidelity, bytes, inventory_of(&copy, Measure::Names)?));
         }
     }
     let (fidelity, bytes, read_back) = best.ok_or_else(|| first_error.unwrap_or_default())?;
@@ -158,7 +148,9 @@ fn encode_with<V: Serialize + DeserializeOwned>(
             "it would come back as another variant, or with other fields".into(),
         ));
     }
-    let bytes = Footer::new(original.digest, &inventory, &read_back).append_to(bytes);
+    let mut footer = Footer::new(original.digest, inventory);
+    footer.keep_what_comes_back(&read_back);
+    let bytes = footer.append_to(bytes);
     Ok((Encoded { bytes, is_lossy: true }, None))
 }
 
@@ -274,8 +266,8 @@ pub fn digests_in_order(value: &impl Serialize) -> Result<FieldDigests, CodecErr
     digest_of(value)?;
     let inventory = inventory_of(value, Measure::Order)?;
     let mut digests = FieldDigests::new();
-    for place in inventory.values().filter(|place| place.sum != 0) {
-        let digest = digests.entry(path_of(&inventory, place)).or_default();
+    for place in inventory.0.iter().filter(|place| place.sum != 0) {
+        let digest = digests.entry(inventory.path_of(place)).or_default();
         *digest = digest.wrapping_add(place.sum);
     }
     Ok(digests)
@@ -294,7 +286,7 @@ pub fn digests_in_order(value: &impl Serialize) -> Result<FieldDigests, CodecErr
 pub fn decode<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str],
 ) -> Result<V, CodecError> {
-    decode_and_check(bytes, unchecked, Check::Names)
+    decode_and_check(bytes, unchecked, Measure::Names)
 }
 
 /// Like [`decode`], but also fails if the content of a field has changed, apart from its order.
@@ -307,11 +299,11 @@ pub fn decode<V: Serialize + DeserializeOwned>(
 pub fn decode_exactly<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str],
 ) -> Result<V, CodecError> {
-    decode_and_check(bytes, unchecked, Check::NamesAndValues)
+    decode_and_check(bytes, unchecked, Measure::Values)
 }
 
 fn decode_and_check<V: Serialize + DeserializeOwned>(
-    bytes: &[u8], unchecked: &[&str], check: Check,
+    bytes: &[u8], unchecked: &[&str], compared: Measure,
 ) -> Result<V, CodecError> {
     let malformed = || CodecError("it is not an encoded value".into());
     let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
@@ -320,16 +312,14 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     if has_same_digest && footer.last() != Some(&seal::END) {
         return Ok(value);
     }
-    let (footer, seal): (Footer<'_>, _) =
-        postcard::take_from_bytes(footer).map_err(|_| malformed())?;
+    let (footer, seal): (Footer, _) = postcard::take_from_bytes(footer).map_err(|_| malformed())?;
     let seal = (!seal.is_empty()).then(|| postcard::from_bytes::<Seal>(seal));
     let seal = seal.transpose().map_err(|_| malformed())?;
     if !has_same_digest {
-        let theirs = footer.inventory();
-        let ours = inventory_of(&value, Measure::Values)?;
-        check_names(&theirs, &ours, unchecked)?;
-        if check == Check::NamesAndValues {
-            check_values(&theirs, &ours, unchecked)?;
+        let ours = inventory_of(&value, compared)?;
+        check_names(&footer.inventory, &ours, unchecked)?;
+        if compared == Measure::Values {
+            check_values(&footer.inventory, &ours, unchecked)?;
         }
         seal.as_ref().map_or(Ok(()), |seal| seal.check(&value, unchecked))?;
     }
@@ -337,51 +327,39 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     Ok(seal.check_order(value, || read(written), unchecked)?)
 }
 
-impl<'a> Footer<'a> {
-    /// Makes the footer for a value. `read_back` is the inventory of what the writer gets when it
-    /// decodes that value.
-    pub(crate) fn new(digest: u64, written: &'a Inventory, read_back: &Inventory) -> Footer<'a> {
-        let mut places = Vec::with_capacity(written.len());
-        for (id, place) in written.iter().filter(|(_, place)| place.count.written > 0) {
-            let count = match read_back.get(id) {
-                Some(copy) if copy.count.known() >= place.count.known() => place.count,
-                Some(copy) => copy.count,
-                None => Count::default(),
-            };
-            let (kind, parent, sum) = (place.kind, place.parent, place.sum as u32);
-            places.push((*id, Listed { name: &place.name, kind, parent, count, sum }));
+impl Footer {
+    pub(crate) fn new(digest: u64, mut inventory: Inventory) -> Footer {
+        inventory.0.retain(|place| place.count.written > 0);
+        Footer { digest, inventory }
+    }
+
+    /// `read_back` is the inventory of what the writer gets when it decodes its value.
+    fn keep_what_comes_back(&mut self, read_back: &Inventory) {
+        for place in &mut self.inventory.0 {
+            let count = read_back.get(place.id).map_or(Count::default(), |copy| copy.count);
+            if count.known() < place.count.known() {
+                place.count = count;
+            }
         }
-        Footer { digest, places }
     }
 
     pub(crate) fn append_to(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         let start = bytes.len();
-        bytes.reserve_exact(self.places.len() * USUAL_PLACE_BYTES);
+        bytes.reserve_exact(self.inventory.0.len() * USUAL_PLACE_BYTES);
         let mut bytes =
             postcard::serialize_with_flavor(self, bytes).expect("postcard supports a footer");
         let length = (bytes.len() - start) as u32;
         bytes.extend(length.to_le_bytes());
         bytes
     }
-
-    fn inventory(&self) -> Inventory {
-        let place = |&Listed { name, kind, parent, count, sum }: &Listed<'_>| Place {
-            name: name.to_string().into(),
-            kind,
-            parent,
-            count,
-            sum: sum.into(),
-        };
-        self.places.iter().map(|(id, listed)| (*id, place(listed))).collect()
-    }
 }
 
 /// Fails if the reader has lost a field or a variant. We compare counts, because one variant of an
 /// `untagged` enum may have a field that another one lacks.
 fn check_names(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
-    let known = |id| read.get(&id).map_or(0, |ours| ours.count.known());
-    let is_lost = |id, theirs: &Place| known(id) < theirs.count.known();
-    let Some((path, place)) = find(written, unchecked, is_lost) else { return Ok(()) };
+    let known = |id| read.get(id).map_or(0, |ours| ours.count.known());
+    let is_lost = |theirs: &Place| known(theirs.id) < theirs.count.known();
+    let Some((path, place)) = written.find(unchecked, is_lost) else { return Ok(()) };
     Err(match place.kind {
         Kind::Field => format!("it has a field `{path}` that this program lacks"),
         Kind::Variant => format!("it has a variant `{}` that this program lacks", place.name),
@@ -390,11 +368,11 @@ fn check_names(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Res
 
 fn check_values(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
     // If we write a field more or less often than the writer did, the sums say nothing.
-    let has_changed = |id, theirs: &Place| {
-        let ours = read.get(&id).filter(|ours| ours.count.written == theirs.count.written);
+    let has_changed = |theirs: &Place| {
+        let ours = read.get(theirs.id).filter(|ours| ours.count.written == theirs.count.written);
         ours.is_some_and(|ours| ours.sum as u32 != theirs.sum as u32)
     };
-    match find(written, unchecked, has_changed) {
+    match written.find(unchecked, has_changed) {
         None => Ok(()),
         Some((path, _)) if path.is_empty() => Err("it comes back changed".into()),
         Some((path, _)) => Err(format!("its field `{path}` comes back changed")),
@@ -408,7 +386,7 @@ pub(crate) fn split_footer(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 pub(crate) fn is_footer(bytes: &[u8]) -> bool {
-    postcard::from_bytes::<Footer<'_>>(bytes).is_ok()
+    postcard::from_bytes::<Footer>(bytes).is_ok()
 }
 
 pub(crate) fn digest_of(value: &impl Serialize) -> Result<u64, String> {
@@ -422,10 +400,6 @@ pub(crate) fn shape_of(value: &impl Serialize) -> Result<u64, String> {
 fn read<V: DeserializeOwned>(written: &[u8]) -> Result<V, String> {
     match written.split_first() {
         Some((&format, bytes)) if format == Format::MessagePack as u8 => {
-            // Each level of an enum takes two bytes or more, so a short value needs no check.
-            if bytes.len() > 4 * MAX_DEPTH {
-                check_depth(bytes)?;
-            }
             read_message_pack(rmp_serde::Deserializer::from_read_ref(bytes))
         }
         // RON's parser has a limit of its own.
@@ -439,7 +413,7 @@ pub(crate) fn read_message_pack<'de, V: DeserializeOwned>(
 ) -> Result<V, String> {
     let mut from = from.with_human_readable();
     from.set_max_depth(MAX_DEPTH);
-    V::deserialize(Lenient(&mut from)).map_err(message)
+    V::deserialize(Lenient::new(&mut from)).map_err(message)
 }
 
 impl From<String> for CodecError {

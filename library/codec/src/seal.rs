@@ -11,8 +11,9 @@
 //!
 //! The seal follows the footer, within the footer's length. Release 0.3 ignores it.
 
-use crate::inventory::{Place, PlaceID, arrangement_of, find, inventory_of};
+use crate::inventory::{arrangement_of, inventory_of};
 use crate::measure::Measure;
+use crate::places::{Place, PlaceID};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -42,11 +43,11 @@ impl Seal {
     pub(crate) fn of(copy: &impl Serialize) -> Result<Seal, String> {
         let inventory = inventory_of(copy, Measure::Content)?;
         let (arrangement, lists) = arrangement_of(copy)?;
-        let places = inventory.into_iter().map(|(id, place)| Sealed {
+        let places = inventory.0.into_iter().map(|Place { id, count, sum, .. }| Sealed {
             id,
-            written: place.count.written,
-            sum: place.sum as u32,
-            arrangement: arrangement.get(&id).map_or(0, |place| place.sum as u32),
+            written: count.written,
+            sum: sum as u32,
+            arrangement: arrangement.get(id).map_or(0, |place| place.sum as u32),
             ordered_lists: lists.get(&id).copied().unwrap_or(0),
         });
         Ok(Seal { places: places.collect() })
@@ -59,8 +60,8 @@ impl Seal {
     /// Fails if `loaded` has other content in a field that the writer had too.
     pub(crate) fn check(&self, loaded: &impl Serialize, unchecked: &[&str]) -> Result<(), String> {
         let inventory = inventory_of(loaded, Measure::Content)?;
-        let changed = find(&inventory, unchecked, |id, ours| {
-            let Some(theirs) = self.place(id) else { return false };
+        let changed = inventory.find(unchecked, |ours| {
+            let Some(theirs) = self.place(ours.id) else { return false };
             let difference = theirs.sum.wrapping_sub(ours.sum as u32);
             // One of the two versions may leave a field out if it is `None`.
             let left_out = theirs.written.wrapping_sub(ours.count.written);
@@ -76,20 +77,20 @@ impl Seal {
         &self, mut loaded: V, reload: impl Fn() -> Result<V, String>, unchecked: &[&str],
     ) -> Result<V, String> {
         let (first, lists) = arrangement_of(&loaded)?;
-        let has_other_lists = |id: &PlaceID| {
-            self.place(*id)
-                .is_some_and(|it| it.ordered_lists != lists.get(id).copied().unwrap_or(0))
+        let has_other_lists = |place: &Place| {
+            let ordered_lists = lists.get(&place.id).copied().unwrap_or(0);
+            self.place(place.id).is_some_and(|it| it.ordered_lists != ordered_lists)
         };
         // This version has turned a list into a set, or the like, which changes the sums within it.
-        if first.keys().any(has_other_lists) {
+        if first.0.iter().any(has_other_lists) {
             return Ok(loaded);
         }
         let differs =
-            |id, ours: &Place| self.place(id).is_some_and(|it| it.arrangement != ours.sum as u32);
-        let suspects = first.iter().filter(|(id, ours)| differs(**id, ours));
-        let mut suspects = BTreeMap::from_iter(suspects.map(|(id, ours)| (*id, ours.sum)));
+            |ours: &&Place| self.place(ours.id).is_some_and(|it| it.arrangement != ours.sum as u32);
+        let suspects = first.0.iter().filter(differs);
+        let mut suspects = BTreeMap::from_iter(suspects.map(|ours| (ours.id, ours.sum)));
         let mut reloads = 0;
-        while let Some((path, _)) = find(&first, unchecked, |id, _| suspects.contains_key(&id)) {
+        while let Some((path, _)) = first.find(unchecked, |it| suspects.contains_key(&it.id)) {
             if reloads == RELOADS {
                 return Err(refusal(&path, "in another order"));
             }
@@ -98,7 +99,7 @@ impl Seal {
             drop(loaded);
             loaded = reload()?;
             let (again, _) = arrangement_of(&loaded)?;
-            suspects.retain(|id, sum| again.get(id).is_some_and(|place| place.sum == *sum));
+            suspects.retain(|id, sum| again.get(*id).is_some_and(|place| place.sum == *sum));
         }
         Ok(loaded)
     }

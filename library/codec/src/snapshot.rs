@@ -2,10 +2,11 @@
 //! value, a snapshot must not drop anything, and it gets a [`Seal`].
 
 use crate::blocks::Blocks;
-use crate::inventory::{Place, find, has_lock, inventory_of};
+use crate::inventory::{has_lock, inventory_of};
 use crate::measure::Measure;
 use crate::named::{CodecError, Encoded, Footer, decode, encode_and_copy, split_footer};
 use crate::named::{digest_of, read_message_pack, shape_of};
+use crate::places::Place;
 use crate::seal::{self, Seal};
 use crate::values::{Format, write_message_pack};
 use rmp_serde::config::BytesMode;
@@ -116,7 +117,7 @@ pub fn detached_copy<V: Clone + Serialize + DeserializeOwned>(
 /// The footer of a value that comes back unchanged.
 fn footer_of(digest: u64, value: &impl Serialize) -> Result<Vec<u8>, String> {
     let inventory = inventory_of(value, Measure::Values)?;
-    Ok(Footer::new(digest, &inventory, &inventory).append_to(Vec::new()))
+    Ok(Footer::new(digest, inventory).append_to(Vec::new()))
 }
 
 /// Adds a seal to the footer at the end of `bytes`.
@@ -142,11 +143,11 @@ fn check_nothing_is_dropped<V: Serialize>(
     // The inventory may take a string for the name of a variant. So a place can go missing because a
     // set has been written in another order, and we ask for a second opinion.
     let has_other_shape = shape_of(copy)? != shape_of(value)?;
-    let is_lost = |id, before: &Place| match read.get(&id) {
+    let is_lost = |before: &Place| match read.get(before.id) {
         Some(after) if after.count.written == before.count.written => after.sum != before.sum,
         _ => has_other_shape,
     };
-    match find(&written, unchecked, is_lost) {
+    match written.find(unchecked, is_lost) {
         None => Ok(()),
         Some((path, _)) if path.is_empty() => Err("it would lose data when it is loaded".into()),
         Some((path, _)) => Err(format!(

@@ -76,6 +76,7 @@ impl Between {
         matches!(self, Between::Versions | Between::Replicas | Between::Releases)
     }
 
+    #[inline]
     fn is_between_states(self) -> bool {
         matches!(self, Between::Replicas | Between::Releases)
     }
@@ -92,6 +93,7 @@ fn is_list(type_name: &str) -> bool {
 ///
 /// # Errors
 /// If the value is nested more deeply, or cannot be serialized.
+#[inline]
 pub fn structure_of<V: Serialize + ?Sized>(
     value: &V, between: Between, depth: usize,
 ) -> Result<Structure, String> {
@@ -146,25 +148,30 @@ pub fn hash_in_any_order(bytes: &[u8]) -> u64 {
 }
 
 impl Structure {
+    #[inline]
     fn new(digest: u64) -> Structure {
         let size = HEADER_BYTES as u32;
         Structure { digest, size, is_empty: false, has_nested_none: false, is_none: false }
     }
 
+    #[inline]
     fn with_size(self, bytes: usize) -> Structure {
         Structure { size: bytes.try_into().unwrap_or(u32::MAX), ..self }
     }
 
+    #[inline]
     fn grown_by(self, bytes: usize) -> Structure {
         self.with_size((self.size as usize).saturating_add(bytes))
     }
 
+    #[inline]
     fn empty_if(self, is_empty: bool) -> Structure {
         Structure { is_empty, ..self }
     }
 }
 
 impl Hasher {
+    #[inline]
     fn inside(self) -> Result<Hasher, Error> {
         let depth = self.depth.checked_sub(1);
         let depth = depth.ok_or_else(|| ser::Error::custom("it is nested too deeply"))?;
@@ -187,11 +194,13 @@ impl Hasher {
     }
 
     /// Starts an enum variant, which never counts as empty even if all its fields are.
+    #[inline]
     fn variant(self, kind: u64, name: &'static str) -> Result<Parts, Error> {
         let parts = self.parts(kind, name)?;
         Ok(Parts { structure: parts.structure.empty_if(false), ..parts })
     }
 
+    #[inline]
     fn parts(self, kind: u64, name: &'static str) -> Result<Parts, Error> {
         Ok(Parts {
             hasher: self.inside()?,
@@ -316,16 +325,19 @@ impl ser::Serializer for Hasher {
         Ok(self.of_type("f64", self.serialize_u64(bits)?).with_size(9))
     }
 
+    #[inline]
     fn serialize_str(self, value: &str) -> Result<Structure, Error> {
         self.serialize_bytes(value.as_bytes())
     }
 
+    #[inline]
     fn serialize_bytes(self, value: &[u8]) -> Result<Structure, Error> {
         let is_ordered = self.between != Between::Replicas;
         let digest = if is_ordered { mix_bytes(value) } else { hash_in_any_order(value) };
         Ok(self.scalar(digest).empty_if(value.is_empty()).grown_by(value.len()))
     }
 
+    #[inline]
     fn serialize_none(self) -> Result<Structure, Error> {
         Ok(Structure { is_none: true, is_empty: true, ..Structure::new(4).with_size(1) })
     }
@@ -350,6 +362,7 @@ impl ser::Serializer for Hasher {
         Ok(self.of_type(name, Structure::new(7).empty_if(true)))
     }
 
+    #[inline]
     fn serialize_unit_variant(
         self, _: &'static str, _: u32, variant: &'static str,
     ) -> Result<Structure, Error> {
@@ -362,6 +375,7 @@ impl ser::Serializer for Hasher {
         Ok(self.of_type(name, value.serialize(self.inside()?)?))
     }
 
+    #[inline]
     fn serialize_newtype_variant<V: Serialize + ?Sized>(
         self, _: &'static str, _: u32, variant: &'static str, value: &V,
     ) -> Result<Structure, Error> {
@@ -371,6 +385,7 @@ impl ser::Serializer for Hasher {
             .grown_by(HEADER_BYTES + variant.len()))
     }
 
+    #[inline]
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts, Error> {
         Ok(Parts { skips_empty: false, ..self.parts(9, "")? })
     }
@@ -383,6 +398,7 @@ impl ser::Serializer for Hasher {
         self.parts(10, name)
     }
 
+    #[inline]
     fn serialize_tuple_variant(
         self, _: &'static str, _: u32, variant: &'static str, _: usize,
     ) -> Result<Parts, Error> {
@@ -424,11 +440,13 @@ impl ser::Serializer for Hasher {
         Ok(parts.structure)
     }
 
+    #[inline]
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts, Error> {
         // Another version may use `#[serde(flatten)]`, which turns this struct into a map.
         self.parts(if self.between.may_types_differ() { MAP } else { 13 }, name)
     }
 
+    #[inline]
     fn serialize_struct_variant(
         self, _: &'static str, _: u32, variant: &'static str, _: usize,
     ) -> Result<Parts, Error> {

@@ -11,8 +11,8 @@
 
 use rmp_serde::config::BytesMode;
 use ron::extensions::Extensions;
-use serde::de::{DeserializeOwned, IgnoredAny};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::io::Write;
 
 /// The maximum nesting depth of a value. Without a limit, a recursive type could overflow the
@@ -69,14 +69,4 @@ pub(crate) fn read_ron<V: DeserializeOwned>(text: &[u8]) -> Result<V, String> {
     let format = ron::Options::default();
     let with_options = format.clone().with_default_extension(Extensions::IMPLICIT_SOME);
     format.from_bytes(text).or_else(|_| with_options.from_bytes(text)).map_err(message)
-}
-
-/// Fails if this MessagePack is nested so deeply that decoding it could overflow the stack.
-///
-/// The limit in `rmp_serde` does not count enums. So we decode the value without its type, which
-/// turns each enum into one or two maps, and allow twice as many levels.
-pub(crate) fn check_depth(bytes: &[u8]) -> Result<(), String> {
-    let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
-    from.set_max_depth(2 * MAX_DEPTH);
-    IgnoredAny::deserialize(&mut from).map(drop).map_err(message)
 }

@@ -11,6 +11,9 @@ const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// A replica with 1 GiB of memory survives a command of this size.
 pub(crate) const DEFAULT_MAX_COMMAND_BYTES: usize = 64 << 20;
 
+/// Each snapshot costs a few fsyncs. With 1 MiB, a small, busy state took a sixth more CPU time.
+const SNAPSHOT_BYTES: usize = 8 << 20;
+
 /// The settings of a replica. [`Replica::new`](little_raft::Replica::new) explains the timeouts.
 ///
 /// ```
@@ -51,7 +54,8 @@ pub struct Config {
     /// itself. `docs/sizing.md` in the repository says how much memory and disk space that takes.
     ///
     /// For a store that keeps its
-    /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 1 MiB.
+    /// [position](crate::Store::committed), the size of the snapshot does not count. Default: 8 MiB,
+    /// or 1 MiB [for many groups](Self::for_many_groups).
     pub snapshot_bytes: usize,
     /// While a member is down or behind, the other members keep up to this many bytes of their
     /// compacted logs on disk, where each write to the log takes at least 512 bytes. A member that
@@ -137,7 +141,7 @@ impl Config {
             heartbeat_interval: Duration::from_millis(100),
             election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
             leader_priority: 0,
-            snapshot_bytes: 1 << 20,
+            snapshot_bytes: SNAPSHOT_BYTES,
             catch_up_bytes: 512 << 20,
             consistency_check_interval: Some(Duration::from_secs(5)),
             stop_timeout: Duration::from_secs(8),
@@ -210,7 +214,8 @@ impl Config {
     /// Makes an idle group much cheaper, with a heartbeat each second and election timeouts of 5 to
     /// 10 s. The hosts watch each other instead, once for all their groups, so a leader whose host
     /// is silent for 400 ms is usually replaced within a second or two. Use this setting on all
-    /// hosts.
+    /// hosts. It also keeps each log short, unless you have chosen your own
+    /// [`snapshot_bytes`](Self::snapshot_bytes).
     ///
     /// The price is that replacing the leader takes the full 5 to 10 s if the leader's disk hangs.
     /// A replica also takes ten times as long to notice and report most other trouble.
@@ -220,6 +225,11 @@ impl Config {
             heartbeat_interval: Duration::from_secs(1),
             election_timeout_range: (Duration::from_secs(5), Duration::from_secs(10)),
             has_rare_heartbeats: true,
+            snapshot_bytes: if self.snapshot_bytes == SNAPSHOT_BYTES {
+                1 << 20
+            } else {
+                self.snapshot_bytes
+            },
             ..self
         }
     }

@@ -2,11 +2,11 @@
 
 use super::USUAL_ELECTION;
 use super::desk::Desk;
+use super::encodings::Proposed;
 use super::wire::encode_transition;
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Wakers};
-use crate::protocol::entry::{StreamID, Transition};
 use crate::protocol::message::Leadership;
 use crate::util::ticker::{self, TICK, Timed};
 use crossbeam_channel::Receiver;
@@ -17,9 +17,12 @@ use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::any::Any;
+use std::collections::VecDeque;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// Takes requests of type `R` from any thread, gets each into the log at most once, and gives its
@@ -103,11 +106,16 @@ pub struct Callers<R, A> {
 /// The transition of a state machine with [`Callers`]: a request, and who waits for its answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Attempt<R> {
-    /// The ID of the request's stream, or 0 if nobody waits. We count a stream's requests as they are
-    /// applied, so they need no IDs of their own.
+    /// 0 if nobody waits.
     id: u64,
     /// `None` in a no-op, and in the place of a request that the leader cannot read.
     request: Option<R>,
+}
+
+/// What a leader reads of an attempt whose request it cannot read.
+#[derive(Serialize, Deserialize)]
+struct Unreadable {
+    id: u64,
 }
 
 impl<R> Attempt<R> {
@@ -141,7 +149,9 @@ impl<R, A> Callers<R, A> {
     }
 
     fn new(config: &Config) -> Self {
-        let desk = Arc::new(SharedDesk(Mutex::new(Desk::new(config))));
+        // With the highest bit clear, the IDs never wrap around to 0.
+        let next_id = AtomicU64::new((system::random() >> 1) + 1);
+        let desk = Arc::new(SharedDesk { desk: Mutex::new(Desk::new(config)), next_id });
         ticker::register(Arc::downgrade(&desk) as _).expect("a thread for timeouts");
         Callers { desk, types: PhantomData }
     }
@@ -203,7 +213,7 @@ impl<R, A> Callers<R, A> {
     }
 }
 
-impl<R: Serialize + DeserializeOwned, A: Send + 'static> Callers<R, A> {
+impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A> {
     /// Begins a write, and returns at once. [`wait`](Pending::wait) for the answer, or `.await` it.
     /// The requests of one replica are applied in the order in which they were submitted. Every replica
     /// applies a decoded copy, which lacks any fields that serde skips.
@@ -216,8 +226,11 @@ impl<R: Serialize + DeserializeOwned, A: Send + 'static> Callers<R, A> {
     /// * [`Error::OutcomeUnknown`] if it may have been applied, or may still be. Only repeat it if
     ///   your state recognizes repeats (thesis §6.3).
     pub fn submit(&self, request: R) -> Pending<A> {
-        let write = match encode_transition(&Attempt::from(request)) {
-            Ok(it) => self.desk.with(|desk, wakers| desk.write(it.into(), system::now(), wakers)),
+        let id = self.desk.next_id.fetch_add(1, Relaxed);
+        let write = match encode_transition(&Attempt { id, request: Some(request) }) {
+            Ok(it) => {
+                self.desk.with(|desk, wakers| desk.write(id, it.into(), system::now(), wakers))
+            }
             Err(error) => Err(Error::Invalid(format!("the request cannot be stored: {error}"))),
         };
         write.unwrap_or_else(Pending::failed).with_outcome()
@@ -233,21 +246,25 @@ impl<R: Serialize + DeserializeOwned, A: Send + 'static> Callers<R, A> {
             Some(answer) => Ok(Box::new(answer) as _),
             None => Err(Error::Invalid("the leader cannot read the request: upgrade it".into())),
         };
-        self.desk.with(|desk, _| desk.on_applied_request(StreamID(attempt.id), time, outcome));
+        self.desk.with(|desk, _| desk.on_applied_request(attempt.id, time, outcome));
     }
 
     /// Call this from the `StateMachine` method of the same name, and return all that it gives you.
     pub fn get_pending_transitions(&self) -> Vec<Attempt<R>> {
+        let batch = self.desk.with(|desk, wakers| desk.next_batch(system::now(), wakers));
         let mut attempts = Vec::new();
-        for proposal in self.desk.with(|desk, wakers| desk.next_batch(system::now(), wakers)) {
-            let Transition::Commands { stream: StreamID(id), commands } = proposal else {
-                continue;
-            };
-            for bytes in commands {
-                let request = decode::<Attempt<R>>(&bytes, &[]).ok().and_then(|it| it.request);
-                attempts.push(Attempt { id, request });
+        let mut requests = VecDeque::new();
+        for bytes in batch.iter().flat_map(|proposal| proposal.commands()) {
+            if let Ok(attempt) = decode::<Attempt<R>>(&bytes, &[]) {
+                requests.push_back((attempt.id, bytes));
+                attempts.push(attempt);
+            } else {
+                let id = decode::<Unreadable>(&bytes, &["request"]).map_or(0, |it| it.id);
+                attempts.push(Attempt { id, request: None });
             }
         }
+        let id_of = |it: &dyn Any| it.downcast_ref::<Attempt<R>>().map(|attempt| attempt.id);
+        self.desk.with(|desk, _| desk.on_proposed(Proposed { requests, id_of }));
         attempts
     }
 }
@@ -270,13 +287,16 @@ impl<R, A> fmt::Debug for Callers<R, A> {
     }
 }
 
-pub(crate) struct SharedDesk(Mutex<Desk>);
+pub(crate) struct SharedDesk {
+    desk: Mutex<Desk>,
+    next_id: AtomicU64,
+}
 
 impl SharedDesk {
     /// Wakes the callers after the lock is released, because a waker is the user's code.
     pub(crate) fn with<V>(&self, use_it: impl FnOnce(&mut Desk, &mut Wakers) -> V) -> V {
         let mut wakers = Wakers::default();
-        let mut desk = self.0.lock();
+        let mut desk = self.desk.lock();
         use_it(&mut desk, &mut wakers)
     }
 }

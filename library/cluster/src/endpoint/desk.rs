@@ -4,6 +4,7 @@
 //! caller's side, and they only talk to the leader's side through messages, even at the leader.
 //! This file connects them to the hooks of the two traits.
 
+use super::encodings::Proposed;
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Wakers};
@@ -47,6 +48,8 @@ struct Run {
     /// The outcomes of our writes in the current entry. We only learn at its end whether it follows
     /// the previous one, or a snapshot with earlier writes of ours.
     outcomes: Vec<(StreamID, Result<AnyOutcome, Error>)>,
+    /// The bytes of the requests that the core has got in this iteration.
+    proposed: Option<Proposed>,
     outbox: Vec<(ReplicaID, PeerMessage)>,
 }
 
@@ -94,10 +97,10 @@ impl Desk {
     }
 
     pub(super) fn write(
-        &mut self, request: Bytes, now: Instant, wakers: &mut Wakers,
+        &mut self, id: u64, request: Bytes, now: Instant, wakers: &mut Wakers,
     ) -> Result<Pending<()>, Error> {
         self.admit(wakers)?;
-        self.writes.begin(request, now + self.timeout, Priority::Normal)
+        self.writes.begin(id, request, now + self.timeout, Priority::Normal)
     }
 
     pub(super) fn read(&mut self, now: Instant, wakers: &mut Wakers) -> Result<Pending<()>, Error> {
@@ -155,6 +158,10 @@ impl Desk {
         batch
     }
 
+    pub(super) fn on_proposed(&mut self, proposed: Proposed) {
+        self.run.proposed = Some(proposed);
+    }
+
     /// The core treats a whole batch alike, so the first of its answers stands for all.
     pub(super) fn on_batch(&mut self, is_appended: bool) {
         let Some(office) = self.run.office.as_mut().filter(|it| it.offered > 0) else { return };
@@ -167,11 +174,10 @@ impl Desk {
     }
 
     pub(super) fn on_applied_request(
-        &mut self, stream: StreamID, time: Duration,
-        outcome: impl FnOnce() -> Result<AnyOutcome, Error>,
+        &mut self, id: u64, time: Duration, outcome: impl FnOnce() -> Result<AnyOutcome, Error>,
     ) {
         self.writes.on_apply_time(time);
-        if self.writes.is_own(stream) {
+        if let Some(stream) = self.writes.stream_of(id, self.run.outcomes.len()) {
             self.run.outcomes.push((stream, outcome()));
         }
     }
@@ -226,6 +232,7 @@ impl Desk {
     pub(super) fn on_status(
         &mut self, status: &Status, election: Duration, now: Instant, wakers: &mut Wakers,
     ) -> Vec<(ReplicaID, PeerMessage)> {
+        self.run.proposed = None;
         if let Some(office) = &mut self.run.office {
             office.proposals.assert_appended_in_term(status.term);
         }
@@ -255,6 +262,10 @@ impl Desk {
             self.wake(wakers);
         }
         take(&mut self.run.outbox)
+    }
+
+    pub(super) fn take_proposed(&mut self) -> Option<Proposed> {
+        self.run.proposed.take()
     }
 
     /// A leader has said whether it takes calls from other replicas.

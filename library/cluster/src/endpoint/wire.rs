@@ -1,5 +1,6 @@
 //! The packets that endpoints send to each other.
 
+use super::encodings::Encodings;
 use crate::api::config::DEFAULT_MAX_COMMAND_BYTES;
 use crate::protocol::convert::convert_message;
 use crate::protocol::message::PeerMessage;
@@ -8,12 +9,11 @@ use crate::protocol::packet::{MAX_PACKET_BYTES, Packet, encode_sized};
 use bytes::Bytes;
 use little_raft::{Body, Entry, Index, Message, ReplicaID};
 use little_raft_codec::{CodecError, decode, digest_of_state};
-use little_raft_codec::{encode, encode_command, encode_large, encode_state};
+use little_raft_codec::{encode_command, encode_large};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::error::Error;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Tells our packets from those of a program that uses `State`.
@@ -49,9 +49,10 @@ pub(super) enum Content<B> {
     Call(PeerMessage),
 }
 
-/// The encoded form of an entry's transitions: either a single `All`, or a `One` per transition.
+/// The encoded form of an entry's transitions, which is a `One` per transition.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Encoded<B> {
+    /// The whole list, as release 0.3 may send it.
     All(B),
     One(B),
 }
@@ -97,12 +98,18 @@ impl<'a> Envelope<&'a [u8]> {
 
 pub(super) fn pack<T, D>(
     group_id: GroupID, write_time: Duration, message: Message<T, D>, unchecked: &[&str],
-    takes_calls: bool,
+    takes_calls: bool, encodings: &mut Encodings,
 ) -> Result<Packet, Box<dyn Error>>
 where
-    T: Serialize + DeserializeOwned,
+    T: Serialize + DeserializeOwned + 'static,
     D: Serialize + DeserializeOwned,
 {
+    let encode_transitions = |index, entry: &Entry<T>| {
+        let bytes = encodings.take(index, entry)?;
+        let parts = bytes.iter().cloned().map(Encoded::One).collect();
+        encodings.insert(index, entry, bytes);
+        Ok(parts)
+    };
     let mut snapshot = None;
     let message = convert_message(message, encode_transitions, |data| {
         snapshot = Some(encode_large(&data, unchecked)?);
@@ -124,40 +131,43 @@ where
     Ok(packet)
 }
 
-/// Many small transitions take half of the time and a fifth of the bytes if we encode them together.
-/// But they may need different formats, or be too deeply nested for that. We then encode them one by
-/// one as `DiskStorage` does, so that whatever can be stored can also be sent.
-fn encode_transitions<T: Serialize + DeserializeOwned>(
-    transitions: &Arc<Vec<T>>,
-) -> Result<Vec<Encoded<Bytes>>, CodecError> {
-    if transitions.len() > 1
-        && let Ok(all) = encode_state(transitions)
-        && !all.is_lossy
-    {
-        return Ok(vec![Encoded::All(all.bytes.into())]);
-    }
-    transitions.iter().map(|transition| Ok(Encoded::One(encode(transition)?.into()))).collect()
-}
-
-/// Decodes the user's types in a message. `rest` is what follows its envelope.
+/// Decodes the user's types in the message of a `packet`, and notes the bytes of its entries. `rest` is
+/// what follows the envelope.
 pub(super) fn unpack<T, D>(
-    message: Message<Encoded<&[u8]>, ()>, rest: &[u8], unchecked: &[&str],
+    packet: &Bytes, message: Message<Encoded<&[u8]>, ()>, rest: &[u8], unchecked: &[&str],
+    encodings: &mut Encodings,
 ) -> Result<Message<T, D>, CodecError>
 where
     T: Serialize + DeserializeOwned,
     D: Serialize + DeserializeOwned,
 {
-    let decode_transitions = |parts: &Arc<Vec<Encoded<&[u8]>>>| {
+    let mut received = Vec::new();
+    let decode_transitions = |index, entry: &Entry<Encoded<&[u8]>>| {
         let mut transitions = Vec::new();
-        for part in parts.iter() {
-            match part {
-                Encoded::All(bytes) => transitions.extend(decode::<Vec<T>>(bytes, unchecked)?),
-                Encoded::One(bytes) => transitions.push(decode(bytes, unchecked)?),
+        let mut bytes = Vec::with_capacity(entry.transitions.len());
+        for part in entry.transitions.iter() {
+            match *part {
+                Encoded::One(one) if let Ok(transition) = decode(one, &[]) => {
+                    transitions.push(transition);
+                    bytes.push(packet.slice_ref(one));
+                }
+                // The storage may not know the unchecked fields, so it must not get these bytes.
+                Encoded::One(one) => transitions.push(decode(one, unchecked)?),
+                Encoded::All(all) => transitions.extend(decode::<Vec<T>>(all, unchecked)?),
             }
         }
+        received.push((index, bytes));
         Ok(transitions)
     };
-    convert_message(message, decode_transitions, |()| decode(rest, unchecked))
+    let message = convert_message(message, decode_transitions, |()| decode(rest, unchecked))?;
+    if let Body::Append { entries, .. } = &message.body {
+        for (entry, (index, bytes)) in entries.iter().zip(received) {
+            if bytes.len() == entry.transitions.len() {
+                encodings.insert(index, entry, bytes);
+            }
+        }
+    }
+    Ok(message)
 }
 
 /// About how many bytes an entry takes. This is several times cheaper than encoding it.

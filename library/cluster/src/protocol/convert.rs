@@ -1,28 +1,32 @@
 //! Converts the transitions and the snapshot in one of the core's types, between the user's own
 //! types and their bytes.
 
-use little_raft::{Body, Entry, LogUpdate, Message, Snapshot};
+use little_raft::{Body, Entry, Index, LogUpdate, Message, Snapshot};
 use little_raft_codec::CodecError;
 use std::sync::Arc;
 
+/// `transitions` converts the transitions of the entry at an index.
 pub(crate) fn convert_update<T, D, NewT, NewD>(
-    update: LogUpdate<T, D>, transition: impl Fn(&T) -> Result<NewT, CodecError>,
+    update: LogUpdate<T, D>,
+    transitions: impl FnMut(Index, &Entry<T>) -> Result<Vec<NewT>, CodecError>,
     state: impl FnOnce(D) -> Result<NewD, CodecError>,
 ) -> Result<LogUpdate<NewT, NewD>, CodecError> {
     let LogUpdate { term, voted_for, base, membership, first, entries, snapshot } = update;
-    let entries = convert_entries(entries, |all| all.iter().map(&transition).collect())?;
+    let entries = convert_entries(first, entries, transitions)?;
     let snapshot = snapshot.map(|snapshot| convert_snapshot(snapshot, state)).transpose()?;
     Ok(LogUpdate { term, voted_for, base, membership, first, entries, snapshot })
 }
 
-/// `transitions` converts the transitions of one entry.
+/// Like [`convert_update`], for a message.
 pub(crate) fn convert_message<T, D, NewT, NewD>(
-    message: Message<T, D>, transitions: impl Fn(&Arc<Vec<T>>) -> Result<Vec<NewT>, CodecError>,
+    message: Message<T, D>,
+    transitions: impl FnMut(Index, &Entry<T>) -> Result<Vec<NewT>, CodecError>,
     state: impl FnOnce(D) -> Result<NewD, CodecError>,
 ) -> Result<Message<NewT, NewD>, CodecError> {
     let body = match message.body {
         Body::Append { prev, entries, commit, sent_at } => {
-            Body::Append { prev, entries: convert_entries(entries, transitions)?, commit, sent_at }
+            let entries = convert_entries(prev.index.wrapping_add(1), entries, transitions)?;
+            Body::Append { prev, entries, commit, sent_at }
         }
         Body::InstallSnapshot { snapshot, membership, sent_at } => {
             let snapshot = convert_snapshot(snapshot, state)?;
@@ -48,12 +52,13 @@ pub(crate) fn convert_snapshot<D, NewD>(
 }
 
 fn convert_entries<T, NewT>(
-    entries: Vec<Entry<T>>, convert: impl Fn(&Arc<Vec<T>>) -> Result<Vec<NewT>, CodecError>,
+    first: Index, entries: Vec<Entry<T>>,
+    mut convert: impl FnMut(Index, &Entry<T>) -> Result<Vec<NewT>, CodecError>,
 ) -> Result<Vec<Entry<NewT>>, CodecError> {
     let mut converted = Vec::new();
-    for Entry { term, transitions, membership } in entries {
-        let transitions = convert(&transitions)?;
-        converted.push(Entry { term, transitions: Arc::new(transitions), membership });
+    for entry in entries {
+        let transitions = Arc::new(convert(first.wrapping_add(converted.len()), &entry)?);
+        converted.push(Entry { term: entry.term, transitions, membership: entry.membership });
     }
     Ok(converted)
 }

@@ -4,15 +4,18 @@ use super::initial_members::check_or_record;
 use super::wal::identity::create_empty;
 use super::wal::log::Wal;
 use super::wal::{create_beside, identity};
+use crate::endpoint::encodings::Encodings;
 use crate::protocol::convert::{convert_snapshot, convert_update};
 use crate::protocol::identity::Identity;
 use bytes::Bytes;
 use little_raft::{LogUpdate, ReplicaID, Storage};
-use little_raft_codec::{decode, encode, encode_large};
+use little_raft_codec::{decode, encode_large};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::any::Any;
 use std::io::{self, ErrorKind};
 use std::marker::PhantomData;
+use std::mem::take;
 use std::path::{Path, PathBuf};
 
 /// A [`Storage`] that keeps one replica's log and snapshot in a directory.
@@ -43,6 +46,8 @@ pub struct DiskStorage<T, D = Vec<u8>> {
     wal: Wal<Bytes, Bytes>,
     dir: PathBuf,
     unchecked: &'static [&'static str],
+    /// What an `Endpoint` has already encoded of the next update.
+    encodings: Encodings,
     data: PhantomData<fn() -> (T, D)>,
 }
 
@@ -57,7 +62,9 @@ impl<T, D> DiskStorage<T, D> {
     /// * [`ErrorKind::ResourceBusy`] if another process has the directory open.
     pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<DiskStorage<T, D>> {
         let dir = dir.as_ref().to_path_buf();
-        Ok(DiskStorage { wal: Wal::open(&dir, identity)?, dir, unchecked: &[], data: PhantomData })
+        let wal = Wal::open(&dir, identity)?;
+        let encodings = Encodings::default();
+        Ok(DiskStorage { wal, dir, unchecked: &[], encodings, data: PhantomData })
     }
 
     /// Records the members that the cluster began with, and refuses any other list from then on.
@@ -111,7 +118,7 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> DiskStora
     ) -> io::Result<LogUpdate<T, D>> {
         let decoded = convert_update(
             stored,
-            |bytes| decode(bytes, unchecked),
+            |_, entry| entry.transitions.iter().map(|bytes| decode(bytes, unchecked)).collect(),
             |data| decode(&data, unchecked),
         );
         decoded.map_err(|error| {
@@ -127,7 +134,7 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> DiskStora
 
 impl<T, D> Storage<T, D> for DiskStorage<T, D>
 where
-    T: Serialize + DeserializeOwned,
+    T: Serialize + DeserializeOwned + 'static,
     D: Serialize + DeserializeOwned,
 {
     fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>> {
@@ -145,9 +152,17 @@ where
         let encode_snapshot =
             |snapshot| convert_snapshot(snapshot, |data| encode_large(&data, self.unchecked));
         let snapshot = update.snapshot.take().map(encode_snapshot).transpose();
-        let encode_transition = |transition: &T| encode(transition).map(Bytes::from);
-        let update = convert_update(update, encode_transition, |_| Ok(Bytes::new()));
+        let mut encodings = take(&mut self.encodings);
+        let update = convert_update(
+            update,
+            |index, entry| encodings.take(index, entry),
+            |_| Ok(Bytes::new()),
+        );
         self.wal.persist_with(update.map_err(not_written)?, snapshot.map_err(not_written)?)
+    }
+
+    fn register_encodings(&mut self, encodings: Box<dyn Any>) {
+        self.encodings = *encodings.downcast().unwrap_or_default();
     }
 }
 

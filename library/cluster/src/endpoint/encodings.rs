@@ -1,0 +1,67 @@
+//! The bytes of the transitions that a replica handles in one iteration.
+//!
+//! The core's log holds the user's own types, so the network and the disk would each encode them
+//! again. Instead, the bytes go along beside the log:
+//!
+//! ```text
+//! Callers::submit ──> Endpoint ──> each peer
+//!   a leader's append ──┘ └──────> Cluster::get_encodings, Storage::register_encodings
+//! ```
+//!
+//! Whoever finds no bytes here encodes the transitions, so any of these parts can be the user's own.
+
+use bytes::Bytes;
+use little_raft::{Entry, Index, LogId};
+use little_raft_codec::{CodecError, encode_names};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::any::Any;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+#[derive(Debug, Default)]
+pub(crate) struct Encodings {
+    /// A faulty peer may send two entries with the same ID, so the key also has their address.
+    entries: BTreeMap<(LogId, usize), Vec<Bytes>>,
+    pub(super) proposed: Option<Proposed>,
+}
+
+/// The requests that [`Callers`](super::Callers) has just handed to the core.
+#[derive(Debug)]
+pub(super) struct Proposed {
+    /// Their IDs and their bytes, in order.
+    pub(super) requests: VecDeque<(u64, Bytes)>,
+    /// Returns the ID of a transition, if it is an [`Attempt`](super::Attempt) of those callers.
+    pub(super) id_of: fn(&dyn Any) -> Option<u64>,
+}
+
+impl Encodings {
+    pub(super) fn insert<T>(&mut self, index: Index, entry: &Entry<T>, bytes: Vec<Bytes>) {
+        self.entries.insert(key(index, entry), bytes);
+    }
+
+    /// Removes the bytes of an entry's transitions, or else encodes them.
+    pub(crate) fn take<T: Serialize + DeserializeOwned + 'static>(
+        &mut self, index: Index, entry: &Entry<T>,
+    ) -> Result<Vec<Bytes>, CodecError> {
+        if let Some(bytes) = self.entries.remove(&key(index, entry)) {
+            return Ok(bytes);
+        }
+        let encode = |transition| match self.proposed.as_mut().and_then(|it| it.take(transition)) {
+            Some(bytes) => Ok(bytes),
+            None => encode_names::<T>(transition).map(Bytes::from),
+        };
+        entry.transitions.iter().map(encode).collect()
+    }
+}
+
+impl Proposed {
+    fn take(&mut self, transition: &impl Any) -> Option<Bytes> {
+        let id = (self.id_of)(transition)?;
+        self.requests.pop_front_if(|(next, _)| *next == id).map(|(_, bytes)| bytes)
+    }
+}
+
+fn key<T>(index: Index, entry: &Entry<T>) -> (LogId, usize) {
+    (LogId { term: entry.term, index }, Arc::as_ptr(&entry.transitions).addr())
+}

@@ -1,0 +1,182 @@
+//! The result of an [inventory](crate::inventory): how often each place occurs, and what is in it.
+
+use crate::values::MAX_DEPTH;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::iter;
+
+/// The ID of a place, which is a hash of the names on the way to that place.
+pub(crate) type PlaceID = u32;
+
+/// The place of the value as a whole.
+pub(crate) const ROOT: PlaceID = 0;
+
+/// Most commands have no more places than this.
+const USUAL_PLACES: usize = 12;
+
+/// The name of a field or a variant. Nearly all names are constants, which we need not copy.
+pub(crate) type Name = Cow<'static, str>;
+
+/// A footer lists these fields in this order.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Place {
+    pub(crate) id: PlaceID,
+    pub(crate) name: Name,
+    pub(crate) kind: Kind,
+    /// The place of the enclosing field.
+    pub(crate) parent: PlaceID,
+    pub(crate) count: Count,
+    /// The sum of the hashes of all that is in this field, but not in a field further down.
+    #[serde(with = "low_half")]
+    pub(crate) sum: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Kind {
+    Field,
+    Variant,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Count {
+    pub(crate) written: u64,
+    /// How often `skip_serializing_if` has left the field out.
+    pub(crate) skipped: u64,
+}
+
+impl Count {
+    pub(crate) fn known(self) -> u64 {
+        self.written.saturating_add(self.skipped)
+    }
+}
+
+/// The places of a value, in the order of their IDs.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Inventory(pub(crate) Vec<Place>);
+
+impl Inventory {
+    pub(crate) fn get(&self, id: PlaceID) -> Option<&Place> {
+        self.0.get(self.0.binary_search_by_key(&id, |place| place.id).ok()?)
+    }
+
+    /// Returns the outermost place that is faulty and not unchecked, with its path.
+    pub(crate) fn find(
+        &self, unchecked: &[&str], is_faulty: impl Fn(&Place) -> bool,
+    ) -> Option<(String, &Place)> {
+        let faulty = self.0.iter().filter(|place| is_faulty(place));
+        faulty
+            .map(|place| (self.path_of(place), place))
+            .filter(|(path, _)| !is_unchecked(path, unchecked))
+            .min_by_key(|(path, place)| (path.len(), place.kind == Kind::Variant))
+    }
+
+    /// The names of the fields that lead to a place, such as `users.address.street`.
+    pub(crate) fn path_of(&self, place: &Place) -> String {
+        let fields = self.ancestry(place).filter(|place| place.kind == Kind::Field);
+        let mut names = Vec::from_iter(fields.map(|place| &*place.name));
+        names.reverse();
+        names.join(".")
+    }
+
+    /// A place, and the fields around it from the inside out.
+    fn ancestry<'a>(&'a self, place: &'a Place) -> impl Iterator<Item = &'a Place> {
+        let parent = |place: &&Place| self.get(place.parent).filter(|parent| parent.id != ROOT);
+        // The limit only matters if a faulty writer has sent us a cycle.
+        iter::successors(Some(place), parent).take(MAX_DEPTH)
+    }
+}
+
+/// Whether a path is one of the `unchecked` fields, or lies within one.
+pub fn is_unchecked(path: &str, unchecked: &[&str]) -> bool {
+    let mut rests = unchecked.iter().filter_map(|field| path.strip_prefix(field));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// Adds up the occurrences of places. For the few places of a command, a `BTreeMap` would cost more
+/// than the rest of the encoding.
+pub(crate) struct Tally {
+    /// The first `sorted` places are in order, and differ. The others are merged into them as soon as
+    /// they are as many, so an occurrence takes logarithmic time.
+    places: Vec<Place>,
+    sorted: usize,
+}
+
+impl Tally {
+    pub(crate) fn new() -> Tally {
+        Tally { places: Vec::with_capacity(USUAL_PLACES), sorted: 0 }
+    }
+
+    #[inline]
+    pub(crate) fn add(&mut self, occurrence: Place) {
+        match self.places[..self.sorted].binary_search_by_key(&occurrence.id, |place| place.id) {
+            Ok(position) => self.places[position].add(&occurrence),
+            Err(_) => self.places.push(occurrence),
+        }
+        if self.places.len() >= USUAL_PLACES.max(2 * self.sorted) {
+            self.merge();
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> Inventory {
+        self.merge();
+        Inventory(self.places)
+    }
+
+    fn merge(&mut self) {
+        self.places.sort_by_key(|place| place.id);
+        self.places.dedup_by(|later, first| {
+            let is_same = later.id == first.id;
+            if is_same {
+                first.add(later);
+            }
+            is_same
+        });
+        self.sorted = self.places.len();
+    }
+}
+
+impl Place {
+    #[inline]
+    fn add(&mut self, other: &Place) {
+        self.count.written += other.count.written;
+        self.count.skipped += other.count.skipped;
+        self.sum = self.sum.wrapping_add(other.sum);
+    }
+}
+
+/// A footer only has the lower 32 bits of a sum.
+mod low_half {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(sum: &u64, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u32(*sum as u32)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+        u32::deserialize(from).map(u64::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn a_tally_counts_like_a_map() {
+        for places in [1, 11, 12, 13, 1000] {
+            let mut tally = Tally::new();
+            let mut expected = BTreeMap::new();
+            for number in 0..5000_u64 {
+                let id = (crate::structure::mix(number, 0) % places) as PlaceID;
+                let count = Count { written: 1, skipped: 0 };
+                let name = Name::default();
+                tally.add(Place { id, name, kind: Kind::Field, parent: ROOT, count, sum: number });
+                let (written, sum) = expected.entry(id).or_insert((0, 0));
+                (*written, *sum) = (*written + 1, *sum + number);
+            }
+            let found = tally.finish().0.into_iter().map(|it| (it.id, (it.count.written, it.sum)));
+            assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
+        }
+    }
+}
