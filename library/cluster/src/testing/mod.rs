@@ -72,9 +72,11 @@ use std::thread;
 /// compares the stored data, your view and the outcomes. For outcomes that lack `PartialEq` or
 /// `Debug`, or may differ, there is [`comparing_outcomes_by`](Self::comparing_outcomes_by).
 ///
-/// The audit takes the first 1,024 commands of a `State`, and the first 128 of a `Store`. If the
-/// snapshots add up to 4 MiB, it stops earlier, but not before 64 commands. The audit reports
-/// whatever it leaves out on the standard error stream.
+/// The audit takes the first 1,024 commands of a `State`, and the first 128 of a `Store`. Once its
+/// snapshots add up to 6 MiB, it applies up to 64 more commands in one batch, and skips the rest.
+/// The random orders get another 6 MiB. So a state of 1 MB only gets about a dozen snapshots, and
+/// a test with little data finds more. The audit reports whatever it leaves out on the standard
+/// error stream.
 ///
 /// # Panics
 ///

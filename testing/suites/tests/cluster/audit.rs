@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt::Debug;
 use std::io::Read;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
@@ -146,6 +147,56 @@ fn a_difference_has_its_field_and_both_values() {
         (key, it.next_name = "Ann".into())
     );
     short_test(TestCluster::of(Users::default(), 1), [Edit::Remove(1), Edit::Add(1)], |_| ());
+}
+
+#[test]
+fn the_larger_a_state_is_the_fewer_steps_it_gets() {
+    static APPLIED: AtomicUsize = AtomicUsize::new(0);
+    state!(Ballast { text: String }, |_it, _key| APPLIED.fetch_add(1, Relaxed), ());
+    // The audit always applies all 20 commands in their order, so only the random steps differ.
+    for (bytes, random_steps) in [(0, 256), (65_000, 96), (1_000_000, 6), (7_000_000, 0)] {
+        let cluster = TestCluster::of(Ballast { text: "x".repeat(bytes) }, 1);
+        (0..20).for_each(|key| cluster.submit(Edit::Add(key)).unwrap());
+        APPLIED.store(0, Relaxed);
+        drop(cluster);
+        // There are three copies, and the check of an empty batch takes one more command.
+        assert_eq!(APPLIED.load(Relaxed), 3 * (20 + random_steps) + 1, "{bytes} bytes");
+    }
+}
+
+#[test]
+fn a_state_beyond_the_budget_is_not_reloaded_for_each_command() {
+    static LOADS: AtomicUsize = AtomicUsize::new(0);
+    fn load<'de, D: serde::Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+        LOADS.fetch_add(1, Relaxed);
+        String::deserialize(from)
+    }
+    state!(
+        Ballast {
+            #[serde(deserialize_with = "load")]
+            text: String
+        },
+        |_it, _key| (),
+        ()
+    );
+    let loads = [1, 50].map(|commands| {
+        let mut cluster = TestCluster::of(Ballast { text: "x".repeat(7_000_000) }, 1);
+        (0..commands).for_each(|key| cluster.submit(Edit::Add(key)).unwrap());
+        // A replica loads its own snapshots too, so it has to be quiet while we count.
+        cluster.crash(1);
+        LOADS.store(0, Relaxed);
+        drop(cluster);
+        LOADS.load(Relaxed)
+    });
+    assert!(loads[0] > 0 && loads[0] == loads[1], "{loads:?}");
+}
+
+#[test]
+#[should_panic = "not deterministic"]
+fn a_late_random_number_in_a_state_beyond_the_budget() {
+    state!(Large { text: String, number: u64 }, |it, _key| (), it.number = rand::random());
+    let cluster = TestCluster::of(Large { text: "x".repeat(7_000_000), number: 0 }, 1);
+    short_test(cluster, EDITS, |_| ());
 }
 
 #[derive(Clone, Serialize, Deserialize)]

@@ -51,11 +51,13 @@ const HISTORIES: usize = 8;
 const MAX_COMMANDS_OF_STORE: usize = 128;
 const HISTORIES_OF_STORE: usize = 2;
 const HISTORY_LENGTH: usize = 32;
-/// A large state gets fewer commands too. We stop once its snapshots add up to this many bytes.
-const MAX_BYTES: u64 = 4 << 20;
-/// Even a large state gets one history, and this many of the test's commands, which is more than
-/// people write by hand.
-const MIN_COMMANDS: usize = 64;
+/// Each step saves, loads and hashes the whole state several times, so a large state gets fewer
+/// steps. The snapshots of the test's own order may add up to this many bytes, and so may those of
+/// all random histories. That gives a state of 64 KiB three whole histories.
+const MAX_BYTES: u64 = 6 << 20;
+/// Applying a command is cheap, so when the budget is spent, one last step takes up to this many
+/// commands at once. That is more than people write by hand.
+const LAST_BATCH_LENGTH: usize = 64;
 /// The size of a random batch. In a larger batch, later commands would often hide a wrong result.
 const BATCH_LENGTH: usize = 8;
 
@@ -90,33 +92,39 @@ fn check_recorded(audit: &mut Audit<'_>, all: &[Recorded]) -> Checked {
     };
     audit.check_empty_batch(&all[0])?;
 
-    let mut expected = audit.start_over()?;
-    let mut count = 0;
-    while count < all.len().min(max_commands) && (count < MIN_COMMANDS || audit.bytes < MAX_BYTES) {
-        expected = audit.check_step(&expected, &all[count..=count], &[])?;
-        count += 1;
+    let commands = &all[..all.len().min(max_commands)];
+    let (count, expected) = audit.check_history(commands)?;
+    if let Some(batch) = commands[count..].chunks(LAST_BATCH_LENGTH).next() {
+        audit.check_step(&expected, batch, &[])?;
     }
     if count < all.len() {
-        admit(&format!("has only checked the first {count} commands: add a shorter test"));
+        admit(&format!(
+            "has only checked the first {count} commands one by one: add a test with fewer \
+             commands or less data"
+        ));
     }
 
     audit.bytes = 0;
-    for done in 0..histories {
-        if audit.bytes >= MAX_BYTES {
-            admit(&format!("has only tried {done} random orders: add a test with less data"));
-            break;
+    let mut steps = 0;
+    for _ in 0..histories {
+        if audit.can_afford(&audit.initial) {
+            let history = audit.draw(all);
+            steps += audit.check_history(&history)?.0;
         }
-        let mut expected = audit.start_over()?;
-        for command in audit.draw(all).chunks(1) {
-            expected = audit.check_step(&expected, command, &[])?;
-        }
+    }
+    if steps < histories * HISTORY_LENGTH {
+        admit(&format!(
+            "has only tried {steps} commands in random orders: add a test with less data"
+        ));
     }
     if is_value {
         return Ok(());
     }
-    audit.check_batches(&all[..count])?;
-    audit.check_views(&all[..count])?;
-    audit.check_crashes(&all[..count])
+    // These checks also walk the whole store for each command.
+    let commands = &commands[..count.max(1)];
+    audit.check_batches(commands)?;
+    audit.check_views(commands)?;
+    audit.check_crashes(commands)
 }
 
 /// What to do with generated commands.
@@ -199,6 +207,23 @@ impl<'a> Audit<'a> {
             store.restore(&self.initial)?;
         }
         self.comparer.expected(&mut self.live)
+    }
+
+    /// Whether the budget has room for another step with a state like `saved`.
+    fn can_afford(&self, saved: &SnapshotData) -> bool {
+        self.bytes + saved.size <= MAX_BYTES
+    }
+
+    /// Starts over, and checks `commands` one by one for as long as the budget lasts. Returns how
+    /// many it has checked, and what the stores have afterwards.
+    fn check_history(&mut self, commands: &[Recorded]) -> Checked<(usize, Expected)> {
+        let mut expected = self.start_over()?;
+        let mut count = 0;
+        while count < commands.len() && self.can_afford(&expected.saved) {
+            expected = self.check_step(&expected, &commands[count..=count], &[])?;
+            count += 1;
+        }
+        Ok((count, expected))
     }
 
     fn load(&mut self, expected: &Expected, mistake: Mistake) -> Checked {
