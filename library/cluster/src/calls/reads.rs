@@ -13,7 +13,7 @@ use crate::api::pending::{Pending, Promise, Wakers, promise};
 use crate::protocol::message::{Leadership, Output, PeerMessage, ReadRequestID};
 use little_raft::Index;
 use little_raft_system as system;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Roughly how much memory a waiting read takes.
@@ -23,7 +23,10 @@ pub(crate) struct Reads {
     /// Oldest first, so the reads that already have their read index are in front.
     waiting: VecDeque<Read>,
     /// The reads whose callers have brought an index along, by that index and a serial number.
-    at_index: BTreeMap<(Index, u64), Read>,
+    at_index: BTreeMap<(Index, u64), (Promise, Instant)>,
+    /// The deadline and the key of each read in `at_index`, so that a tick only has to look at the
+    /// first one.
+    deadlines: BTreeSet<(Instant, (Index, u64))>,
     next_serial: u64,
     next_request: ReadRequestID,
     /// Whom we asked last, and when.
@@ -50,6 +53,7 @@ impl Reads {
         Reads {
             waiting: VecDeque::new(),
             at_index: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
             next_serial: 0,
             next_request: ReadRequestID { incarnation: system::random(), number: 0 },
             asked: None,
@@ -81,10 +85,14 @@ impl Reads {
         let (promise, pending) = promise();
         // Until we may be read at all, `applied` is 0.
         let index = index.max(1);
-        self.next_serial += 1;
-        let read = Read { promise, deadline, request: 0, index: Some(index) };
-        self.at_index.insert((index, self.next_serial), read);
-        self.release(wakers);
+        if index <= self.applied {
+            promise.resolve(Ok(()), wakers);
+        } else {
+            self.next_serial += 1;
+            let key = (index, self.next_serial);
+            self.at_index.insert(key, (promise, deadline));
+            self.deadlines.insert((deadline, key));
+        }
         Ok(pending)
     }
 
@@ -136,8 +144,10 @@ impl Reads {
             let is_due = |read: &Read| read.index.is_some_and(|index| index <= applied);
             self.resolve_while(is_due, Ok(()), wakers);
         }
-        for (_, read) in self.at_index.extract_if(..=(applied, u64::MAX), |_, _| true) {
-            read.promise.resolve(Ok(()), wakers);
+        let reached = self.at_index.extract_if(..=(applied, u64::MAX), |_, _| true);
+        for (key, (promise, deadline)) in reached {
+            self.deadlines.remove(&(deadline, key));
+            promise.resolve(Ok(()), wakers);
         }
     }
 
@@ -146,13 +156,17 @@ impl Reads {
     }
 
     pub(crate) fn expire(&mut self, now: Instant, timeout: &Error, wakers: &mut Wakers) {
-        self.fail(|read| read.deadline <= now, timeout, wakers);
+        self.fail(|deadline| deadline <= now, timeout, wakers);
     }
 
-    fn fail(&mut self, has_failed: impl Fn(&Read) -> bool, error: &Error, wakers: &mut Wakers) {
-        self.resolve_while(&has_failed, Err(error.clone()), wakers);
-        for (_, read) in self.at_index.extract_if(.., |_, read| has_failed(read)) {
-            read.promise.resolve(Err(error.clone()), wakers);
+    /// Fails the oldest reads, up to the first one whose deadline `is_over` rejects.
+    fn fail(&mut self, is_over: impl Fn(Instant) -> bool, error: &Error, wakers: &mut Wakers) {
+        self.resolve_while(|read| is_over(read.deadline), Err(error.clone()), wakers);
+        while self.deadlines.first().is_some_and(|(deadline, _)| is_over(*deadline))
+            && let Some((_, key)) = self.deadlines.pop_first()
+        {
+            let (promise, _) = self.at_index.remove(&key).expect("each deadline has its read");
+            promise.resolve(Err(error.clone()), wakers);
         }
     }
 
@@ -163,6 +177,46 @@ impl Reads {
             && let Some(read) = self.waiting.pop_front()
         {
             read.promise.resolve(result.clone(), wakers);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[test]
+    fn a_tick_only_looks_at_the_reads_that_expire_and_at_one_more() {
+        let start = Instant::now();
+        let at = |second: usize| start + Duration::from_secs(second as u64);
+        let mut reads = Reads::new(&Config::new(["1"]));
+        let mut wakers = Wakers::default();
+        // The higher its index, the sooner a read expires.
+        let begin = |index| reads.begin_at(index, at(1001 - index), &mut wakers).unwrap();
+        let calls = Vec::from_iter((1..=1000).map(begin));
+        reads.on_applied(10, &mut wakers);
+
+        for (now, expired) in [(0, 0), (5, 5), (5, 0)] {
+            let looks = Cell::new(0);
+            let is_over = |deadline| {
+                looks.update(|looks| looks + 1);
+                deadline <= at(now)
+            };
+            reads.fail(is_over, &Error::Timeout, &mut wakers);
+            assert_eq!(looks.get(), expired + 1);
+        }
+
+        reads.fail_all(&Error::Stopped, &mut wakers);
+        drop(wakers);
+        assert!(reads.is_empty() && reads.deadlines.is_empty());
+        for (index, call) in (1..).zip(calls) {
+            let expected = match index {
+                ..=10 => Ok(()),
+                11..=995 => Err(Error::Stopped),
+                _ => Err(Error::Timeout),
+            };
+            assert_eq!(call.wait(), expected);
         }
     }
 }
