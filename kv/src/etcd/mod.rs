@@ -21,6 +21,7 @@ pub use restored::take_over_restore;
 use crate::config::{
     ClientTls, Config, Listen, MAX_NAME_BYTES, MAX_TRANSACTION, NodeConfig, Tls, Url, id_at,
 };
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -67,10 +68,10 @@ pub fn translate(flags: &Flags, known: Option<&Identity>) -> Result<Translation,
     let identity = identify(flags, &listed, known)?;
     config.nodes.push(own_node(flags, &identity)?);
     config.client_tls = client_tls(flags, &config.nodes[0].listen)?;
+    let mut names = HashSet::from([config.nodes[0].name.clone()]);
     for node in listed {
         // A member with several peer URLs is listed once for each, and we use the first.
-        let is_same = |it: &NodeConfig| it.name == node.name || it.id == node.id;
-        if node.raft != identity.raft && !config.nodes.iter().any(is_same) {
+        if node.raft != identity.raft && node.id != identity.id && names.insert(node.name.clone()) {
             config.nodes.push(node);
         }
     }
@@ -98,12 +99,13 @@ fn checked_name(name: &str) -> Result<String, String> {
 }
 
 fn initial_cluster(flags: &Flags, has_tls: bool) -> Result<Vec<NodeConfig>, String> {
-    let mut nodes: Vec<NodeConfig> = Vec::new();
+    let mut nodes = Vec::new();
+    let mut ids = HashSet::new();
     for entry in flags::list(flags.get("initial-cluster").unwrap_or_default()) {
         let (name, url) = entry.split_once('=').ok_or("--initial-cluster needs NAME=URL,...")?;
         let url = Url::try_from(url.to_string())?;
         let id = id_at(&url.address);
-        if url.has_tls != has_tls || nodes.iter().any(|node| node.id == id) {
+        if url.has_tls != has_tls || !ids.insert(id) {
             let rule = "must be unique, and have the scheme of --listen-peer-urls";
             return Err(format!("{url} in --initial-cluster {rule}"));
         }

@@ -153,12 +153,20 @@ fn what_cannot_be_honoured_is_refused() {
         ("--initial-advertise-peer-urls https://a:1", "http://localhost:2380"),
         ("--initial-cluster default=https://a:1", "--initial-cluster"),
         ("--initial-cluster a=http://a:1", "--name"),
+        ("--initial-cluster default=http://a:1,b=http://A:1", "must be unique"),
         ("--heartbeat-interval 18446744073709551615", "--election-timeout"),
         ("--auto-compaction-retention -1h", "--auto-compaction-retention"),
     ] {
         let error = translate_with(line, "", None).unwrap_err();
         assert!(error.contains(culprit), "{line}: {error}");
     }
+}
+
+#[test]
+fn a_member_with_several_peer_urls_gets_the_first() {
+    let list = "b=http://b:1,a=http://a:1,a=http://a:2,b=http://b:2,c=http://c:1";
+    let nodes = config(&format!("--name a --initial-cluster {list}")).nodes;
+    assert_eq!(Vec::from_iter(nodes.iter().map(|node| &node.raft)), ["a:1", "b:1", "c:1"]);
 }
 
 #[test]
