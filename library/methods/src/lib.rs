@@ -36,6 +36,7 @@ mod health;
 mod keys;
 mod maintenance;
 mod migration;
+mod pace;
 mod records;
 mod replicated;
 mod service;

@@ -7,6 +7,7 @@ use crate::command::{Action, Command, Outcome, Stamp};
 use crate::context::{microseconds, new_seed};
 use crate::header::{Header, Program, RULES, encode};
 use crate::health;
+use crate::pace::Pace;
 use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::shared::Shared;
@@ -15,7 +16,6 @@ use crate::upgrade::{Member, Situation};
 use little_raft_cluster::health::{Phase, Status};
 use little_raft_cluster::{Error, Handle, Pending, ReplicaID};
 use little_raft_system as system;
-use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::mem::replace;
@@ -88,7 +88,9 @@ pub(crate) struct Maintenance<S: Service> {
     served_at: Option<Instant>,
     /// When we first learned of each member. A member cannot have sent us a note much earlier.
     known_since: BTreeMap<ReplicaID, Instant>,
+    /// The last of the ticks that we have submitted.
     tick: Option<Pending<Outcome>>,
+    pace: Pace,
     step: Option<Pending<Outcome>>,
     snapshot: Option<SnapshotRequest>,
     /// The value of `Summary::enables` that our latest snapshot covers.
@@ -137,6 +139,7 @@ impl<S: Service> Maintenance<S> {
             served_at: None,
             known_since: BTreeMap::new(),
             tick: None,
+            pace: Pace::default(),
             step: None,
             snapshot: None,
             saved_enables: 0,
@@ -147,7 +150,6 @@ impl<S: Service> Maintenance<S> {
     pub(crate) fn run(mut self) {
         let mut subscription = self.handle.subscribe();
         let mut has_state = false;
-        let idle = Mutex::new(());
         let reason = loop {
             match poll_once(&mut subscription.changed()) {
                 Poll::Ready(Ok(update)) => has_state = update.applied > 0,
@@ -161,10 +163,23 @@ impl<S: Service> Maintenance<S> {
             }
             self.do_what_is_due(has_state, system::now());
             self.shared.announce();
-            self.shared.stopping.wait(&mut idle.lock(), Some(system::now() + TICK));
+            self.pause();
         };
         let _ = self.shared.stop.set(reason);
         self.shared.announce();
+    }
+
+    /// Sleeps for a `TICK`. During a backlog of timers, we wake up as soon as our ticks are done.
+    fn pause(&mut self) {
+        let waker = Waker::from(self.shared.clone());
+        if self.pace.is_in_a_hurry()
+            && let Some(tick) = &mut self.tick
+            && Pin::new(tick).poll(&mut Context::from_waker(&waker)).is_ready()
+        {
+            self.tick = None;
+        } else {
+            self.shared.sleep_until(system::now() + TICK);
+        }
     }
 
     fn do_what_is_due(&mut self, has_state: bool, now: Instant) {
@@ -192,8 +207,10 @@ impl<S: Service> Maintenance<S> {
             return self.publish_warnings(Vec::new());
         }
         let is_leader = status.leader == Some(self.handle.id());
-        if is_leader && self.is_tick_due(now) {
-            submit_unless_pending(&self.handle, &mut self.tick, &Action::Tick);
+        if is_leader && self.is_tick_due(now) && is_done(&mut self.tick) {
+            for _ in 0..self.pace.next_ticks(&header, now) {
+                self.tick = Some(self.handle.submit_essential(Command::new(&Action::Tick)));
+            }
         }
         if header.running() != Some(&self.program) || header.rules < RULES {
             self.advance_upgrade(&header, is_leader, members);
@@ -215,9 +232,11 @@ impl<S: Service> Maintenance<S> {
             members,
             seed: new_seed(),
         };
-        if let Some(step) = situation.next_step() {
+        if let Some(step) = situation.next_step()
+            && is_done(&mut self.step)
+        {
             let action = Action::Upgrade { after: header.steps, step };
-            submit_unless_pending(&self.handle, &mut self.step, &action);
+            self.step = Some(self.handle.submit_essential(Command::new(&action)));
         }
     }
 
@@ -371,12 +390,8 @@ impl<S: Service> Maintenance<S> {
 
 /// We don't need the outcome. If the action is still due once the previous submission has finished,
 /// we submit it again.
-fn submit_unless_pending<S: Service>(
-    handle: &Handle<ServiceStore<S>>, latest: &mut Option<Pending<Outcome>>, action: &Action<'_>,
-) {
-    if latest.as_mut().is_none_or(|latest| poll_once(latest).is_ready()) {
-        *latest = Some(handle.submit_essential(Command::new(action)));
-    }
+fn is_done(latest: &mut Option<Pending<Outcome>>) -> bool {
+    latest.as_mut().is_none_or(|latest| poll_once(latest).is_ready())
 }
 
 fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {

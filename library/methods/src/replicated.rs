@@ -24,6 +24,7 @@ use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::Poll;
+use std::task::Wake;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -265,7 +266,7 @@ impl<S: Service> Drop for Running<S> {
         // If the replica has failed, that has been logged already.
         let _ = self.node.handle.stop();
         if let Some(maintenance) = self.maintenance.take() {
-            self.node.shared.stopping.notify_one();
+            self.node.shared.wake_by_ref();
             maintenance.join();
         }
     }

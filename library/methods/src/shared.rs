@@ -12,6 +12,7 @@ use little_raft_system as system;
 use little_raft_system::sync::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::task::Wake;
 use std::time::Instant;
 
 pub(crate) struct Shared {
@@ -37,8 +38,9 @@ pub(crate) struct Shared {
     pub(crate) failure: OnceLock<String>,
     /// Why the replica has stopped, once it has.
     pub(crate) stop: OnceLock<Error>,
-    /// Wakes the maintenance thread, so that it notices a stop before its next tick.
-    pub(crate) stopping: Condvar,
+    /// Ends the maintenance thread's sleep, so that it notices a stop or the end of a burst of ticks.
+    is_woken: Mutex<bool>,
+    woken: Condvar,
     /// Fires after each log entry, and at each tick of the maintenance thread. The ticks let a call
     /// notice that its time is up, without an async runtime.
     pub(crate) changed: Event,
@@ -91,7 +93,8 @@ impl Shared {
             views: Mutex::default(),
             failure: OnceLock::new(),
             stop: OnceLock::new(),
-            stopping: Condvar::default(),
+            is_woken: Mutex::default(),
+            woken: Condvar::default(),
             changed: Event::new(),
         }
     }
@@ -104,6 +107,13 @@ impl Shared {
     pub(crate) fn trial_result_for(&self, header: &Header) -> Option<MigrationResult> {
         let (steps, trial_result) = self.trial_result.lock().clone()?;
         (steps == header.steps).then_some(trial_result)
+    }
+
+    /// Blocks the maintenance thread until the deadline, or until somebody wakes it.
+    pub(crate) fn sleep_until(&self, deadline: Instant) {
+        let mut is_woken = self.is_woken.lock();
+        self.woken.wait_while(&mut is_woken, Some(deadline), |is_woken| !is_woken);
+        *is_woken = false;
     }
 
     pub(crate) fn announce(&self) {
@@ -123,5 +133,13 @@ impl Shared {
             }
             changed.await;
         }
+    }
+}
+
+/// Wakes the maintenance thread.
+impl Wake for Shared {
+    fn wake(self: Arc<Self>) {
+        *self.is_woken.lock() = true;
+        self.woken.notify_one();
     }
 }

@@ -4,12 +4,15 @@
 
 use super::*;
 use crate::context::{microseconds, system_time};
+use crate::maintenance::TICK;
+use crate::pace::{MAX_BLIND_TICKS, Pace};
 use crate::state::{Durable, KeyTable, Records, WriteSnapshot};
 use crate::{Config, Consistency, Host, OrStop, Replicated};
 use crate::{now, replicated, testing, version, yield_to_writes};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
+use std::time::Instant;
 use tempfile::TempDir;
 use test_support::{free_address, wait_until};
 
@@ -441,11 +444,16 @@ impl Clocks {
         self.backlog = 250;
     }
 
+    pub fn set_backlog(&mut self, backlog: u64) {
+        self.backlog = backlog;
+    }
+
     fn first_due(&self) -> Result<Option<SystemTime>, &'static str> {
         match &*self.mode {
             "no time" => Err("no time"),
             "time panics" => panic!("time panics"),
-            _ => Ok((self.backlog > 0).then(|| system_time(SECOND - self.backlog))),
+            "all at once" => Ok((self.backlog > 0).then(|| system_time(SECOND))),
+            _ => Ok((self.backlog > 0).then(|| system_time(10 * SECOND - self.backlog))),
         }
     }
 
@@ -513,6 +521,51 @@ fn a_timer_with_a_backlog_goes_on_at_the_next_command() {
         assert_eq!(log.state().backlog, backlog);
         assert_eq!(log.header().timer_failures.is_empty(), backlog == 0);
         log.stamp(second, 0);
+    }
+}
+
+/// Plays a leader whose entries each take `latency`, until it would pause. Returns the number of
+/// ticks in each entry, and the backlog that is left.
+fn hurry(mode: &str, backlog: u64, latency: Duration) -> (Vec<usize>, u64) {
+    let mut log = Log::<Clocks>::new();
+    log.call("set_mode", String::from(mode)).unwrap();
+    log.call("set_backlog", backlog).unwrap();
+    let (mut pace, mut now, mut bursts) = (Pace::default(), Instant::now(), Vec::new());
+    loop {
+        let ticks = pace.next_ticks(log.header(), now);
+        if !pace.is_in_a_hurry() {
+            assert_eq!(ticks, 1);
+            return (bursts, log.state().backlog);
+        }
+        now += latency;
+        let time = log.header().time + latency.as_micros() as u64;
+        log.apply(&Action::Stamp(Some(Stamp { time, era: 0 }))).unwrap();
+        (0..ticks).for_each(|_| drop(log.apply(&Action::Tick).unwrap()));
+        bursts.push(ticks);
+    }
+}
+
+#[test]
+fn a_backlog_of_timers_drains_in_few_entries_and_without_a_pause() {
+    // The first needs more than `MAX_BLIND_TICKS`.
+    for (mode, backlog) in [("works", 1_100_000), ("all at once", 100_000)] {
+        let (bursts, left) = hurry(mode, backlog, TICK / 50);
+        assert_eq!(left, 0, "{mode}");
+        assert!(bursts.len() as u64 <= backlog / 4000, "{mode}: {bursts:?}");
+    }
+}
+
+#[test]
+fn a_slow_timer_gets_one_tick_at_a_time() {
+    assert_eq!(hurry("works", 1000, TICK), (vec![1; 5], 0));
+}
+
+#[test]
+fn the_leader_soon_stops_hurrying_for_a_timer_that_gets_nowhere() {
+    let (bursts, _) = hurry("still due", 1, TICK / 50);
+    assert!(bursts.len() < 200 && bursts.iter().sum::<usize>() < MAX_BLIND_TICKS + 100);
+    for mode in ["no time", "time panics", "fails", "panics"] {
+        assert!(hurry(mode, 1, TICK / 50).0.is_empty(), "{mode}");
     }
 }
 
