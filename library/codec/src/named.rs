@@ -308,7 +308,10 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     let malformed = || CodecError("it is not an encoded value".into());
     let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
     let value: V = read(written)?;
-    let has_same_digest = postcard::from_bytes(footer) == Ok(digest_of(&value)?);
+    // A number is quicker to write than to read.
+    let mut buffer = [0; 10];
+    let digest = postcard::to_slice(&digest_of(&value)?, &mut buffer).map_err(|_| malformed())?;
+    let has_same_digest = footer.starts_with(digest);
     if has_same_digest && footer.last() != Some(&seal::END) {
         return Ok(value);
     }

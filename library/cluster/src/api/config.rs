@@ -303,3 +303,15 @@ impl Config {
         system::now() + self.capped_call_timeout()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_groups_keep_short_logs_unless_the_user_has_chosen_a_size() {
+        let usual = Config::new(["a"]);
+        assert_eq!(usual.clone().for_many_groups().snapshot_bytes, 1 << 20);
+        assert_eq!(Config { snapshot_bytes: 5, ..usual }.for_many_groups().snapshot_bytes, 5);
+    }
+}

@@ -13,6 +13,7 @@ use little_raft_system::thread::block_on;
 use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
+use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -177,9 +178,8 @@ impl Wakers {
 }
 
 impl Drop for Wakers {
+    #[inline]
     fn drop(&mut self) {
-        for waker in self.wakers.drain(..) {
-            waker.wake();
-        }
+        take(&mut self.wakers).into_iter().for_each(Waker::wake);
     }
 }

@@ -10,6 +10,7 @@ mod callers;
 mod commits;
 mod consistency;
 mod doubts;
+mod encodings;
 mod endpoints;
 mod failures;
 mod formats;
