@@ -1,5 +1,9 @@
 //! Compiles the API of etcd.
 
+#[cfg(not(feature = "etcd"))]
+fn main() {}
+
+#[cfg(feature = "etcd")]
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     const PROTOCOLS: &str = "../../kv/proto";
     println!("cargo:rerun-if-changed={PROTOCOLS}");

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use nix::sys::resource::{UsageWho, getrusage};
+use common::cpu_time;
 use serde::{Deserialize, Serialize};
 
 use crate::command::State;
@@ -118,15 +118,4 @@ impl Reading {
     fn take(at: Instant, applied: u64) -> Self {
         Self { at, cpu: cpu_time(), applied }
     }
-}
-
-/// The CPU time that this process has used so far.
-fn cpu_time() -> Duration {
-    let usage = getrusage(UsageWho::RUSAGE_SELF).expect("the usage of the own process is known");
-    let mut total = Duration::ZERO;
-    for time in [usage.user_time(), usage.system_time()] {
-        total += Duration::from_secs(time.tv_sec() as u64);
-        total += Duration::from_micros(time.tv_usec() as u64);
-    }
-    total
 }

@@ -3,10 +3,9 @@
 //!
 //! Usage: `secret [DIR]`. Name a directory in memory, or the disk hides the difference.
 
+use common::cpu_time;
 use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Handle, Host, State};
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeValLike;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::env;
@@ -84,9 +83,9 @@ fn measure(parent: &Path, secret: &str, load: &Load) -> Result<f64> {
     leader.read(|_| ()).wait()?;
     leader.transfer_leadership(leader.address()).wait()?;
     write(leader, &Load { writes: load.writes / 10, ..*load })?;
-    let before = cpu_microseconds()?;
+    let before = cpu_time();
     write(leader, load)?;
-    Ok((cpu_microseconds()? - before) as f64 / load.writes as f64)
+    Ok((cpu_time() - before).as_micros() as f64 / load.writes as f64)
 }
 
 fn write(leader: &Handle<Total>, load: &Load) -> Result<()> {
@@ -102,9 +101,4 @@ fn write(leader: &Handle<Total>, load: &Load) -> Result<()> {
         pending.wait()?;
     }
     Ok(())
-}
-
-fn cpu_microseconds() -> Result<i64> {
-    let usage = getrusage(UsageWho::RUSAGE_SELF)?;
-    Ok((usage.user_time() + usage.system_time()).num_microseconds())
 }

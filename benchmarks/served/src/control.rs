@@ -20,10 +20,10 @@ pub fn request(address: &str, request: &str) -> Result<String> {
 }
 
 /// Asks each server who the leader is, and returns its index if they all agree.
-pub fn leader(addresses: &[&str], question: &str) -> Result<usize> {
+pub fn leader(addresses: &[String]) -> Result<usize> {
     let mut ids = Vec::new();
     for address in addresses {
-        ids.push(request(address, question)?.trim().parse::<usize>()?);
+        ids.push(request(address, "leader")?.trim().parse::<usize>()?);
     }
     ids.dedup();
     match ids[..] {

@@ -30,8 +30,9 @@ pub mod etcdserverpb {
 pub const KV: System = System {
     name: "kv",
     start: start_kv,
+    start_for_writes_of: None,
     write,
-    read: Some(read),
+    read,
     failover: Some(failover),
     independent_callers: Some(Callers {
         find_leader: || runtime()?.block_on(leader()),

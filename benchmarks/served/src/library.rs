@@ -3,9 +3,10 @@
 //! Besides the usual loads, this has the studies that only concern the library.
 
 use crate::cloud_disks::{CALLERS, Callers, MAX_PAUSE};
-use crate::control::{leader, parse_run, request};
+use crate::control::{parse_run, request};
 use crate::load::{Load, Result, Run, retry};
-use crate::process::{Process, build};
+use crate::process::Process;
+use crate::program::{ADDRESSES, CONTROL_ADDRESSES, build_program, find_leader, run, run_at};
 use crate::report::Report;
 use crate::{Fault, System, cpu_time, delay, milliseconds};
 use std::path::Path;
@@ -17,8 +18,10 @@ use std::{env, fs, thread};
 pub const SYSTEM: System = System {
     name: "library",
     start: |dir| Setup::default().start(dir),
+    // The library compacts its log by size, so it needs no setting for that.
+    start_for_writes_of: Some(|dir, _| Setup::default().start(dir)),
     write: |load| run("write", load),
-    read: Some(|load| run("read", load)),
+    read: |load| run("read", load),
     failover: Some(failover),
     independent_callers: Some(Callers { find_leader, run: run_independently }),
     has_etcd_api: false,
@@ -38,8 +41,6 @@ pub const STUDIES: [(&str, Study); 8] = [
     ("distant-quorum", distant_quorum),
 ];
 
-const ADDRESSES: [&str; 3] = ["127.0.0.1:7371", "127.0.0.1:7372", "127.0.0.1:7373"];
-const CONTROL_ADDRESSES: [&str; 3] = ["127.0.0.1:7381", "127.0.0.1:7382", "127.0.0.1:7383"];
 const DURATION: Duration = Duration::from_secs(5);
 const SHORT: Duration = Duration::from_secs(2);
 
@@ -55,14 +56,13 @@ struct Setup {
 
 impl Setup {
     fn start(&self, dir: &Path) -> Result<Vec<Process>> {
-        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let program = match env::var_os("LIBRARY_PROGRAM") {
             Some(program) => program.into(),
-            None => build(&workspace, "library")?,
+            None => build_program("library")?,
         };
         // With a delay, a server's peers know it by the address of its proxy.
         let mut seeds = Vec::new();
-        for address in ADDRESSES {
+        for address in ADDRESSES.iter() {
             seeds.push(match self.delay {
                 Some(delay) => delay::proxy(address, delay)?,
                 None => address.to_string(),
@@ -74,7 +74,7 @@ impl Setup {
             command.arg(dir.join((index + 1).to_string()));
             command.args([1 + self.more_groups, self.state_bytes].map(|number| number.to_string()));
             command.arg(if self.is_persistent { "persistent" } else { "plain" });
-            command.arg(control).arg(ADDRESSES[index]).arg(&seeds[index]).args(&seeds);
+            command.arg(control).arg(&ADDRESSES[index]).arg(&seeds[index]).args(&seeds);
             processes.push(Process::spawn(command)?);
         }
         find_leader()?;
@@ -82,24 +82,10 @@ impl Setup {
     }
 }
 
-fn find_leader() -> Result<usize> {
-    retry(|| leader(&CONTROL_ADDRESSES, "leader"))
-}
-
-fn run(operation: &str, load: &Load) -> Result<Run> {
-    run_at(find_leader()?, operation, load)
-}
-
-fn run_at(server: usize, operation: &str, load: &Load) -> Result<Run> {
-    let Load { clients, in_flight, duration } = load;
-    let line = format!("{operation} {clients} {in_flight} {}", duration.as_millis());
-    parse_run(&request(CONTROL_ADDRESSES[server], &line)?)
-}
-
 fn run_independently(server: usize, operation: &str, duration: Duration) -> Result<Run> {
     let line =
         format!("{operation} {CALLERS} 1 {} {}", duration.as_millis(), MAX_PAUSE.as_millis());
-    parse_run(&request(CONTROL_ADDRESSES[server], &line)?)
+    parse_run(&request(&CONTROL_ADDRESSES[server], &line)?)
 }
 
 fn find_follower() -> Result<usize> {
@@ -110,7 +96,8 @@ fn find_follower() -> Result<usize> {
 fn at_all<R: Send>(work: impl Fn(&str) -> Result<R> + Sync) -> Result<Vec<R>> {
     let work = &work;
     thread::scope(|scope| {
-        let threads = CONTROL_ADDRESSES.map(|address| scope.spawn(move || work(address)));
+        let threads =
+            CONTROL_ADDRESSES.each_ref().map(|address| scope.spawn(move || work(address)));
         threads.into_iter().map(|it| it.join().map_err(|_| "a thread has panicked")?).collect()
     })
 }
@@ -126,7 +113,7 @@ fn failover(fault: Fault) -> Result<Duration> {
     let leader = find_leader()?;
     fault(leader)?;
     let started = Instant::now();
-    request(CONTROL_ADDRESSES[(leader + 1) % CONTROL_ADDRESSES.len()], "write 1 1 0")?;
+    request(&CONTROL_ADDRESSES[(leader + 1) % CONTROL_ADDRESSES.len()], "write 1 1 0")?;
     Ok(started.elapsed())
 }
 
@@ -246,16 +233,17 @@ fn large_state(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
         let setup = Setup { state_bytes: 500_000_000, is_persistent, ..Setup::default() };
         let mut servers = setup.start(&dir.join(is_persistent.to_string()))?;
         let mut add = |figure, value| add(&format!("500 MB in a {map}: {figure}"), value);
-        let term = || -> Result<f64> { Ok(request(CONTROL_ADDRESSES[0], "term")?.trim().parse()?) };
+        let term =
+            || -> Result<f64> { Ok(request(&CONTROL_ADDRESSES[0], "term")?.trim().parse()?) };
         let earlier_term = term()?;
         add("longest write beside a snapshot, ms", milliseconds(write_during_snapshot()?.longest));
         add("new terms meanwhile", term()? - earlier_term);
 
         let follower = find_follower()?;
         servers[follower].restart()?;
-        retry(|| request(CONTROL_ADDRESSES[follower], "write 1 1 0"))?;
+        retry(|| request(&CONTROL_ADDRESSES[follower], "write 1 1 0"))?;
         let before = servers[follower].cpu_time()?;
-        request(CONTROL_ADDRESSES[follower], "snapshot")?;
+        request(&CONTROL_ADDRESSES[follower], "snapshot")?;
         let time = servers[follower].cpu_time()? - before;
         add("CPU s of the first snapshot after a restart", time.as_secs_f64());
     }

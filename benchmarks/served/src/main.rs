@@ -1,23 +1,30 @@
-//! Measures clusters of three processes on this machine, with their data on disk: the library, kv,
-//! etcd, and a baseline without consensus.
+//! Measures clusters of three processes on this machine, with their data on disk: a `State`, the
+//! two traits, raft-rs, kv, etcd, and a baseline without consensus.
 
-mod baseline;
-mod baseline_client;
+// Some of the helpers are only used for kv and etcd.
+#![cfg_attr(not(feature = "etcd"), allow(dead_code))]
+
+#[cfg(feature = "etcd")]
 mod chart;
 mod cloud_disks;
 mod control;
+#[cfg(feature = "etcd")]
 mod control_plane;
 mod delay;
+#[cfg(feature = "etcd")]
 mod etcd;
 mod library;
 mod load;
 mod process;
+mod program;
 mod report;
+mod side_by_side;
 
 use crate::cloud_disks::FSYNC_MILLISECONDS;
 use crate::load::{Load, Result, Run};
 use crate::process::Process;
 use crate::report::Report;
+use crate::side_by_side::Call;
 use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
@@ -28,18 +35,23 @@ Usage: cargo run --release -p served -- [OPTION …] [SYSTEM …]
 
 Each run measures every system once, in a new cluster. The tables show the medians of the runs.
 
---runs N       Default: 3
---seconds N    The duration of each load. Default: 3
---load LIST    Clients x calls in flight per client. Default: 1x1,16x16,16x64,256x1
---objects LIST The sizes of the control plane. Default: 10000,100000,1000000
---only LIST    Some of write,read,watch,failover,cloud-disks,control-plane and, for the library,
-               commands,single-calls,groups,idle-groups,snapshot,
-               large-state,disk-space,distant-quorum. Default: all
-SYSTEM         baseline, library, kv or etcd. Default: all. etcd must be on the PATH
+--runs N          Default: 3
+--seconds N       The duration of each load, such as 0.5. Default: 3
+--only LIST       Some of side-by-side,write,read,watch,failover,cloud-disks,control-plane and,
+                  for the library, commands,single-calls,groups,idle-groups,snapshot,
+                  large-state,disk-space,distant-quorum. Default: all
+--calls LIST      For side-by-side: the bytes of a write, nested or read.
+                  Default: 16,256,65536,nested,read
+--in-flight LIST  For side-by-side: calls in flight. Default: 1,16,256
+--load LIST       For write and read: clients x calls in flight per client.
+                  Default: 1x1,16x16,16x64,256x1
+--objects LIST    For control-plane: its sizes. Default: 10000,100000,1000000
+SYSTEM            baseline, raft-rs, traits, library, kv or etcd. Default: all.
+                  kv and etcd need the default features, and etcd must be on the PATH
 ";
 
-const MEASUREMENTS: [&str; 6] =
-    ["write", "read", "watch", "failover", "cloud-disks", "control-plane"];
+/// These measurements of a system share one cluster.
+const IN_ONE_CLUSTER: [&str; 5] = ["write", "read", "watch", "failover", "cloud-disks"];
 /// How long a cluster is idle before a fault, so that all followers have caught up.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
@@ -48,28 +60,44 @@ type Workload = fn(&Load) -> Result<Run>;
 type Fault<'a> = &'a mut dyn FnMut(usize) -> Result<()>;
 /// Injects a fault into the leader. Returns the time until a write at a follower succeeds.
 type Failover = fn(Fault) -> Result<Duration>;
+/// Starts a cluster in the directory, which is set up for writes of this many bytes.
+type StartForWrites = fn(&Path, usize) -> Result<Vec<Process>>;
 
 struct System {
     name: &'static str,
     /// Starts three processes, which keep their data in this directory.
     start: fn(&Path) -> Result<Vec<Process>>,
+    /// `None` if the system has remote clients, and so takes no part in `side-by-side`.
+    start_for_writes_of: Option<StartForWrites>,
     /// Writes of 256 bytes.
     write: Workload,
     /// Linearizable reads of that value.
-    read: Option<Workload>,
+    read: Workload,
     failover: Option<Failover>,
     independent_callers: Option<cloud_disks::Callers>,
     /// Whether watches and a control plane can be measured.
     has_etcd_api: bool,
 }
 
-const SYSTEMS: [System; 4] = [baseline::SYSTEM, library::SYSTEM, etcd::KV, etcd::ETCD];
+const SYSTEMS: &[System] = &[
+    program::BASELINE,
+    program::RAFT_RS,
+    program::TRAITS,
+    library::SYSTEM,
+    #[cfg(feature = "etcd")]
+    etcd::KV,
+    #[cfg(feature = "etcd")]
+    etcd::ETCD,
+];
 
 struct Options {
     runs: usize,
     duration: Duration,
     /// The number of clients, and of calls in flight per client.
     loads: Vec<(usize, usize)>,
+    /// The rows of `side-by-side`: each of these calls, with each number in flight.
+    calls: Vec<Call>,
+    in_flight: Vec<usize>,
     objects: Vec<usize>,
     measurements: Vec<&'static str>,
     systems: Vec<&'static System>,
@@ -77,17 +105,11 @@ struct Options {
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let outcome = match arguments.first().map(String::as_str) {
-        Some("serve-baseline") => baseline::serve(&arguments[1..]),
-        _ => match parse(&arguments) {
-            Some(options) => measure_all(&options),
-            None => {
-                eprint!("{USAGE}");
-                return ExitCode::from(2);
-            }
-        },
+    let Some(options) = parse(&arguments) else {
+        eprint!("{USAGE}");
+        return ExitCode::from(2);
     };
-    match outcome {
+    match measure_all(&options) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");
@@ -101,6 +123,14 @@ fn parse(arguments: &[String]) -> Option<Options> {
         runs: 3,
         duration: Duration::from_secs(3),
         loads: vec![(1, 1), (16, 16), (16, 64), (256, 1)],
+        calls: vec![
+            Call::Text(16),
+            Call::Text(256),
+            Call::Text(64 << 10),
+            Call::Nested,
+            Call::Read,
+        ],
+        in_flight: vec![1, 16, 256],
         objects: vec![10_000, 100_000, 1_000_000],
         measurements: all_measurements().collect(),
         systems: Vec::new(),
@@ -109,9 +139,11 @@ fn parse(arguments: &[String]) -> Option<Options> {
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--runs" => options.runs = arguments.next()?.parse().ok()?,
-            "--seconds" => options.duration = Duration::from_secs(arguments.next()?.parse().ok()?),
+            "--seconds" => options.duration = parse_seconds(arguments.next()?)?,
+            "--calls" => options.calls = parse_list(arguments.next()?, Call::parse)?,
+            "--in-flight" => options.in_flight = parse_list(arguments.next()?, parse_count)?,
             "--load" => options.loads = parse_list(arguments.next()?, parse_load)?,
-            "--objects" => options.objects = parse_list(arguments.next()?, |it| it.parse().ok())?,
+            "--objects" => options.objects = parse_list(arguments.next()?, parse_count)?,
             "--only" => options.measurements = parse_list(arguments.next()?, parse_measurement)?,
             name => options.systems.push(SYSTEMS.iter().find(|system| system.name == name)?),
         }
@@ -126,13 +158,22 @@ fn parse_list<T>(list: &str, parse_item: fn(&str) -> Option<T>) -> Option<Vec<T>
     list.split(',').map(parse_item).collect()
 }
 
+fn parse_seconds(text: &str) -> Option<Duration> {
+    Duration::try_from_secs_f64(text.parse().ok()?).ok()
+}
+
+fn parse_count(text: &str) -> Option<usize> {
+    text.parse().ok().filter(|count| *count > 0)
+}
+
 fn parse_load(text: &str) -> Option<(usize, usize)> {
     let (clients, in_flight) = text.split_once('x')?;
     Some((clients.parse().ok()?, in_flight.parse().ok()?))
 }
 
 fn all_measurements() -> impl Iterator<Item = &'static str> {
-    MEASUREMENTS.into_iter().chain(library::STUDIES.map(|(name, _)| name))
+    let studies = library::STUDIES.map(|(name, _)| name);
+    [side_by_side::NAME, "control-plane"].into_iter().chain(IN_ONE_CLUSTER).chain(studies)
 }
 
 fn parse_measurement(text: &str) -> Option<&'static str> {
@@ -142,11 +183,18 @@ fn parse_measurement(text: &str) -> Option<&'static str> {
 /// Alternates between the systems, so that noise on the machine affects them all equally.
 fn measure_all(options: &Options) -> Result<()> {
     let mut report = Report::default();
+    let is_selected = |measurement| options.measurements.contains(&measurement);
     for run in 1..=options.runs {
+        eprintln!("run {run}");
+        if is_selected(side_by_side::NAME) {
+            side_by_side::measure(options, &mut report)?;
+        }
         for system in &options.systems {
-            eprintln!("run {run}: {}", system.name);
-            measure(system, options, &mut report)?;
-            if system.has_etcd_api && options.measurements.contains(&"control-plane") {
+            if IN_ONE_CLUSTER.into_iter().any(is_selected) {
+                measure(system, options, &mut report)?;
+            }
+            #[cfg(feature = "etcd")]
+            if system.has_etcd_api && is_selected("control-plane") {
                 measure_control_plane(system, options, &mut report)?;
             }
         }
@@ -158,7 +206,8 @@ fn measure_all(options: &Options) -> Result<()> {
     let results = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results");
     fs::create_dir_all(&results)?;
     fs::write(results.join("served.md"), report.to_string())?;
-    if options.measurements.contains(&"control-plane") {
+    #[cfg(feature = "etcd")]
+    if is_selected("control-plane") {
         chart::draw(&report, &options.objects, &results.join("growth.svg"))?;
     }
     Ok(())
@@ -169,8 +218,10 @@ fn measure(system: &System, options: &Options, report: &mut Report) -> Result<()
     // Not the temporary directory, which is often in memory.
     let dir = tempfile::tempdir_in(".")?;
     let mut servers = (system.start)(dir.path())?;
-    for (operation, workload) in [("write", Some(system.write)), ("read", system.read)] {
-        let Some(workload) = workload.filter(|_| is_selected(operation)) else { continue };
+    for (operation, workload) in [("write", system.write), ("read", system.read)] {
+        if !is_selected(operation) {
+            continue;
+        }
         for &(clients, in_flight) in &options.loads {
             let cpu_before = cpu_time(&servers)?;
             let run = workload(&Load { clients, in_flight, duration: options.duration })?;
@@ -183,6 +234,7 @@ fn measure(system: &System, options: &Options, report: &mut Report) -> Result<()
             add(format!("CPU time per {operation}, µs"), cpu_micros);
         }
     }
+    #[cfg(feature = "etcd")]
     if system.has_etcd_api && is_selected("watch") {
         report.add("events/s", system.name, "1,000 watchers", etcd::events(options.duration)?);
     }
@@ -210,6 +262,7 @@ fn measure(system: &System, options: &Options, report: &mut Report) -> Result<()
     Ok(())
 }
 
+#[cfg(feature = "etcd")]
 fn measure_control_plane(system: &System, options: &Options, report: &mut Report) -> Result<()> {
     for &objects in &options.objects {
         let dir = tempfile::tempdir_in(".")?;

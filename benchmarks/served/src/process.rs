@@ -30,13 +30,6 @@ impl Process {
         }
     }
 
-    /// Starts this program again, as a server.
-    pub fn spawn_self(arguments: &[&str]) -> Result<Process> {
-        let mut command = Command::new(env::current_exe()?);
-        command.args(arguments);
-        Process::spawn(command)
-    }
-
     /// Kills the process, and starts it again with the same arguments.
     pub fn restart(&mut self) -> Result<()> {
         self.child.kill()?;

@@ -3,10 +3,10 @@
 //!
 //! With the argument `keys`, one node takes ten million idempotency keys instead, and is restarted.
 
+use common::cpu_time;
 use little_raft_methods::{Call, Config, Host, Replicated, StoreResult, replicated};
 use little_raft_sqlite::{Database, Result};
 use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeValLike;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -92,7 +92,7 @@ fn fill_with_keys(host: &Host, config: Config) -> StoreResult<()> {
 }
 
 fn measure(in_flight: usize, insert: impl Fn(u64) -> Call<Result<usize>>) -> StoreResult<()> {
-    let cpu_before = cpu_micros()?;
+    let cpu_before = cpu_time();
     let began = Instant::now();
     let mut calls = VecDeque::new();
     let mut count = 0;
@@ -105,12 +105,7 @@ fn measure(in_flight: usize, insert: impl Fn(u64) -> Call<Result<usize>>) -> Sto
         call.wait()??;
     }
     let rate = count as f64 / began.elapsed().as_secs_f64();
-    let cpu = (cpu_micros()? - cpu_before) as f64 / count as f64;
+    let cpu = (cpu_time() - cpu_before).as_micros() as f64 / count as f64;
     println!("| {in_flight} | {rate:.0} | {cpu:.0} |");
     Ok(())
-}
-
-fn cpu_micros() -> StoreResult<i64> {
-    let usage = getrusage(UsageWho::RUSAGE_SELF)?;
-    Ok((usage.user_time() + usage.system_time()).num_microseconds())
 }

@@ -10,20 +10,18 @@
 //! This library only carries `Bytes`. So commands "by value" are slices of a static table, which
 //! need no allocation and no counting.
 
-use std::collections::VecDeque;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType, Snapshot};
-use raft::{
-    Config, Error, GetEntriesContext, RaftState, RawNode, StateRole, Storage, StorageError, util,
-};
+use raft::eraftpb::{Entry, Message, MessageType};
+use raft::{Config, RawNode, StateRole};
+use raft_rs_log::Log;
 
 use super::measure;
 use super::{RETAINED, System};
 use crate::client::Measurement;
 use crate::command::{Command, Counted, Fixed, State};
-use crate::node::{Node, REPLICAS};
+use crate::node::Node;
 use crate::scenario::{MODES, Payload, Setup};
 
 const STATIC_COMMANDS: u64 = 4096;
@@ -95,7 +93,8 @@ impl<C: Command + Into<Bytes>> Replica<C> {
             ..Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&config, Log::new(), &logger).expect("the configuration is valid");
+        let raw =
+            RawNode::new(&config, Log::default(), &logger).expect("the configuration is valid");
         Self { raw, applied: 0, commands: std::marker::PhantomData }
     }
 
@@ -130,7 +129,7 @@ impl<C: Command + Into<Bytes>> Replica<C> {
     /// Compacts the log. The leader keeps the entries that a follower still lacks, because the
     /// follower would otherwise need a snapshot.
     fn compact(&mut self) {
-        if self.applied < self.raw.store().compacted + RETAINED as u64 {
+        if self.applied < self.raw.store().compacted() + RETAINED as u64 {
             return;
         }
         let held = if self.leads() {
@@ -179,82 +178,5 @@ impl<C: Command + Into<Bytes>> Node for Replica<C> {
             self.process_ready(state, outgoing);
         }
         self.compact();
-    }
-}
-
-/// A log in memory.
-struct Log {
-    hard_state: HardState,
-    /// The entries after index `compacted`, whose term was `compacted_term`.
-    entries: VecDeque<Entry>,
-    compacted: u64,
-    compacted_term: u64,
-}
-
-impl Log {
-    fn new() -> Self {
-        let hard_state = HardState::default();
-        Self { hard_state, entries: VecDeque::new(), compacted: 0, compacted_term: 0 }
-    }
-
-    fn last(&self) -> u64 {
-        self.compacted + self.entries.len() as u64
-    }
-
-    fn append(&mut self, entries: Vec<Entry>) {
-        let Some(first) = entries.first() else { return };
-        self.entries.truncate((first.index - self.compacted - 1) as usize);
-        self.entries.extend(entries);
-    }
-
-    fn compact(&mut self, until: u64) {
-        if until <= self.compacted {
-            return;
-        }
-        self.compacted_term = self.entries[(until - self.compacted - 1) as usize].term;
-        self.entries.drain(..(until - self.compacted) as usize);
-        self.compacted = until;
-    }
-}
-
-impl Storage for Log {
-    fn initial_state(&self) -> raft::Result<RaftState> {
-        let voters: Vec<u64> = (1..=REPLICAS as u64).collect();
-        Ok(RaftState::new(self.hard_state.clone(), ConfState::from((voters, vec![]))))
-    }
-
-    fn entries(
-        &self, low: u64, high: u64, max_size: impl Into<Option<u64>>, _: GetEntriesContext,
-    ) -> raft::Result<Vec<Entry>> {
-        if low <= self.compacted {
-            return Err(Error::Store(StorageError::Compacted));
-        }
-        let range = (low - self.compacted - 1) as usize..(high - self.compacted - 1) as usize;
-        let mut entries = self.entries.range(range).cloned().collect();
-        util::limit_size(&mut entries, max_size.into());
-        Ok(entries)
-    }
-
-    fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.compacted {
-            return Ok(self.compacted_term);
-        }
-        let position =
-            index.checked_sub(self.compacted + 1).ok_or(Error::Store(StorageError::Compacted))?;
-        let entry = self.entries.get(position as usize);
-        entry.map(|entry| entry.term).ok_or(Error::Store(StorageError::Unavailable))
-    }
-
-    fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.compacted + 1)
-    }
-
-    fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last())
-    }
-
-    fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
-        // Never needed, see `Replica::compact`.
-        Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }
