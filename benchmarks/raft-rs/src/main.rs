@@ -4,7 +4,7 @@
 //!
 //! Tuning:
 //!
-//! * One proposal carries all waiting writes, and one ReadIndex serves all waiting reads.
+//! * One proposal carries all waiting writes, and one ReadIndex at a time serves all waiting reads.
 //! * A text travels as plain bytes. Other commands are serialized once, with postcard.
 //! * Messages have any size, appends are batched, and many can be in flight.
 //! * The leader sends no message just to announce a commit.

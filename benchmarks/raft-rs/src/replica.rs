@@ -9,6 +9,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, StateRole};
 use raft_rs_log::Log;
 use std::collections::VecDeque;
+use std::mem;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -39,8 +40,10 @@ pub struct Replica {
     applied: u64,
     /// The callers of the proposed writes, each with the index of its entry.
     writers: VecDeque<(u64, Caller)>,
-    /// The callers that wait for each ReadIndex, oldest first.
-    readers: VecDeque<Vec<Caller>>,
+    /// The callers of the ReadIndex that is in flight.
+    readers: Vec<Caller>,
+    /// The callers that came too late for it, and share the next one.
+    next_readers: Vec<Caller>,
     /// How many times we have asked for a ReadIndex. Each request needs an ID of its own.
     read_requests: u64,
 }
@@ -68,7 +71,8 @@ impl Replica {
             compaction_interval: arguments.compaction_interval as u64,
             applied: 0,
             writers: VecDeque::new(),
-            readers: VecDeque::new(),
+            readers: Vec::new(),
+            next_readers: Vec::new(),
             read_requests: 0,
         })
     }
@@ -89,8 +93,10 @@ impl Replica {
                 self.publish_leader();
                 next_tick = Instant::now() + TICK;
             }
+            self.request_read_index();
             while self.raw.has_ready() {
                 self.process_ready()?;
+                self.request_read_index();
             }
             self.compact()?;
         }
@@ -98,7 +104,6 @@ impl Replica {
 
     fn take_inputs(&mut self, inputs: impl Iterator<Item = Input>) -> Result<()> {
         let mut entries = Vec::new();
-        let mut readers = Vec::new();
         for input in inputs {
             match input {
                 Input::Message(message) => self.raw.step(message)?,
@@ -107,10 +112,10 @@ impl Replica {
                     let index = self.raw.raft.raft_log.last_index() + entries.len() as u64;
                     self.writers.push_back((index, caller));
                 }
-                Input::Read(caller) => readers.push(caller),
+                Input::Read(caller) => self.next_readers.push(caller),
             }
         }
-        let has_callers = !self.writers.is_empty() || !readers.is_empty();
+        let has_callers = !self.writers.is_empty() || !self.next_readers.is_empty();
         if has_callers && !self.leads() {
             return Err("this program only serves calls at the leader".into());
         }
@@ -120,12 +125,16 @@ impl Replica {
             proposal.set_entries(entries.into());
             self.raw.step(proposal)?;
         }
-        if !readers.is_empty() {
+        Ok(())
+    }
+
+    /// Only one ReadIndex is in flight at a time, because more would split the reads into small batches.
+    fn request_read_index(&mut self) {
+        if self.readers.is_empty() && !self.next_readers.is_empty() {
+            mem::swap(&mut self.readers, &mut self.next_readers);
             self.read_requests += 1;
             self.raw.read_index(self.read_requests.to_le_bytes().into());
-            self.readers.push_back(readers);
         }
-        Ok(())
     }
 
     fn process_ready(&mut self) -> Result<()> {
@@ -134,8 +143,7 @@ impl Replica {
         self.apply(ready.take_committed_entries())?;
         for read in ready.take_read_states() {
             assert!(read.index <= self.applied, "the leader applies entries as it commits them");
-            let callers = self.readers.pop_front().ok_or("nobody asked for this ReadIndex")?;
-            callers.into_iter().for_each(Caller::succeed);
+            self.readers.drain(..).for_each(Caller::succeed);
         }
 
         if let Some(hard_state) = ready.hs() {
