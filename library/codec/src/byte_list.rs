@@ -1,9 +1,11 @@
-//! Serde presents a `Vec<u8>` as a list of numbers, and each command is hashed six times on its way
+//! Serde presents a `Vec<u8>` as a list of numbers, and each command is hashed five times on its way
 //! through three replicas. A byte has only 256 values, so we look its hash up in a table. The
 //! result is the same as without the table.
 
+use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use std::any::type_name;
+use std::convert::Infallible;
 
 /// Whether the entries of a list are those of a `Vec<u8>` or a similar collection.
 #[inline]
@@ -21,9 +23,27 @@ pub(crate) fn sum_of_bytes(bytes: impl Iterator<Item: Serialize>, hashes: &[u64;
 /// to a single load.
 #[inline]
 pub(crate) fn as_byte(entry: &impl Serialize) -> u8 {
-    let mut byte = [0];
-    let _ = postcard::to_slice(entry, &mut byte);
-    byte[0]
+    postcard::serialize_with_flavor(entry, LastByte(0)).unwrap_or_default()
+}
+
+/// Postcard's own outputs are not inlined into other packages.
+struct LastByte(u8);
+
+impl Flavor for LastByte {
+    type Output = u8;
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
+        self.0 = byte;
+        Ok(())
+    }
+
+    #[inline]
+    fn finalize(self) -> Result<u8, Infallible> {
+        Ok(self.0)
+    }
 }
 
 #[cfg(test)]

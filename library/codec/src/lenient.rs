@@ -64,6 +64,7 @@ struct VariantData<'a, V> {
 impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for VariantData<'_, V> {
     type Value = V::Value;
 
+    #[inline]
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<V::Value, D::Error> {
         let visitor = self.visitor.take().expect("a seed runs only once");
         from.deserialize_struct("", self.fields, Lenient { inner: visitor, depth: self.depth })
@@ -72,6 +73,7 @@ impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for VariantData<'_, V> {
 
 macro_rules! forward_requests {
     ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
+        #[inline]
         fn $method<V: Visitor<'de>>(
             self, $($argument: $type,)* visitor: V,
         ) -> Result<V::Value, D::Error> {
@@ -105,6 +107,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<D> {
 
 macro_rules! forward_values {
     ($($method:ident($type:ty))*) => {$(
+        #[inline]
         fn $method<E: Error>(self, value: $type) -> Result<V::Value, E> {
             self.inner.$method(value)
         }
@@ -113,6 +116,7 @@ macro_rules! forward_values {
 
 macro_rules! forward_nested {
     ($($method:ident($trait:ident))*) => {$(
+        #[inline]
         fn $method<T: $trait<'de>>(self, inner: T) -> Result<V::Value, T::Error> {
             let depth = self.depth.checked_sub(1);
             let depth = depth.ok_or_else(|| Error::custom("depth limit exceeded"))?;
@@ -153,6 +157,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Lenient<V> {
 impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Lenient<S> {
     type Value = S::Value;
 
+    #[inline]
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<S::Value, D::Error> {
         self.inner.deserialize(Lenient { inner: from, depth: self.depth })
     }
@@ -161,12 +166,14 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Lenient<S> {
 impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Lenient<A> {
     type Error = A::Error;
 
+    #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self, seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
         self.inner.next_element_seed(Lenient { inner: seed, depth: self.depth })
     }
 
+    #[inline]
     fn size_hint(&self) -> Option<usize> {
         self.inner.size_hint()
     }
@@ -175,16 +182,19 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Lenient<A> {
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for Lenient<A> {
     type Error = A::Error;
 
+    #[inline]
     fn next_key_seed<S: DeserializeSeed<'de>>(
         &mut self, seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
         self.inner.next_key_seed(Lenient { inner: seed, depth: self.depth })
     }
 
+    #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
         self.inner.next_value_seed(Lenient { inner: seed, depth: self.depth })
     }
 
+    #[inline]
     fn size_hint(&self) -> Option<usize> {
         self.inner.size_hint()
     }

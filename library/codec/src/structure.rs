@@ -213,6 +213,7 @@ impl Hasher {
 }
 
 impl Parts {
+    #[inline(always)]
     fn hash<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<Structure, Error> {
         let structure = value.serialize(self.hasher)?;
         self.structure.has_nested_none |= structure.has_nested_none;
@@ -220,6 +221,7 @@ impl Parts {
         Ok(structure)
     }
 
+    #[inline(always)]
     fn in_order<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
         let part = self.hash(value)?;
         self.structure.digest = mix(self.structure.digest, part.digest);
