@@ -163,18 +163,6 @@ impl Database {
         transfer.await.map_err(change_failure)
     }
 
-    /// If this node is the leader, lets the voter that is furthest along take over.
-    pub(super) async fn hand_over(&self) {
-        let Some(status) = self.node_status().filter(|status| status.is_leader) else { return };
-        let others = status.health.members.iter().filter(|it| it.address != status.health.address);
-        let ready = others.filter(|member| member.is_voter && member.is_ready());
-        if let Some(next) = ready.max_by_key(|member| member.stored) {
-            let (_, election) = self.config.election_timeout;
-            let transfer = self.replica.call(|handle| handle.transfer_leadership(&next.address));
-            let _ = timeout(election, transfer).await;
-        }
-    }
-
     /// The learner at this address, if it is waiting for its vote.
     fn nominee_at(&self, address: &str) -> Option<MemberHealth> {
         let mut members = self.node_status()?.health.members.into_iter();

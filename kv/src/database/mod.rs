@@ -523,8 +523,9 @@ impl Database {
     /// # Errors
     /// If the node had already failed, returns the reason.
     pub async fn stop(&self) -> io::Result<()> {
-        self.hand_over().await;
-        self.halt().await
+        self.has_stopped.send_replace(true);
+        let replica = self.replica.clone();
+        spawn_blocking(move || replica.stop()).await.map_err(io::Error::other)?
     }
 
     /// Stops the node abruptly, as a crash would, without handing over leadership.
@@ -532,9 +533,10 @@ impl Database {
     /// # Errors
     /// If the node had already failed, returns the reason.
     pub async fn halt(&self) -> io::Result<()> {
-        self.has_stopped.send_replace(true);
-        let replica = self.replica.clone();
-        spawn_blocking(move || replica.stop()).await.map_err(io::Error::other)?
+        if let Some(handle) = self.replica.handle() {
+            handle.halt();
+        }
+        self.stop().await
     }
 
     /// Marks the node as failed. Whoever runs it then calls [`stop`](Self::stop), which returns

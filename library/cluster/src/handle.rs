@@ -187,8 +187,13 @@ impl<S: Store> Handle<S> {
     /// Stops the replica cleanly, for all clones of this handle, and blocks until the replica has released
     /// its network and its storage.
     ///
-    /// The replica saves its state first, in a snapshot or by making its store durable. The next
-    /// start then has no commands to apply again, so a new build cannot change what they did. Call
+    /// New calls fail with [`Error::Stopped`], so repeat them at another replica. The open writes and
+    /// reads get a quarter of [`Config::stop_timeout`](field@crate::Config::stop_timeout) to finish,
+    /// and a leader hands over to a voter that is up to date. So in a healthy group, no outcome stays
+    /// unknown, and nobody waits for an election timeout.
+    ///
+    /// The replica then saves its state, in a snapshot or by making its store durable. The next
+    /// start has no commands to apply again, so a new build cannot change what they did. Call
     /// this when your process gets SIGTERM, or let `little_raft_admin` do that for you.
     ///
     /// # Errors
@@ -518,6 +523,11 @@ impl<S: Store> Handle<S> {
 // Not part of the public API. Only kv and our other packages need these.
 #[doc(hidden)]
 impl<S: Store> Handle<S> {
+    /// Begins to stop at once, without finishing the open calls or handing over.
+    pub fn halt(&self) {
+        self.shared.mailbox.halt();
+    }
+
     /// Returns a reference that does not keep the replica running.
     pub fn downgrade(&self) -> WeakHandle<S> {
         WeakHandle { shared: Arc::downgrade(&self.shared), store: PhantomData }

@@ -125,6 +125,8 @@ pub enum Situation {
     ElectionStorm,
     /// Sixteen groups send snapshots through a thin link. Another's reads take less than 1 s.
     SnapshotStorm,
+    /// Clean stops under load leave no outcome unknown, and hold up no write at the other replicas.
+    CleanStops,
     /// A minute after a rolling restart, no host leads more than 40 % of six groups.
     RollingRestart,
     /// The same with 100 groups, which takes minutes.
@@ -322,10 +324,11 @@ pub(crate) fn draw(seed: u64, situation: Option<Situation>, is_recorded: bool) {
 
 fn draw_situation(is_recorded: bool) -> Option<Situation> {
     use Situation::*;
-    // The first two hardly vary, and the others take as long as dozens of runs.
+    // The first three hardly vary, and the others take as long as dozens of runs.
     let left_out = [
         ForeignStore,
         OutvotedReplica,
+        CleanStops,
         ElectionStorm,
         SnapshotStorm,
         LargeRollingRestart,

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 /// The upper limit for timeouts, because `Duration::MAX` would overflow the clock.
-const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+pub(crate) const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// A replica with 1 GiB of memory survives a command of this size.
 pub(crate) const DEFAULT_MAX_COMMAND_BYTES: usize = 64 << 20;
 
@@ -68,8 +68,8 @@ pub struct Config {
     /// only compared if it has a [digest](crate::Store::digest) or a [scan](crate::Store::scan).
     /// Default: 5 s.
     pub consistency_check_interval: Option<Duration>,
-    /// How long [`Handle::stop`](crate::Handle::stop) may take, which includes saving the state. Keep
-    /// it below the time after which your supervisor kills the process. Default: 8 s, because
+    /// How long [`Handle::stop`](crate::Handle::stop) may take. At least half of that time is
+    /// left for saving the state. Keep it below the time after which your supervisor kills the process. Default: 8 s, because
     /// `docker stop` waits for 10.
     pub stop_timeout: Duration,
     /// How long a call may take, including any wait for an election. Default: 10 s.

@@ -28,8 +28,8 @@ pub enum Phase {
     /// The replica's state [differs](crate::Error::Diverged) from that of a quorum, or its store
     /// has [failed](crate::Error::DataDiffers) on data that differs.
     Diverged,
-    /// The replica was stopped, has failed, or is [fenced](crate::health::Health::fenced), for
-    /// example because it was removed.
+    /// The replica is stopping or was stopped, has failed, or is
+    /// [fenced](crate::health::Health::fenced), for example because it was removed.
     Stopped,
     /// The leader does not hear from this member. It may be down, cut off, or stuck on its disk.
     Unreachable,

@@ -100,6 +100,10 @@ impl Reads {
         self.waiting.is_empty() && self.at_index.is_empty()
     }
 
+    pub(crate) fn has_linearizable(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Sends the leader a request, if some read needs one.
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
         // A request for the newest read also serves all the others.

@@ -5,6 +5,11 @@
 //! request from the latest status. It does that under the lock of the status, and the status shows
 //! a change from the moment that the request is queued. So no two requests have the same basis.
 
+use super::SharedDesk;
+use super::desk::Desk;
+use crate::api::config::CENTURY;
+use crate::api::pending::Wakers;
+use crate::calls::departure::{Departing, depart};
 use crate::transport::mailbox::Mailbox;
 use crossbeam_channel::{Sender, unbounded};
 use little_raft::{Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
@@ -40,6 +45,7 @@ pub(super) struct LatestStatus {
     /// The latest members that were not changing, or else the first that we have seen.
     pub(super) settled: Option<Arc<Membership>>,
     pub(super) is_removed: bool,
+    pub(super) callers: Option<Arc<SharedDesk>>,
 }
 
 impl LatestStatus {
@@ -348,7 +354,27 @@ impl Control {
         self.mailbox.wake();
     }
 
-    /// Tells the replica to stop at the end of its current iteration.
+    /// Stops the replica without its callers noticing. Call this when your process gets SIGTERM, and
+    /// then wait for [`Replica::start`](little_raft::Replica::start) to return.
+    ///
+    /// Its [`Callers`](super::Callers) refuse new calls with [`Error::Stopped`](crate::Error::Stopped),
+    /// and finish the open ones. A leader then hands over to the voter that is furthest along (thesis
+    /// §3.10). The replica [halts](Self::halt) once that is done, or after three eighths of `timeout`,
+    /// which leaves the rest for your own shutdown.
+    pub fn stop(&self, timeout: Duration) {
+        self.with_callers(|desk, _| desk.depart());
+        let election = self.latest.lock().election_timeout.saturating_mul(2);
+        depart(self, timeout.min(CENTURY), election.min(CENTURY));
+        self.halt();
+    }
+
+    fn with_callers<V>(&self, use_it: impl FnOnce(&mut Desk, &mut Wakers) -> V) -> Option<V> {
+        let callers = self.latest.lock().callers.clone();
+        Some(callers?.with(use_it))
+    }
+
+    /// Tells the replica to stop at the end of its current iteration, which looks like a crash to its
+    /// callers and its peers.
     pub fn halt(&self) {
         self.mailbox.halt();
     }
@@ -359,6 +385,36 @@ impl Control {
     /// been replaced. Its status then shows a follower without a leader.
     pub fn status(&self) -> Option<Status> {
         self.latest.lock().status()
+    }
+}
+
+impl Departing for Control {
+    fn status(&self) -> Option<Status> {
+        Control::status(self)
+    }
+
+    /// Without `Callers`, our proposals are settled once we have applied a new leader's first entry.
+    fn has_open_calls(&self) -> bool {
+        self.with_callers(|desk, _| desk.has_open_calls()).unwrap_or_else(|| {
+            self.status().is_some_and(|it| it.is_changing || it.applied < it.commit)
+        })
+    }
+
+    fn refuse_waiting_calls(&self) {
+        self.with_callers(|desk, wakers| desk.refuse_waiting(&crate::Error::Stopped, wakers));
+    }
+
+    fn is_ready(&self, _voter: ReplicaID) -> bool {
+        true
+    }
+
+    fn hand_over(&self, successor: ReplicaID) {
+        let mut latest = self.latest.lock();
+        latest.requests_sent += 1;
+        let (reply, _) = unbounded();
+        // If the endpoint is gone, so is the status.
+        let _ = self.send_request.send((Request::TransferLeadership(successor), reply));
+        self.mailbox.wake();
     }
 }
 

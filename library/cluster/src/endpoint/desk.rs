@@ -45,6 +45,8 @@ struct Run {
     applied: Index,
     has_applied_an_entry: bool,
     has_answered_a_read: bool,
+    /// Whether a clean stop has begun, so that we only finish the calls that we already have.
+    is_departing: bool,
     /// The outcomes of our writes in the current entry. We only learn at its end whether it follows
     /// the previous one, or a snapshot with earlier writes of ours.
     outcomes: Vec<(StreamID, Result<AnyOutcome, Error>)>,
@@ -110,7 +112,24 @@ impl Desk {
 
     fn admit(&mut self, wakers: &mut Wakers) -> Result<(), Error> {
         self.wake(wakers);
+        if self.run.is_departing {
+            return Err(Error::Stopped);
+        }
         self.refusal.clone().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn depart(&mut self) {
+        self.run.is_departing = true;
+    }
+
+    pub(super) fn has_open_calls(&self) -> bool {
+        !self.writes.is_empty() || !self.reads.is_empty()
+    }
+
+    /// Fails the calls that are certain to have had no effect.
+    pub(super) fn refuse_waiting(&mut self, error: &Error, wakers: &mut Wakers) {
+        self.writes.fail_waiting(error, wakers);
+        self.reads.fail_all(error, wakers);
     }
 
     /// Ends the calls that have run out of time, and lets the replica repeat what has got lost.
@@ -120,7 +139,7 @@ impl Desk {
         self.writes.expire(cutoff, &Error::Timeout, wakers);
         self.reads.expire(cutoff, &Error::Timeout, wakers);
         let has_proposals = self.run.office.as_ref().is_some_and(|it| !it.proposals.is_empty());
-        if has_proposals || !self.writes.is_empty() || !self.reads.is_empty() {
+        if has_proposals || self.has_open_calls() {
             self.wake(wakers);
         }
     }
@@ -301,9 +320,7 @@ impl Desk {
         let current = self.run.takes_calls.filter(|(it, _)| Some(*it) == self.run.leadership);
         let Some((leadership, takes_calls)) = current else { return };
         if !takes_calls {
-            let error = Error::NotLeader { leader: leadership.leader };
-            self.writes.fail_waiting(&error, wakers);
-            return self.reads.fail_all(&error, wakers);
+            return self.refuse_waiting(&Error::NotLeader { leader: leadership.leader }, wakers);
         }
         let mut output = Output::default();
         self.writes.send(leadership, now, &mut output);

@@ -12,7 +12,7 @@ use crate::os::scheduler::{self, MachineID, check, count, counted, now, trace};
 use crate::os::{self, disk, network};
 use crate::scenario::{Fault, Kind, scenario};
 use crate::situations::steps::{IN_TIME, any_follower, leader_of, make_leader_of_all};
-use crate::situations::steps::{millis, seconds, set_fsyncs};
+use crate::situations::steps::{millis, seconds, set_fsyncs, wait_until_a_voter_can_be_spared};
 use crate::situations::stories::{switch_off, switch_on};
 use crate::workload::ledger::APPLY_TIME;
 use crate::workload::program;
@@ -205,4 +205,41 @@ pub(crate) fn election_under_load() {
     write_at_rate(&[follower], 200, seconds(8));
     let refused = counted("errors: busy");
     check!(refused == 0, IN_TIME, "an election has made {refused} writes fail with `Busy`");
+}
+
+/// Each machine stops in turn, while callers keep all of them busy.
+pub(crate) fn clean_stops() {
+    for machine in 1..=3 {
+        wait_until_a_voter_can_be_spared(machine);
+        if chance(0.7) {
+            make_leader_of_all(machine);
+        }
+        let unknown = counted("errors: outcome unknown");
+        let end = now() + seconds(2);
+        for caller in [machine, machine % 3 + 1].repeat(4) {
+            program::call(caller, 0, "client", move |client| {
+                while now() < end {
+                    let began = now();
+                    let is_written = client.write_one();
+                    if caller == machine && !is_written {
+                        return;
+                    }
+                    let time = now() - began;
+                    check!(
+                        is_written,
+                        IN_TIME,
+                        "a write at m{caller} fails while m{machine} stops"
+                    );
+                    check!(time < millis(400), IN_TIME, "a write has waited {time:?} for a stop");
+                    scheduler::sleep(dice::up_to(millis(10)));
+                }
+            });
+        }
+        scheduler::sleep(dice::up_to(seconds(1)));
+        inject(Fault::Shutdown, machine, end + seconds(1));
+        scheduler::sleep(seconds(3));
+        let unknown = counted("errors: outcome unknown") - unknown;
+        check!(unknown == 0, IN_TIME, "a clean stop leaves {unknown} outcomes unknown");
+    }
+    expect_service(&BTreeSet::new());
 }

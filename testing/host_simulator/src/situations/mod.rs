@@ -71,6 +71,7 @@ pub(crate) fn play(situation: Situation) {
         Situation::FatalCommand => timing::fatal_command(),
         Situation::ElectionStorm => timing::election_storm(),
         Situation::SnapshotStorm => timing::snapshot_storm(),
+        Situation::CleanStops => load::clean_stops(),
         Situation::RollingRestart | Situation::LargeRollingRestart => timing::rolling_restart(),
         Situation::DivergedLeader => laggards::diverged_leader(),
         Situation::DivergedFollower => laggards::diverged_follower(),

@@ -465,6 +465,11 @@ fn snapshots_do_not_hold_up_the_reads_of_another_group() {
 }
 
 #[test]
+fn a_clean_stop_leaves_no_outcome_unknown_and_holds_up_no_write() {
+    survive(Situation::CleanStops, 4);
+}
+
+#[test]
 fn a_minute_after_a_rolling_restart_the_hosts_lead_equally_many_groups() {
     survive(Situation::RollingRestart, 2);
 }

@@ -1,0 +1,70 @@
+//! A clean stop: the replica [departs](crate::calls::departure), halts, and saves its state.
+
+use super::lifecycle::Lifecycle;
+use super::shared::Shared;
+use crate::api::error::Error;
+use crate::calls::departure::{Departing, depart};
+use crate::util::subjects::REPLICA;
+use little_raft::{ReplicaID, Status};
+use little_raft_system as system;
+use std::io;
+use std::sync::atomic::Ordering::SeqCst;
+
+impl Shared {
+    /// Stops the replica, and returns whether it has saved its state. If its thread is not done in
+    /// time, we tell everybody who is waiting that it has failed.
+    pub(crate) fn stop(&self) -> io::Result<bool> {
+        let timeout = self.config.stop_timeout();
+        let deadline = self.stopping_since() + timeout;
+        if self.may_save() {
+            self.update_lifecycle(Lifecycle::depart);
+            let remaining = deadline.saturating_duration_since(system::now());
+            depart(self, remaining, self.config.longest_election_timeout());
+        }
+        self.mailbox.halt();
+        if self.exit.wait_until(deadline).is_none() {
+            let outcome = if self.has_saved.load(SeqCst) {
+                "has saved its state, but has not closed all of its files"
+            } else {
+                "has not saved its state, so start it with the same build"
+            };
+            let text = format!(
+                "{} has not stopped within {timeout:?}, because its disk or its store's code does \
+                 not return. The replica {outcome}",
+                self.mailbox.logger.name()
+            );
+            self.has_given_up.store(true, SeqCst);
+            self.update_lifecycle(Lifecycle::stop);
+            self.exit.set(Err(io::Error::new(io::ErrorKind::TimedOut, text.clone())));
+            log::error!(target: REPLICA, "{text}");
+        }
+        self.wait_until_stopped().map(|()| self.has_saved.load(SeqCst))
+    }
+}
+
+impl Departing for Shared {
+    fn status(&self) -> Option<Status> {
+        self.core_status().filter(|_| !self.mailbox.should_halt())
+    }
+
+    fn has_open_calls(&self) -> bool {
+        let calls = self.calls.lock();
+        !calls.writes.is_empty() || calls.reads.has_linearizable()
+    }
+
+    fn refuse_waiting_calls(&self) {
+        self.update_calls(|calls, wakers| {
+            calls.writes.fail_waiting(&Error::Stopped, wakers);
+            calls.reads.fail_all(&Error::Stopped, wakers);
+        });
+    }
+
+    fn is_ready(&self, voter: ReplicaID) -> bool {
+        self.status.read(|status| status.group_health.as_ref().is_some_and(|it| it.is_ready(voter)))
+    }
+
+    fn hand_over(&self, successor: ReplicaID) {
+        *self.successor.lock() = Some(successor);
+        self.mailbox.wake();
+    }
+}
