@@ -688,7 +688,7 @@ impl Shared {
         let is_first = !calls.writes.has_waiting();
         let admitted = self.lifecycle().admit_store_call();
         let deadline = self.config.deadline();
-        let pending = admitted.and_then(|()| calls.writes.begin(0, command, deadline, priority));
+        let pending = admitted.and_then(|()| calls.writes.begin(command, deadline, priority));
         drop(calls);
         let pending = self.count(CallKind::Write, deadline, pending);
         if let Some(command) = for_simulator {

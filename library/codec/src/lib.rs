@@ -26,7 +26,7 @@ pub use blocks::Blocks;
 pub use named::{
     CodecError, Encoded, decode, decode_exactly, encode, encode_command, encode_names, encode_state,
 };
-pub use named::{FieldDigests, digest_of_state, digests_in_order, loaded_copy};
+pub use named::{FieldDigests, decode_and_compare, digest_of_state, digests_in_order, loaded_copy};
 pub use named::{StateDigest, digest, digest_exactly, digest_in_any_order, digest_of_loaded_copy};
 pub use outline::Outline;
 pub use places::is_unchecked;

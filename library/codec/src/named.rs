@@ -286,6 +286,17 @@ pub fn digests_in_order(value: &impl Serialize) -> Result<FieldDigests, CodecErr
 pub fn decode<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str],
 ) -> Result<V, CodecError> {
+    Ok(decode_and_compare(bytes, unchecked)?.0)
+}
+
+/// Like [`decode`], but also says whether the value is the writer's, apart from the order of lists.
+/// Only then may `bytes` stand for it.
+///
+/// # Errors
+/// As for [`decode`].
+pub fn decode_and_compare<V: Serialize + DeserializeOwned>(
+    bytes: &[u8], unchecked: &[&str],
+) -> Result<(V, bool), CodecError> {
     decode_and_check(bytes, unchecked, Measure::Names)
 }
 
@@ -299,12 +310,12 @@ pub fn decode<V: Serialize + DeserializeOwned>(
 pub fn decode_exactly<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str],
 ) -> Result<V, CodecError> {
-    decode_and_check(bytes, unchecked, Measure::Values)
+    Ok(decode_and_check(bytes, unchecked, Measure::Values)?.0)
 }
 
 fn decode_and_check<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str], compared: Measure,
-) -> Result<V, CodecError> {
+) -> Result<(V, bool), CodecError> {
     let malformed = || CodecError("it is not an encoded value".into());
     let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
     let value: V = read(written)?;
@@ -313,7 +324,7 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     let digest = postcard::to_slice(&digest_of(&value)?, &mut buffer).map_err(|_| malformed())?;
     let has_same_digest = footer.starts_with(digest);
     if has_same_digest && footer.last() != Some(&seal::END) {
-        return Ok(value);
+        return Ok((value, true));
     }
     let (footer, seal): (Footer, _) = postcard::take_from_bytes(footer).map_err(|_| malformed())?;
     let seal = (!seal.is_empty()).then(|| postcard::from_bytes::<Seal>(seal));
@@ -326,8 +337,8 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
         }
         seal.as_ref().map_or(Ok(()), |seal| seal.check(&value, unchecked))?;
     }
-    let Some(seal) = seal else { return Ok(value) };
-    Ok(seal.check_order(value, || read(written), unchecked)?)
+    let Some(seal) = seal else { return Ok((value, has_same_digest)) };
+    Ok((seal.check_order(value, || read(written), unchecked)?, has_same_digest))
 }
 
 impl Footer {

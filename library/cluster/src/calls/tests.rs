@@ -87,7 +87,7 @@ impl World {
 
     fn submit(&mut self) {
         let command = (self.calls.len() as u32).to_le_bytes().to_vec();
-        let pending = self.writes.begin(0, command.into(), self.now + TIMEOUT, Priority::Normal);
+        let pending = self.writes.begin(command.into(), self.now + TIMEOUT, Priority::Normal);
         self.calls.push(pending.unwrap().with_outcome());
     }
 

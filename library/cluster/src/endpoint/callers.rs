@@ -12,7 +12,7 @@ use crate::util::ticker::{self, TICK, Timed};
 use crossbeam_channel::Receiver;
 use little_raft::{ReadState, Role, StateMachineTransition, Status};
 use little_raft::{TransitionAbandonedReason, TransitionState};
-use little_raft_codec::decode;
+use little_raft_codec::decode_and_compare;
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use serde::de::DeserializeOwned;
@@ -110,12 +110,6 @@ pub struct Attempt<R> {
     id: u64,
     /// `None` in a no-op, and in the place of a request that the leader cannot read.
     request: Option<R>,
-}
-
-/// What a leader reads of an attempt whose request it cannot read.
-#[derive(Serialize, Deserialize)]
-struct Unreadable {
-    id: u64,
 }
 
 impl<R> Attempt<R> {
@@ -228,8 +222,10 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
     pub fn submit(&self, request: R) -> Pending<A> {
         let id = self.desk.next_id.fetch_add(1, Relaxed);
         let write = match encode_transition(&Attempt { id, request: Some(request) }) {
-            Ok(it) => {
-                self.desk.with(|desk, wakers| desk.write(id, it.into(), system::now(), wakers))
+            Ok(mut bytes) => {
+                // The leader needs the ID even if it cannot read the rest.
+                bytes.extend(id.to_le_bytes());
+                self.desk.with(|desk, wakers| desk.write(bytes.into(), system::now(), wakers))
             }
             Err(error) => Err(Error::Invalid(format!("the request cannot be stored: {error}"))),
         };
@@ -254,14 +250,13 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
         let batch = self.desk.with(|desk, wakers| desk.next_batch(system::now(), wakers));
         let mut attempts = Vec::new();
         let mut requests = VecDeque::new();
-        for bytes in batch.iter().flat_map(|proposal| proposal.commands()) {
-            if let Ok(attempt) = decode::<Attempt<R>>(&bytes, &[]) {
-                requests.push_back((attempt.id, bytes));
-                attempts.push(attempt);
-            } else {
-                let id = decode::<Unreadable>(&bytes, &["request"]).map_or(0, |it| it.id);
-                attempts.push(Attempt { id, request: None });
-            }
+        for command in batch.iter().flat_map(|proposal| proposal.commands()) {
+            let Some((bytes, id)) = command.split_last_chunk() else { continue };
+            let id = u64::from_le_bytes(*id);
+            let unreadable = (Attempt { id, request: None }, false);
+            let (attempt, is_unchanged) = decode_and_compare(bytes, &[]).unwrap_or(unreadable);
+            attempts.push(attempt);
+            requests.extend(is_unchanged.then(|| (id, command.slice_ref(bytes))));
         }
         let id_of = |it: &dyn Any| it.downcast_ref::<Attempt<R>>().map(|attempt| attempt.id);
         self.desk.with(|desk, _| desk.on_proposed(Proposed { requests, id_of }));

@@ -98,11 +98,12 @@ impl Desk {
         (notify, notifications)
     }
 
+    /// `request` ends with its ID.
     pub(super) fn write(
-        &mut self, id: u64, request: Bytes, now: Instant, wakers: &mut Wakers,
+        &mut self, request: Bytes, now: Instant, wakers: &mut Wakers,
     ) -> Result<Pending<()>, Error> {
         self.admit(wakers)?;
-        self.writes.begin(id, request, now + self.timeout, Priority::Normal)
+        self.writes.begin(request, now + self.timeout, Priority::Normal)
     }
 
     pub(super) fn read(&mut self, now: Instant, wakers: &mut Wakers) -> Result<Pending<()>, Error> {
@@ -196,7 +197,9 @@ impl Desk {
         &mut self, id: u64, time: Duration, outcome: impl FnOnce() -> Result<AnyOutcome, Error>,
     ) {
         self.writes.on_apply_time(time);
-        if let Some(stream) = self.writes.stream_of(id, self.run.outcomes.len()) {
+        if let Some((stream, request)) = self.writes.unsettled(self.run.outcomes.len())
+            && request.ends_with(&id.to_le_bytes())
+        {
             self.run.outcomes.push((stream, outcome()));
         }
     }

@@ -9,6 +9,8 @@
 //! ```
 //!
 //! Whoever finds no bytes here encodes the transitions, so any of these parts can be the user's own.
+//! We only keep bytes that our program reads as their writer's value. Otherwise, our disk and our
+//! peers could get something else than we apply, and than we encode for a peer that comes later.
 
 use bytes::Bytes;
 use little_raft::{Entry, Index, LogId};

@@ -8,7 +8,7 @@ use crate::protocol::meta::GroupID;
 use crate::protocol::packet::{MAX_PACKET_BYTES, Packet, encode_sized};
 use bytes::Bytes;
 use little_raft::{Body, Entry, Index, Message, ReplicaID};
-use little_raft_codec::{CodecError, decode, digest_of_state};
+use little_raft_codec::{CodecError, decode, decode_and_compare, digest_of_state};
 use little_raft_codec::{encode_command, encode_large};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -147,12 +147,11 @@ where
         let mut bytes = Vec::with_capacity(entry.transitions.len());
         for part in entry.transitions.iter() {
             match *part {
-                Encoded::One(one) if let Ok(transition) = decode(one, &[]) => {
+                Encoded::One(one) => {
+                    let (transition, is_unchanged) = decode_and_compare(one, unchecked)?;
                     transitions.push(transition);
-                    bytes.push(packet.slice_ref(one));
+                    bytes.extend(is_unchanged.then(|| packet.slice_ref(one)));
                 }
-                // The storage may not know the unchecked fields, so it must not get these bytes.
-                Encoded::One(one) => transitions.push(decode(one, unchecked)?),
                 Encoded::All(all) => transitions.extend(decode::<Vec<T>>(all, unchecked)?),
             }
         }

@@ -1,12 +1,14 @@
 //! On the two traits, the bytes of a transition go from its caller to each peer and each disk.
 
-use crate::support::wait_until;
+use crate::support::{DEADLINE, wait_until};
 use little_raft::{ReadState, StateMachine, TransitionState};
+use little_raft_cluster::Error;
 use little_raft_cluster::endpoint::{Attempt, Callers, Control, Endpoint};
 use little_raft_cluster::storage::{ClusterID, DiskStorage, Identity};
 use little_raft_cluster::transport::ChannelNetwork;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::mem::take;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -68,7 +70,7 @@ impl<R: Item> Node<R> {
         let identity = Identity { cluster: ClusterID::random(), replica: id };
         DiskStorage::create(dir.path(), identity).unwrap();
         let storage = DiskStorage::open(dir.path(), identity).unwrap();
-        let callers = Callers::with_limits(Duration::from_secs(3600), 1 << 20);
+        let callers = Callers::with_limits(DEADLINE, 1 << 20);
         let list = List { items: Vec::new(), callers: callers.clone(), own: Vec::new() };
         let list = Arc::new(Mutex::new(list));
         let endpoint = endpoint.with_callers(&callers);
@@ -157,4 +159,37 @@ fn a_field_that_only_the_endpoint_knows_to_be_retired_does_not_reach_the_disk() 
     let stored: Vec<New> = new.stop();
     assert_eq!(stored, [New { kept: 1 }]);
     old.stop();
+}
+
+#[test]
+fn a_request_that_the_leader_reads_as_another_value_is_that_value_for_everybody() {
+    let network = ChannelNetwork::default();
+    let leader = Node::<BTreeSet<u32>>::start(network.endpoint(1), 2);
+    let follower = Node::start(network.endpoint(2), 2);
+    follower.callers.submit(vec![1_u32, 3, 3]).wait().unwrap();
+    assert_eq!(follower.list.lock().unwrap().items, [[1, 3]]);
+    assert_eq!(follower.stop(), [[1, 3]]);
+    leader.stop();
+}
+
+#[test]
+fn a_deep_request_that_the_leader_cannot_read_fails_and_holds_up_no_other() {
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    enum Old {
+        Leaf,
+    }
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    enum New {
+        Leaf,
+        Branch { next: Box<New> },
+    }
+    let network = ChannelNetwork::default();
+    let leader = Node::<Old>::start(network.endpoint(1), 2);
+    let follower = Node::start(network.endpoint(2), 2);
+    let deep = (0..70).fold(New::Leaf, |next, _| New::Branch { next: Box::new(next) });
+    let [unreadable, readable] = [deep, New::Leaf].map(|it| follower.callers.submit(it));
+    assert!(matches!(unreadable.wait(), Err(Error::Invalid(_))));
+    assert_eq!(readable.wait(), Ok(()));
+    follower.stop();
+    leader.stop();
 }
