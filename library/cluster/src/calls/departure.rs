@@ -44,13 +44,14 @@ pub(crate) fn depart(replica: &dyn Departing, stop_timeout: Duration, election: 
     // A quarter of the longest election timeout usually has two heartbeats.
     let choose = |status: &Status| successor(&before, status, |id| replica.is_ready(id));
     let Some(successor) = wait_for(replica, within(election / 4), choose) else { return };
-    // We stay for the election, which may need our vote.
+    // We stay until we have applied the successor's first entry. That may need our vote, it settles all
+    // that we have proposed, and after a restart, we can be read without a quorum.
     wait_for(replica, within(election), |status| {
         if let Role::Leader { transferee: None, .. } = status.role {
             replica.hand_over(successor);
         }
         let is_replaced = status.leader.is_some() && status.leader != before.leader;
-        (is_replaced && !replica.has_open_calls()).then_some(())
+        (is_replaced && !status.is_changing && status.applied > before.commit).then_some(())
     });
 }
 

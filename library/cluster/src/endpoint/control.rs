@@ -393,11 +393,8 @@ impl Departing for Control {
         Control::status(self)
     }
 
-    /// Without `Callers`, our proposals are settled once we have applied a new leader's first entry.
     fn has_open_calls(&self) -> bool {
-        self.with_callers(|desk, _| desk.has_open_calls()).unwrap_or_else(|| {
-            self.status().is_some_and(|it| it.is_changing || it.applied < it.commit)
-        })
+        self.with_callers(|desk, _| desk.has_open_calls()) == Some(true)
     }
 
     fn refuse_waiting_calls(&self) {

@@ -6,6 +6,7 @@ mod calls;
 mod lifecycle;
 mod members;
 mod restarts;
+mod stops;
 
 // `testing/suites` uses these two as well.
 #[allow(dead_code)]

@@ -94,6 +94,7 @@ fn the_addresses_of_the_members_survive_a_restart() {
 fn a_small_state_keeps_a_small_directory() {
     let mut disks = Disks::new(1, 0);
     disks.config = Config::new([disks.address(1)]).bootstrapping();
+    disks.config.snapshot_bytes = 1 << 20;
     let replica = disks.start::<Text>(1);
     let size = |path: PathBuf| fs::metadata(path).map_or(0, |file| file.len());
     // In all, this is 20 MB.

@@ -215,7 +215,7 @@ pub(crate) fn clean_stops() {
             make_leader_of_all(machine);
         }
         let unknown = counted("errors: outcome unknown");
-        let end = now() + seconds(2);
+        let end = now() + seconds(1);
         for caller in [machine, machine % 3 + 1].repeat(4) {
             program::call(caller, 0, "client", move |client| {
                 while now() < end {
@@ -231,11 +231,11 @@ pub(crate) fn clean_stops() {
                         "a write at m{caller} fails while m{machine} stops"
                     );
                     check!(time < millis(400), IN_TIME, "a write has waited {time:?} for a stop");
-                    scheduler::sleep(dice::up_to(millis(10)));
+                    scheduler::sleep(dice::up_to(millis(20)));
                 }
             });
         }
-        scheduler::sleep(dice::up_to(seconds(1)));
+        scheduler::sleep(dice::up_to(millis(300)));
         inject(Fault::Shutdown, machine, end + seconds(1));
         scheduler::sleep(seconds(3));
         let unknown = counted("errors: outcome unknown") - unknown;

@@ -466,7 +466,7 @@ fn snapshots_do_not_hold_up_the_reads_of_another_group() {
 
 #[test]
 fn a_clean_stop_leaves_no_outcome_unknown_and_holds_up_no_write() {
-    survive(Situation::CleanStops, 4);
+    survive(Situation::CleanStops, 3);
 }
 
 #[test]

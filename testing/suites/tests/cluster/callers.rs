@@ -308,3 +308,18 @@ fn with_a_cluster_of_ones_own_calls_work_at_the_leader() {
     thread.join().unwrap().unwrap();
     assert_eq!(callers.submit(8).wait(), Err(Error::Stopped));
 }
+
+#[test]
+fn a_clean_stop_on_the_two_traits_finishes_the_open_calls_and_hands_over() {
+    let cluster = start(3, List::patient);
+    let (leader, follower) = roles(&cluster);
+    let writes = Vec::from_iter((0..1000).map(|item| callers(&cluster, leader).submit(item)));
+    let stopped = callers(&cluster, leader);
+    cluster.control(leader).stop(DEADLINE);
+
+    assert!(writes.into_iter().map(|it| it.wait()).eq((0..1000).map(|it| Ok((it as usize, it)))));
+    assert_eq!(stopped.submit(0).wait(), Err(Error::Stopped));
+    let leads = |id| cluster.control(id).status().is_some_and(|it| it.leader == Some(id));
+    assert!(cluster.ids().into_iter().any(|id| id != leader && leads(id)));
+    assert_eq!(callers(&cluster, follower).submit(7).wait(), Ok((1000, 7)));
+}
