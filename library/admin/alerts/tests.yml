@@ -71,6 +71,7 @@ tests:
         eval_time: 25h
         exp_samples:
           - { labels: '{alertname="RaftMetricsAbsent"}', value: 1 }
+          - { labels: '{alertname="RaftReplicaDown"}', value: 1 }
 
   - name: one group is deleted, and the other stops without being erased
     interval: 1m
@@ -241,3 +242,186 @@ tests:
         eval_time: 52h
         exp_samples:
           - { labels: '{alertname="RaftBackupTooOld"}', value: 1 }
+
+  # The remaining tests have the labels that the usual job on Kubernetes gives to our pods.
+  - name: neither staging nor another program hides an outage
+    interval: 1m
+    input_series:
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", phase="serving"}'
+        values: 1x5 0x5
+      - series: 'little_raft_phase{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g", phase="serving"}'
+        values: 1x10
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="bookings", pod="bookings-0", instance="c", group="g", phase="serving"}'
+        values: 1x10
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="RaftGroupUnavailable", namespace="prod", app="kv"}', value: 1 }
+
+  - name: staging does not hide that all pods are gone
+    interval: 1m
+    input_series:
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a"}'
+        values: 1x5 stale
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", phase="serving"}'
+        values: 1x5 stale
+      - series: 'up{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b"}'
+        values: 1x10
+      - series: 'little_raft_phase{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g", phase="serving"}'
+        values: 1x10
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="RaftGroupUnavailable", namespace="prod", app="kv"}', value: 1 }
+
+  - name: staging does not hide an outage of over a day
+    interval: 3m
+    input_series:
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a"}'
+        values: 1x2 0x510
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", phase="serving"}'
+        values: 1x2 stale
+      - series: 'up{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b"}'
+        values: 1x512
+      - series: 'little_raft_phase{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g", phase="serving"}'
+        values: 1x512
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 23h
+        exp_samples:
+          - { labels: '{alertname="RaftGroupUnavailable", namespace="prod", app="kv"}', value: 1 }
+          - { labels: '{alertname="RaftReplicaDown", namespace="prod", app="kv"}', value: 1 }
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 25h
+        exp_samples:
+          - { labels: '{alertname="RaftMetricsAbsent", namespace="prod", app="kv"}', value: 1 }
+          - { labels: '{alertname="RaftReplicaDown", namespace="prod", app="kv"}', value: 1 }
+
+  - name: staging hides no lesser trouble either
+    interval: 1m
+    input_series:
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", phase="serving"}'
+        values: 1x10
+      - series: 'little_raft_voters{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g"}'
+        values: 3x10
+      - series: 'little_raft_can_spare_a_voter{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g"}'
+        values: 0x10
+      - series: 'little_raft_calls_total{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", result="busy"}'
+        values: 0+10x10
+      - series: 'little_raft_backup_age_seconds{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g"}'
+        values: 100000x10
+      - series: 'little_raft_phase{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g", phase="serving"}'
+        values: 1x10
+      - series: 'little_raft_voters{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g"}'
+        values: 3x10
+      - series: 'little_raft_can_spare_a_voter{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g"}'
+        values: 1x10
+      - series: 'little_raft_calls_total{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g", result="ok"}'
+        values: 0+1000x10
+      - series: 'little_raft_backup_age_seconds{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g"}'
+        values: 60x10
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{alertname="RaftBackupTooOld", namespace="prod", app="kv"}', value: 1 }
+          - { labels: '{alertname="RaftCallsFailing", namespace="prod", app="kv"}', value: 1 }
+          - { labels: '{alertname="RaftCannotSpareAVoter", namespace="prod", app="kv"}', value: 1 }
+
+  - name: a backup of staging is no backup of production
+    interval: 3m
+    input_series:
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", phase="serving"}'
+        values: 1x512
+      - series: 'little_raft_is_leader{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g"}'
+        values: 1x512
+      - series: 'little_raft_is_leader{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g"}'
+        values: 1x512
+      - series: 'little_raft_backup_age_seconds{job="pods", namespace="staging", app="kv", pod="kv-0", instance="b", group="g"}'
+        values: 60x512
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 25h30m
+        exp_samples:
+          - { labels: '{alertname="RaftNoBackup", namespace="prod", app="kv"}', value: 1 }
+
+  - name: the pods of other programs are down, and later one of ours that has never answered
+    interval: 1m
+    input_series:
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a"}'
+        values: 1x20
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", phase="serving"}'
+        values: 1x20
+      - series: 'up{job="pods", namespace="prod", app="shop", pod="shop-0", instance="b"}'
+        values: 0x20
+      - series: 'up{job="pods", namespace="other", app="kv", pod="kv-0", instance="c"}'
+        values: 0x20
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-1", instance="d"}'
+        values: _x10 0x10
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{alertname="RaftReplicaDown", namespace="prod", app="kv"}', value: 1 }
+
+  - name: a group is deleted, and then its pod gets a new address
+    interval: 1m
+    input_series:
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a"}'
+        values: 1x9 stale
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", phase="serving"}'
+        values: 1x9 stale
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="old", phase="serving"}'
+        values: 1x2 stale
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-0", instance="b"}'
+        values: _x10 1x10
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="b", group="g", phase="serving"}'
+        values: _x10 1x10
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: []
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples: []
+
+  - name: a pod gets a new address, and then a group is deleted
+    interval: 1m
+    input_series:
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a"}'
+        values: 1x2 stale
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="old", phase="serving"}'
+        values: 1x2 stale
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-0", instance="b"}'
+        values: _x3 1x17
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="b", group="g", phase="serving"}'
+        values: _x3 1x17
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="b", group="old", phase="serving"}'
+        values: _x3 1x5 stale
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples: []
+
+  - name: another program gets the address of a pod that is gone
+    interval: 1m
+    input_series:
+      - series: 'up{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a"}'
+        values: 1x2 stale
+      - series: 'little_raft_phase{job="pods", namespace="prod", app="kv", pod="kv-0", instance="a", group="g", phase="serving"}'
+        values: 1x2 stale
+      - series: 'up{job="pods", namespace="prod", app="shop", pod="shop-0", instance="a"}'
+        values: _x3 1x7
+    promql_expr_test:
+      - expr: count by (alertname, namespace, app) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="RaftGroupUnavailable", namespace="prod", app="kv"}', value: 1 }
