@@ -5,7 +5,7 @@
 #     --from-file=cluster.yaml --from-file=ca.pem --from-file=replica.pem --from-file=replica.key
 #
 # Clients connect to https://kv.default.svc:2379. The replicas only become ready once you have run
-# `kv bootstrap`. docs/deployment.md shows that, and how to grow, shrink and restore the cluster.
+# `kv bootstrap`. docs/deployment.md shows that, and how to upgrade, resize and restore the cluster.
 apiVersion: v1
 kind: Service
 metadata: { name: kv }
@@ -28,8 +28,11 @@ spec:
   # Start all pods at once. By default, the second would wait for the first to become ready, which
   # it cannot do alone.
   podManagementPolicy: Parallel
-  # A restarted node compares its state with the others a moment after it is ready. If it has diverged
-  # by then, the rollout stops at that pod. Allow more time if comparing your data takes longer.
+  # Replace the pods with `scripts/roll-out`. With `Parallel`, Kubernetes' own rolling update deletes
+  # a pod even while another is down, and up to 1.33 it ignores `minReadySeconds`.
+  updateStrategy: { type: OnDelete }
+  # A restarted node compares its state with the others a moment after it is ready. `roll-out` waits
+  # this long, and stops if the node has diverged. Allow more time if comparing your data takes longer.
   minReadySeconds: 30
   # Kubernetes keeps the volumes when you scale down or delete this, unless a
   # `persistentVolumeClaimRetentionPolicy` says otherwise. Do not add one: with `Delete`, scaling to

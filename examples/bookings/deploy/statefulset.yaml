@@ -12,14 +12,20 @@ spec:
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: { name: bookings }
+metadata:
+  name: bookings
+  # `roll-out` runs this in each pod before it replaces the next one.
+  annotations: { little-raft/check: bookings wait 600 }
 spec:
   serviceName: bookings
   replicas: 3
   # For the same reason.
   podManagementPolicy: Parallel
-  # A restarted node compares its state with the others a moment after it is ready. If it has diverged
-  # by then, the rollout stops at that pod. Allow more time if comparing your data takes longer.
+  # Replace the pods with `scripts/roll-out`. With `Parallel`, Kubernetes' own rolling update deletes
+  # a pod even while another is down, and up to 1.33 it ignores `minReadySeconds`.
+  updateStrategy: { type: OnDelete }
+  # A restarted node compares its state with the others a moment after it is ready. `roll-out` waits
+  # this long, and stops if the node has diverged. Meanwhile, the new release applies real writes.
   minReadySeconds: 30
   # Kubernetes keeps the volumes when you scale down or delete this, unless a
   # `persistentVolumeClaimRetentionPolicy` says otherwise. Do not add one: with `Delete`, scaling to
