@@ -3,7 +3,7 @@
 use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING};
-use crate::protocol::{receive, send, send_file};
+use crate::protocol::{UNKNOWN_REQUEST, receive, send, send_file};
 use crate::text::escape;
 use indicatif::DecimalBytes;
 use little_raft_cluster::backup::BackupTarget;
@@ -397,11 +397,36 @@ impl Client<'_> {
             Some(_) => vec![self.only_group()?],
             None => self.groups_to_bootstrap()?,
         };
-        let action = Action::Bootstrap(backup.map(absolute).transpose()?);
         for group in groups {
-            self.act(&group, &action, None).map_err(|error| format!("{group}: {error}"))?;
+            let result = match backup {
+                Some(path) => self.bootstrap_from(&group, path),
+                None => self.act(&group, &Action::Bootstrap(None), None),
+            };
+            result.map_err(|error| format!("{group}: {error}"))?;
         }
         Ok(Report::done("the cluster is running".into()))
+    }
+
+    fn bootstrap_from(&self, group: &str, path: &Path) -> StoreResult<()> {
+        let name = path.display().to_string();
+        let file = File::open(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+        let (mut response, mut connection) =
+            self.exchange(&AdminRequest::BootstrapFrom { group: group.into(), name })?;
+        if let AdminResponse::Ready = response {
+            send_file(connection.get_ref(), &file)?;
+            response = self.show_progress_during(group, None, || receive(&mut connection)).map_err(
+                |_| "the program has not answered, so the group may or may not exist: see `status`",
+            )?;
+        }
+        match response {
+            AdminResponse::Done => Ok(()),
+            // An older program can only open the file itself.
+            AdminResponse::Failed(reason) if reason.starts_with(UNKNOWN_REQUEST) => {
+                self.act(group, &Action::Bootstrap(Some(absolute(path)?)), None)
+            }
+            AdminResponse::Failed(reason) => Err(escape(&reason).into()),
+            other => Err(format!("the program sent the unexpected response {other:?}").into()),
+        }
     }
 
     /// Leaves out the groups that exist, unless all do. So a command that has failed halfway can be

@@ -1,7 +1,7 @@
-//! A connection carries one request and one response, each as a line of JSON. Only a backup has
-//! more. The program answers with `Ready`, and the client passes it an open file. Once the program
-//! has written the backup to that file, and the client has put the backup in its place, the client
-//! sends a `Done`.
+//! A connection carries one request and one response, each as a line of JSON. Requests that
+//! involve a backup have more, because the program may run as another user or see other files than
+//! the operator. It answers them with `Ready`, and the client passes it an open file. After a
+//! `Backup`, the client also sends a `Done`, once it has put the new backup in its place.
 
 use little_raft_cluster::health::Health;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
@@ -22,6 +22,10 @@ const MAX_LINE_BYTES: u64 = 64 << 20;
 pub(crate) const NOT_RUNNING: &str =
     "the program is still starting this replica, or has dropped it";
 
+/// How a program begins its answer to a request that it does not know. Released programs say this
+/// too, so the text must not change.
+pub(crate) const UNKNOWN_REQUEST: &str = "the program cannot read this command";
+
 /// The health of each replica, keyed by group name.
 pub(crate) type Healths = BTreeMap<String, Health>;
 
@@ -34,6 +38,11 @@ pub(crate) enum AdminRequest {
     },
     Backup {
         group: String,
+    },
+    BootstrapFrom {
+        group: String,
+        /// What the operator calls the backup. It is only for error messages.
+        name: String,
     },
     /// A request that the program itself understands.
     Custom(serde_json::Value),
@@ -50,7 +59,8 @@ pub(crate) enum Action {
     Check,
     ReplaceData,
     KeepGroup,
-    /// With the backup to start from, if any.
+    /// With the backup to start from, if any, as a path in the program's file system. A client only
+    /// sends a path if either side is too old for [`AdminRequest::BootstrapFrom`].
     Bootstrap(Option<PathBuf>),
 }
 

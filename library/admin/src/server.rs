@@ -2,11 +2,12 @@
 
 use crate::admin_dir::{AdminDir, has_data};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING};
-use crate::protocol::{receive, receive_file, send};
+use crate::protocol::{UNKNOWN_REQUEST, receive, receive_file, send};
 #[cfg(feature = "prometheus")]
 use crate::{metrics::metrics_of, metrics_port::MetricsPort};
 use little_raft_cluster::backup::{self, inspect, list_groups};
 use little_raft_cluster::config::Bootstrap;
+use little_raft_cluster::error::BootstrapRefusal;
 use little_raft_cluster::health::{Health, Phase};
 use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Store, StoreResult};
 use serde::de::DeserializeOwned;
@@ -181,8 +182,8 @@ impl Admin {
         *lock(&self.server.handler) = Some(Arc::new(handler));
     }
 
-    /// From now on, the command `bootstrap` first calls `check` with the name of the group and the
-    /// backup, if there is one, and does nothing if `check` fails.
+    /// From now on, the command `bootstrap` first calls `check` with the name of the group and a
+    /// copy of the backup, if there is one, and does nothing if `check` fails.
     pub fn before_bootstrap(
         &self, check: impl Fn(&str, Option<&Path>) -> StoreResult<()> + Send + Sync + 'static,
     ) {
@@ -327,12 +328,17 @@ impl Server {
             Ok(AdminRequest::Backup { group }) => self
                 .back_up(&group, stream)
                 .unwrap_or_else(|error| AdminResponse::Failed(error.to_string())),
+            Ok(AdminRequest::BootstrapFrom { group, name }) => {
+                self.bootstrap_from(&group, &name, stream).unwrap_or_else(|error| {
+                    AdminResponse::Failed(format!("{error} (nothing was done)"))
+                })
+            }
             Ok(AdminRequest::Custom(request)) => self.answer(request),
             Err(error) if error.kind() == ErrorKind::FileTooLarge => {
                 AdminResponse::Failed(error.to_string())
             }
             Err(error) => AdminResponse::Failed(format!(
-                "the program cannot read this command ({error}): use the release that is running"
+                "{UNKNOWN_REQUEST} ({error}): use the release that is running"
             )),
         };
         send(stream, &response)
@@ -350,6 +356,27 @@ impl Server {
         receive::<AdminResponse>(&mut BufReader::new(stream))?;
         self.record_backup(group, taken_at);
         Ok(AdminResponse::Done)
+    }
+
+    /// Works on a copy of the client's file, which may be a pipe, and is read several times.
+    fn bootstrap_from(
+        &self, group: &str, name: &str, stream: &UnixStream,
+    ) -> StoreResult<AdminResponse> {
+        // The replica would refuse too, but by then the copy could have filled its disk.
+        if !self.replica_of(group)?.health().members.is_empty() {
+            return Err(Error::CannotBootstrap(BootstrapRefusal::AlreadyMember).into());
+        }
+        send(stream, &AdminResponse::Ready)?;
+        let file = receive_file(stream)?;
+        let scratch = self.admin_dir.scratch()?;
+        let copy = scratch.path().join("backup");
+        backup::copy(file, &copy).map_err(|error| format!("cannot copy {name}: {error}"))?;
+        Ok(match self.act(group, Action::Bootstrap(Some(copy.clone()))) {
+            AdminResponse::Failed(reason) => {
+                AdminResponse::Failed(reason.replace(&*copy.to_string_lossy(), name))
+            }
+            response => response,
+        })
     }
 
     fn replica_of(&self, group: &str) -> io::Result<Box<dyn DynHandle>> {

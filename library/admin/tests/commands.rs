@@ -5,10 +5,10 @@ use little_raft_cluster::config::{Bootstrap, Consent};
 use little_raft_cluster::health::{Health, MemberHealth, Phase};
 use little_raft_cluster::{Config, Error, Handle, Host, State, backup};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
@@ -688,6 +688,62 @@ fn bootstrap_creates_the_groups_that_are_waiting() {
 }
 
 #[test]
+fn bootstrap_reads_the_file_that_the_command_has_opened() {
+    let mut machines = Machines::new(1, 0);
+    machines.config.bootstrap = Bootstrap::Never;
+    let program = machines.start(0);
+    let [file, cut] = ["backup", "cut"].map(|name| machines.path(name));
+    backup::write(&file, &Sum { value: 40 }).unwrap();
+    fs::write(&cut, fs::read(&file).unwrap().split_last().unwrap().1).unwrap();
+    assert!(machines.fail(0, &format!("bootstrap --from {cut}")).contains(&cut));
+
+    // For the program, the path leads to another backup.
+    let path = file.clone();
+    program.admin.before_bootstrap(move |_, _| Ok(backup::write(&path, &Sum { value: 7 })?));
+    machines.run(0, &format!("bootstrap --from {file}"));
+    assert_eq!(program.replica.submit(2).wait(), Ok(42));
+    assert!(machines.fail(0, &format!("bootstrap --from {file}")).contains("nothing was done"));
+    assert_eq!(fs::read_dir(machines.dir(0) + "/admin/scratch").unwrap().count(), 0);
+}
+
+/// Runs a command against a program with the group `sum`. `answer` gets each request other than
+/// `Health`, and returns whether it was the last.
+fn run_against(command: &str, mut answer: impl FnMut(Value, &UnixStream) -> bool) -> ExitCode {
+    let dir = TempDir::new().unwrap();
+    fs::create_dir(dir.path().join("admin")).unwrap();
+    let program = std::os::unix::net::UnixListener::bind(dir.path().join("admin/socket")).unwrap();
+    let line = format!("program --data {} {command}", dir.path().display());
+    let client = thread::spawn(move || {
+        run_to(line.split(' '), |_| Ok(Sum::default()), &mut Vec::new(), &mut Vec::new())
+    });
+    for stream in program.incoming().map(Result::unwrap) {
+        let mut line = String::new();
+        BufReader::new(&stream).read_line(&mut line).unwrap();
+        let request: Value = serde_json::from_str(&line).unwrap();
+        if request == "Health" {
+            writeln!(&stream, "{}", json!({ "Health": { "sum": Health::default() } })).unwrap();
+        } else if answer(request, &stream) {
+            break;
+        }
+    }
+    drop(program);
+    client.join().unwrap()
+}
+
+#[test]
+fn bootstrap_gives_a_path_to_a_program_that_is_too_old_to_take_a_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let command = format!("bootstrap --from {}", file.path().display());
+    let code = run_against(&command, |request, mut stream| {
+        let is_known = request["Act"]["action"]["Bootstrap"] == json!(file.path());
+        let refusal = json!({ "Failed": "the program cannot read this command (unknown variant)" });
+        writeln!(stream, "{}", if is_known { json!("Done") } else { refusal }).unwrap();
+        is_known
+    });
+    assert_eq!(code, ExitCode::SUCCESS);
+}
+
+#[test]
 fn the_readme_has_each_command() {
     let help = Machines::new(1, 0).run(0, "--help");
     let (_, rest) = help.split_once("Commands:\n").unwrap();
@@ -791,7 +847,7 @@ fn text_from_a_peer_can_neither_forge_a_line_of_the_status_nor_control_the_termi
     health.warnings.push("\x1b[2J\r\nall is well".into());
     let answering = thread::spawn(move || {
         let (mut stream, _) = program.accept().unwrap();
-        writeln!(stream, "{}", serde_json::json!({ "Health": { "sum": health } })).unwrap();
+        writeln!(stream, "{}", json!({ "Health": { "sum": health } })).unwrap();
         std::io::read_to_string(stream).unwrap();
     });
     let mut out = Vec::new();
