@@ -443,7 +443,7 @@ impl Client<'_> {
     pub(crate) fn backup(&self, path: &Path, may_overwrite: bool) -> StoreResult<Report> {
         let group = self.only_group()?;
         let target = BackupTarget::create(path)?.overwriting(may_overwrite);
-        let file = File::options().read(true).write(true).open(target.partial_path())?;
+        let file = target.share_file()?;
         self.back_up_to(&group, &file, || target.finish())?;
         Ok(Report::done(format!("wrote {}", path.display())))
     }

@@ -857,3 +857,25 @@ fn text_from_a_peer_can_neither_forge_a_line_of_the_status_nor_control_the_termi
     out.retain(u8::is_ascii_control);
     assert_eq!(out, b"\n\n");
 }
+
+/// On an SMB share, no other descriptor may write to a file that is locked.
+#[test]
+fn a_backup_is_written_through_the_descriptor_that_holds_its_lock() {
+    use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+    let dir = TempDir::new().unwrap();
+    let _ = run_against(&format!("backup {}/backup", dir.path().display()), |_, mut stream| {
+        writeln!(stream, "{}", json!("Ready")).unwrap();
+        let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let mut byte = [0];
+        let buffers = &mut [std::io::IoSliceMut::new(&mut byte)];
+        recvmsg(stream, buffers, &mut control, RecvFlags::empty()).unwrap();
+        let Some(RecvAncillaryMessage::ScmRights(mut files)) = control.drain().next() else {
+            panic!("the command has passed no file");
+        };
+        let other = fs::File::open(dir.path().join("backup.little-raft-partial")).unwrap();
+        assert!(other.try_lock().is_err());
+        fs::File::from(files.next().unwrap()).try_lock().unwrap();
+        true
+    });
+}

@@ -120,6 +120,11 @@ pub trait OpenFile: Read + Write + Seek + Debug + Send + Sync {
 
     /// Measures the file system with this file, as [`FileSystem::space`] does.
     fn space(&self) -> Option<Space>;
+
+    /// The operating system's file, which can be passed to another process. `None` in a simulation.
+    fn as_real(&self) -> Option<&RealFile> {
+        None
+    }
 }
 
 /// Returns options that make a newly created real file readable only by its owner.
@@ -221,6 +226,10 @@ fn space_in(found: rustix::fs::StatVfs) -> Option<Space> {
 }
 
 impl OpenFile for fs::File {
+    fn as_real(&self) -> Option<&RealFile> {
+        Some(self)
+    }
+
     fn metadata(&self) -> io::Result<Metadata> {
         fs::File::metadata(self).map(Metadata::from)
     }
@@ -293,6 +302,10 @@ impl Seek for Unsynced {
 }
 
 impl OpenFile for Unsynced {
+    fn as_real(&self) -> Option<&RealFile> {
+        Some(&self.file)
+    }
+
     fn metadata(&self) -> io::Result<Metadata> {
         OpenFile::metadata(&self.file)
     }

@@ -4,7 +4,7 @@ use super::header::{Header, MAGIC};
 use crate::storage::files::{open_patiently, rename_open, sync_dir};
 use crate::storage::format::read_header;
 use little_raft_system::files;
-use little_raft_system::files::{Access, File, Metadata};
+use little_raft_system::files::{Access, File, Metadata, RealFile};
 use little_raft_system::scratch::Listed;
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind, Seek, Write};
@@ -45,7 +45,16 @@ impl BackupTarget {
         self
     }
 
-    /// The temporary file, which you can open for [`Handle::write_backup_to`](crate::Handle::write_backup_to).
+    /// The temporary file, for [`Handle::write_backup_to`](crate::Handle::write_backup_to). It shares
+    /// our lock, because an SMB share refuses writes through any descriptor that does not.
+    ///
+    /// # Errors
+    /// If the process has run out of file descriptors, or runs in a simulation.
+    pub fn share_file(&self) -> io::Result<RealFile> {
+        self.file.as_real().ok_or(ErrorKind::Unsupported)?.try_clone()
+    }
+
+    /// The name of the temporary file.
     pub fn partial_path(&self) -> &Path {
         self.partial.path()
     }
