@@ -59,8 +59,8 @@ const LAST_REQUESTS: Duration = Duration::from_secs(2);
 /// The polling interval for the waits in this file, short enough that clients hardly notice it.
 /// [`check_regularly`] runs every ten ticks, because the budget expects two checks a second.
 const TICK: Duration = Duration::from_millis(50);
-/// We hand a response to the connection in pieces of this size. HTTP/1 copies what it is given, and
-/// that copy is outside the budget. It also lets us see whether the client is still reading.
+/// We hand a response to the connection in pieces of this size. The connection drops the body once
+/// it has the last piece, and would count as idle while most of a large response is still unsent.
 const PIECE: usize = 64 << 10;
 
 /// All open client connections.
@@ -307,7 +307,8 @@ impl Accepted {
             certificate.is_none() && port.server.is_unprotected_from(self.address);
         let handler = |request: hyper::Request<hyper::body::Incoming>| {
             let busy = Busy::new(activity.clone());
-            if request.version() == Version::HTTP_2 {
+            let is_http2 = request.version() == Version::HTTP_2;
+            if is_http2 {
                 activity.speaks_http2.store(true, Ordering::Relaxed);
             }
             let connection = Arc::downgrade(activity);
@@ -327,13 +328,18 @@ impl Accepted {
             // This future is moved several times on its way into a task, which is cheaper in a box.
             Box::pin(async move {
                 let (response, call) = port.handle(request, &client, audience).await;
-                Ok::<_, Infallible>(response.map(|body| Outgoing::new(body, client, call, busy)))
+                Ok::<_, Infallible>(response.map(|body| {
+                    let is_chunked = !is_http2 && body.size_hint().exact().is_none();
+                    Outgoing { body, rest: Bytes::new(), is_chunked, client, call, _busy: busy }
+                }))
             })
         };
         let mut builder = auto::Builder::new(TokioExecutor::new());
         // An outsider closes the connection after each response, so that the client's next request
         // can reach another node.
         builder.http1().max_buf_size(PIECE).keep_alive(!port.server.database.is_outsider());
+        // Otherwise HTTP/1 would copy each piece, and that copy would be outside the budget.
+        builder.http1().writev(true);
         builder
             .http2()
             .timer(TokioTimer::new())
@@ -366,24 +372,42 @@ struct Outgoing {
     body: Body,
     /// The part of the current frame that the connection has not taken yet.
     rest: Bytes,
+    /// Whether each piece becomes a chunk of HTTP/1. We must not split a message then, because
+    /// clients such as etcd3gw parse each chunk as one JSON document.
+    is_chunked: bool,
     client: Arc<Client>,
     call: Option<GrpcCall>,
     _busy: Busy,
 }
 
-impl Outgoing {
-    fn new(body: Body, client: Arc<Client>, call: Option<GrpcCall>, busy: Busy) -> Outgoing {
-        Outgoing { body, rest: Bytes::new(), client, call, _busy: busy }
+/// A part of a response, which tells the budget that the client is still reading as it is sent.
+struct Piece {
+    bytes: Bytes,
+    client: Arc<Client>,
+}
+
+impl bytes::Buf for Piece {
+    fn remaining(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.client.memory.note_progress();
+        self.bytes.advance(count);
     }
 }
 
 impl HttpBody for Outgoing {
-    type Data = Bytes;
+    type Data = Piece;
     type Error = Status;
 
     fn poll_frame(
         mut self: Pin<&mut Self>, context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    ) -> Poll<Option<Result<Frame<Piece>, Status>>> {
         if self.rest.is_empty() {
             let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)?) else {
                 return Poll::Ready(None);
@@ -393,15 +417,17 @@ impl HttpBody for Outgoing {
             }
             match frame.into_data() {
                 Ok(data) => self.rest = self.client.memory.charge_frame(data),
-                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+                Err(frame) => {
+                    let trailers = frame.into_trailers().unwrap_or_default();
+                    return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+                }
             }
         }
-        self.client.memory.note_progress();
-        let piece = match self.rest.len() > PIECE {
+        let bytes = match self.rest.len() > PIECE && !self.is_chunked {
             true => self.rest.split_to(PIECE),
             false => std::mem::take(&mut self.rest),
         };
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        Poll::Ready(Some(Ok(Frame::data(Piece { bytes, client: self.client.clone() }))))
     }
 
     fn is_end_stream(&self) -> bool {

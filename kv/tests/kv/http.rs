@@ -5,7 +5,7 @@ use crate::common::{Cluster, HttpResponse, eventually, send};
 use bytes::Bytes;
 use serde_json::json;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 #[tokio::test]
@@ -265,5 +265,34 @@ async fn json_may_have_unknown_fields_but_no_unknown_enum_values() {
 
     let renewed = cluster.post(0, "/v3/lease/keepalive", r#"{"ID": 1} {"ID": 2}"#).await.ok();
     assert_eq!(renewed.text().lines().count(), 2, "a stream may have several messages");
+    cluster.end().await;
+}
+
+/// etcd3gw parses each chunk as one JSON document.
+#[tokio::test]
+async fn each_message_of_a_json_stream_is_one_chunk() {
+    let cluster = Cluster::start(1).await;
+    cluster.put(0, "/kv/a", &"x".repeat(300_000)).await.ok();
+    let address = cluster.address(0);
+    let body = json!({ "create_request": { "key": "YQ==", "start_revision": 1 } }).to_string();
+    let length = body.len();
+    let request = format!(
+        "POST /v3/watch HTTP/1.1\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}"
+    );
+    let mut stream = BufReader::new(TcpStream::connect(address).await.unwrap());
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut line = String::new();
+    while !line.ends_with("\r\n\r\n") {
+        assert_ne!(stream.read_line(&mut line).await.unwrap(), 0);
+    }
+    for pointer in ["/result/created", "/result/events/0/kv/value"] {
+        line.clear();
+        stream.read_line(&mut line).await.unwrap();
+        let mut chunk = vec![0; usize::from_str_radix(line.trim(), 16).unwrap() + "\r\n".len()];
+        stream.read_exact(&mut chunk).await.unwrap();
+        let message: serde_json::Value = serde_json::from_slice(&chunk).unwrap();
+        assert!(message.pointer(pointer).is_some(), "{pointer}");
+    }
+    drop(stream);
     cluster.end().await;
 }
