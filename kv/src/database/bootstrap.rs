@@ -46,7 +46,7 @@ pub(super) struct Started {
 fn bind_further_ports(addresses: &[String]) -> io::Result<(String, Vec<TcpListener>)> {
     let bind = |address: &String| -> io::Result<TcpListener> {
         let explain = |error| io::Error::other(format!("cannot listen on {address}: {error}"));
-        let listener = TcpListener::bind(address).map_err(explain)?;
+        let listener = little_raft_cluster::transport::bind(address).map_err(explain)?;
         listener.set_nonblocking(true)?;
         Ok(listener)
     };

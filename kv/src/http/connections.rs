@@ -129,7 +129,7 @@ pub async fn serve(
     let mut loops = vec![accept(listener, &http[0], Audience::Clients, &port, &connections)];
     for (urls, audience) in [(&http[1..], Audience::Clients), (&metrics, Audience::Monitoring)] {
         for url in urls {
-            loops.push(accept(bind(url).await?, url, audience, &port, &connections));
+            loops.push(accept(bind(url)?, url, audience, &port, &connections));
         }
     }
     tokio::spawn(report_space(database.clone()));
@@ -169,11 +169,13 @@ async fn log_when_ready(database: Arc<Database>) {
     }
 }
 
-async fn bind(url: &Url) -> io::Result<TcpListener> {
-    TcpListener::bind(&url.address).await.map_err(|error| {
+fn bind(url: &Url) -> io::Result<TcpListener> {
+    let listener = little_raft_cluster::transport::bind(&url.address).map_err(|error| {
         let advice = "stop whatever is using that address, or choose another one";
         io::Error::new(error.kind(), format!("cannot listen on {url}: {error}; {advice}"))
-    })
+    })?;
+    listener.set_nonblocking(true)?;
+    TcpListener::from_std(listener)
 }
 
 /// Accepts connections in an endless loop.

@@ -1,6 +1,7 @@
 //! Answers scrapes over HTTP. Anybody may be able to reach this port, and the replicas need file
 //! descriptors too, so a client only gets one request, little time, and a few connections.
 
+use little_raft_cluster::transport::bind;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -29,7 +30,7 @@ pub(crate) struct MetricsPort {
 
 impl MetricsPort {
     pub(crate) fn open(address: &str, render: Render) -> io::Result<MetricsPort> {
-        let listener = TcpListener::bind(address)?;
+        let listener = bind(address)?;
         let address = listener.local_addr()?;
         let is_closing = Arc::new(AtomicBool::new(false));
         let thread = thread::Builder::new().name("raft metrics".into()).spawn({

@@ -879,3 +879,16 @@ fn a_backup_is_written_through_the_descriptor_that_holds_its_lock() {
         true
     });
 }
+
+#[test]
+fn a_port_that_is_in_use_is_reported_although_its_name_has_another_address() {
+    use little_raft_cluster::transport::bind;
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = taken.local_addr().unwrap();
+    // No machine has an address from the range for documentation.
+    let [free, foreign] = ["127.0.0.1:0", "192.0.2.1:0"].map(|it| it.parse().unwrap());
+    for addresses in [[taken, free], [taken, foreign], [foreign, taken]] {
+        assert_eq!(bind(&addresses[..]).unwrap_err().kind(), ErrorKind::AddrInUse);
+    }
+    bind(&[foreign, free][..]).unwrap();
+}

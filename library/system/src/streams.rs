@@ -1,6 +1,6 @@
 //! Connections between machines. The methods block, and fail with the errors of `std::net`.
 
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +102,22 @@ impl Write for &dyn Stream {
     }
 }
 
+/// Listens at the first of a name's addresses that this machine has.
+///
+/// `TcpListener::bind` also moves on if the port is in use. With `localhost`, a second program would
+/// then listen at the other IP version without an error, or report that the machine lacks IPv6.
+pub fn bind(name: impl ToSocketAddrs) -> io::Result<TcpListener> {
+    let mut result = Err(io::Error::new(ErrorKind::InvalidInput, "the name has no address"));
+    for address in name.to_socket_addrs()? {
+        result = TcpListener::bind(address);
+        let kind = result.as_ref().err().map(io::Error::kind);
+        if matches!(kind, None | Some(ErrorKind::AddrInUse | ErrorKind::PermissionDenied)) {
+            break;
+        }
+    }
+    result
+}
+
 pub(crate) struct Tcp;
 
 impl Network for Tcp {
@@ -110,7 +126,7 @@ impl Network for Tcp {
     }
 
     fn listen(&self, address: &str) -> io::Result<Box<dyn Port>> {
-        Ok(Box::new(TcpPort { listener: TcpListener::bind(address)? }))
+        Ok(Box::new(TcpPort { listener: bind(address)? }))
     }
 
     fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Arc<dyn Stream>> {

@@ -30,3 +30,7 @@ pub use tcp::Traffic;
 #[cfg(feature = "tls")]
 pub use tcp::tls::Tls;
 pub use tcp::transport::Transport;
+
+// Not part of the public API. kv and `little_raft_admin` open their own ports with this.
+#[doc(hidden)]
+pub use little_raft_system::streams::bind;
