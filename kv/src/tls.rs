@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::Error as TlsError;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -136,6 +137,22 @@ fn load(
         .with_protocol_versions(if files.require_tls13 { &only_tls13 } else { DEFAULT_VERSIONS })?
         .with_client_cert_verifier(verifier)
         .with_single_cert(read_pem(&files.certificate, name)?, key)?)
+}
+
+/// If a handshake has failed because of the client's certificate, says what is wrong with it.
+pub(crate) fn explain_refusal(error: &io::Error) -> Option<String> {
+    let error = error.get_ref()?.downcast_ref::<TlsError>()?;
+    match error {
+        // rustls has no variant for this error of its verifier.
+        TlsError::InvalidCertificate(_) if error.to_string().contains("UnsupportedCertVersion") => {
+            let advice = "issue it again with an extension, such as extendedKeyUsage=clientAuth";
+            Some(format!("its certificate is not of X.509 version 3: {advice}"))
+        }
+        TlsError::InvalidCertificate(_) | TlsError::NoCertificatesPresented => {
+            Some(error.to_string())
+        }
+        _ => None,
+    }
 }
 
 /// Performs the TLS handshake with a client. Also returns the subject of its certificate, if it

@@ -29,7 +29,7 @@ use socket2::{SockRef, TcpKeepalive};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -62,12 +62,17 @@ const TICK: Duration = Duration::from_millis(50);
 /// We hand a response to the connection in pieces of this size. The connection drops the body once
 /// it has the last piece, and would count as idle while most of a large response is still unsent.
 const PIECE: usize = 64 << 10;
+/// We warn of a refused certificate at most this often, so that a client that keeps retrying cannot
+/// flood the log. The value is arbitrary.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// All open client connections.
 struct Connections {
     started: Instant,
     connections: Mutex<HashMap<u64, Connection>>,
     next_number: AtomicU64,
+    /// When we may next warn of a certificate, in milliseconds since the server started.
+    next_warning: AtomicU64,
     limit: usize,
 }
 
@@ -227,7 +232,7 @@ async fn accept(
             tokio::select! {
                 served = accepted.serve(stream) => {
                     if let Err(error) = served {
-                        log::debug!("lost the connection to a client: {error}");
+                        all.log_failure(peer, &error);
                     }
                 }
                 () = account.evicted() => {}
@@ -485,6 +490,7 @@ impl Connections {
             started: Instant::now(),
             connections: Mutex::default(),
             next_number: AtomicU64::new(0),
+            next_warning: AtomicU64::new(0),
             limit: limit as usize,
         }
     }
@@ -495,6 +501,18 @@ impl Connections {
 
     fn now(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
+    }
+
+    fn log_failure(&self, client: SocketAddr, error: &io::Error) {
+        let now = self.now();
+        if let Some(reason) = tls::explain_refusal(error)
+            && now >= self.next_warning.load(Ordering::Relaxed)
+        {
+            self.next_warning.store(now + WARNING_INTERVAL.as_millis() as u64, Ordering::Relaxed);
+            log::warn!("refused the client at {client}: {reason}");
+        } else {
+            log::debug!("lost the connection to the client at {client}: {error}");
+        }
     }
 
     fn spawn(

@@ -334,3 +334,59 @@ async fn a_restarted_node_never_serves_with_the_rights_of_an_older_state() {
     .await;
     cluster.end().await;
 }
+
+/// Collects the warnings of all tests in this process.
+struct Warnings(std::sync::Mutex<String>);
+
+impl log::Log for Warnings {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        let line = format!("{}\n", record.args());
+        self.0.lock().unwrap().push_str(&line);
+    }
+
+    fn flush(&self) {}
+}
+
+#[tokio::test]
+async fn a_node_says_why_it_refuses_a_certificate_of_version_1() {
+    use tokio_rustls::rustls::pki_types::PrivateKeyDer;
+    use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+    static WARNINGS: Warnings = Warnings(std::sync::Mutex::new(String::new()));
+    log::set_logger(&WARNINGS).unwrap();
+    log::set_max_level(log::LevelFilter::Warn);
+    let dir = TempDir::new().unwrap();
+    let ca = Ca::new();
+    ca.write_node(dir.path(), 2200);
+    let cluster = start_with_tls(dir.path()).await;
+
+    // rcgen only issues version 3, so we change the field. It is checked before the signature.
+    let key = KeyPair::generate().unwrap();
+    let mut der = CertificateParams::default().signed_by(&key, &ca.issuer).unwrap().der().to_vec();
+    let version = der.windows(5).position(|it| it == [0xa0, 3, 2, 1, 2]).unwrap();
+    der[version + 4] = 0;
+    let provider = Arc::new(default_provider());
+    let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+    let key = provider.key_provider.load_private_key(key).unwrap();
+    let identity = SingleCertAndKey::from(CertifiedKey::new(vec![der.into()], key));
+    let mut roots = RootCertStore::empty();
+    roots.add(ca.issuer.der().clone()).unwrap();
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_client_cert_resolver(Arc::new(identity));
+    let stream = TcpStream::connect(cluster.address(0)).await.unwrap();
+    let client = stream.local_addr().unwrap();
+    let connector = TlsConnector::from(Arc::new(config));
+    let _stream = connector.connect("127.0.0.1".try_into().unwrap(), stream).await;
+
+    let warning = format!("{client}: its certificate is not of X.509 version 3");
+    let has_warned = move || WARNINGS.0.lock().unwrap().contains(&warning);
+    let wait = move || test_support::wait_until("the warning", has_warned);
+    tokio::task::spawn_blocking(wait).await.unwrap();
+    cluster.end().await;
+}
