@@ -94,15 +94,18 @@ fn answer(mut stream: &TcpStream, render: &Render) -> io::Result<()> {
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
     let mut request = stream.take(MAX_REQUEST_BYTES);
+    let mut is_head = None;
     for line in BufReader::new(&mut request).split(b'\n') {
-        if line?.trim_ascii().is_empty() {
+        let line = line?;
+        let is_head = *is_head.get_or_insert(line.starts_with(b"HEAD "));
+        if line.trim_ascii().is_empty() {
             let body = render();
             let head = format!(
                 "HTTP/1.1 200 OK\r\nContent-Type: {}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
                 prometheus::TEXT_FORMAT,
                 body.len()
             );
-            return stream.write_all((head + &body).as_bytes());
+            return stream.write_all(if is_head { head } else { head + &body }.as_bytes());
         }
     }
     if request.limit() == 0 {

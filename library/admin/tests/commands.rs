@@ -892,3 +892,15 @@ fn a_port_that_is_in_use_is_reported_although_its_name_has_another_address() {
     }
     bind(&[foreign, free][..]).unwrap();
 }
+
+#[test]
+fn the_metrics_port_answers_head_without_a_body() {
+    let machines = Machines::new(1, 0);
+    let program = machines.start(0);
+    let address = test_support::free_address();
+    program.admin.serve_metrics(&address).unwrap();
+    let mut stream = TcpStream::connect(&address).unwrap();
+    stream.write_all(b"HEAD /metrics HTTP/1.1\r\n\r\n").unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with("close\r\n\r\n"));
+}
