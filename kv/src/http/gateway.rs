@@ -298,7 +298,7 @@ fn failed(headers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
 }
 
-fn status_code(status: &Status) -> StatusCode {
+pub(super) fn status_code(status: &Status) -> StatusCode {
     match status.code() {
         Code::Ok => StatusCode::OK,
         Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
@@ -320,7 +320,7 @@ fn status_code(status: &Status) -> StatusCode {
     }
 }
 
-fn error_body(status: &Status) -> Value {
+pub(super) fn error_body(status: &Status) -> Value {
     json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() })
 }
 

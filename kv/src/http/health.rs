@@ -1,7 +1,7 @@
 //! Health checks, at the same paths as in etcd.
 
 use crate::api::Server;
-use crate::http::{Response, json_response, response};
+use crate::http::{Response, gateway, json_response, response};
 use hyper::Uri;
 use little_raft_cluster::health::Phase;
 use serde_json::json;
@@ -56,6 +56,16 @@ pub(super) async fn health(server: &Server, query: &str) -> Result<Response, Sta
         return Err(Status::unavailable("ALARM NOSPACE: puts and new leases are refused"));
     }
     Ok(alive)
+}
+
+/// Our usual error response, with the fields that etcd's `/health` has when it fails.
+pub(super) fn failure(status: &Status) -> Response {
+    let mut body = gateway::error_body(status);
+    body["health"] = "false".into();
+    body["reason"] = status.message().into();
+    let mut response = json_response(&body);
+    *response.status_mut() = gateway::status_code(status);
+    response
 }
 
 /// `/readyz`: whether clients should be sent here. When all nodes are ready, it is safe to take one

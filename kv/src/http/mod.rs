@@ -214,10 +214,10 @@ impl Port {
             "/health" => {
                 let health = health::health(server, parts.uri.query().unwrap_or_default()).await;
                 metrics::count_health_check(server.database.metrics(), health.is_ok());
-                health
+                Ok(health.unwrap_or_else(|status| health::failure(&status)))
             }
             "/livez" | "/readyz" => health::probe(server, &parts.uri).await,
-            _ => health::liveness(server),
+            _ => Ok(health::liveness(server).unwrap_or_else(|status| health::failure(&status))),
         }
     }
 

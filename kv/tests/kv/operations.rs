@@ -136,7 +136,9 @@ async fn a_full_node_has_an_alarm_until_there_is_space() {
     let alarm =
         async |body: Value| cluster.post(0, "/v3/maintenance/alarm", &body.to_string()).await;
     cluster.put(0, "/kv/a", &"x".repeat(1000)).await.ok();
-    cluster.get(0, "/health").await.is(503, "NOSPACE");
+    let health = cluster.get(0, "/health").await;
+    health.is(503, "NOSPACE");
+    assert_eq!(health.json()["health"], "false");
     cluster.get(0, "/health?exclude=NOSPACE").await.ok();
     cluster.post(0, "/v3/lease/grant", r#"{"TTL": 60}"#).await.is(429, "space exceeded");
     assert_eq!(alarm(json!({})).await.json()["alarms"][0]["alarm"], "NOSPACE");
