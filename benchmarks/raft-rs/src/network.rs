@@ -3,7 +3,6 @@
 //! A frame has the length and the CRC-32 of its message, in four bytes each, and then the message
 //! in protobuf. Little Raft checksums its packets too.
 
-use crate::replica::Input;
 use common::{Arguments, MEMBERS, Result};
 use crossbeam_channel::Sender;
 use protobuf::Message as _;
@@ -17,7 +16,7 @@ const HEADER_BYTES: usize = 8;
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// Starts a thread for each peer that connects, which passes its messages on to `inputs`.
-pub fn listen(address: &str, inputs: Sender<Input>) -> Result<()> {
+pub fn listen<I: From<Message> + Send + 'static>(address: &str, inputs: Sender<I>) -> Result<()> {
     let listener = TcpListener::bind(address)?;
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -25,7 +24,7 @@ pub fn listen(address: &str, inputs: Sender<Input>) -> Result<()> {
             thread::spawn(move || {
                 let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
                 while let Ok(message) = read_message(&mut stream) {
-                    let _ = inputs.send(Input::Message(message));
+                    let _ = inputs.send(message.into());
                 }
             });
         }

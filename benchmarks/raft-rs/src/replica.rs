@@ -24,6 +24,12 @@ pub enum Input {
     Read(Caller),
 }
 
+impl From<Message> for Input {
+    fn from(message: Message) -> Input {
+        Input::Message(message)
+    }
+}
+
 /// What the clients' threads see of the replica.
 #[derive(Default)]
 pub struct Shared {

@@ -7,7 +7,7 @@ use crate::command::{Action, Command, Outcome};
 use crate::context::{as_query, failed_in};
 use crate::error::CallError;
 use crate::header::Header;
-use crate::maintenance::TICK;
+use crate::pace::TICK;
 use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::shared::Shared;

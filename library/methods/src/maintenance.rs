@@ -7,7 +7,7 @@ use crate::command::{Action, Command, Outcome, Stamp};
 use crate::context::{microseconds, new_seed};
 use crate::header::{Header, Program, RULES, encode};
 use crate::health;
-use crate::pace::Pace;
+use crate::pace::{Pace, TICK};
 use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::shared::Shared;
@@ -24,8 +24,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
-/// A timer fires up to this much late, and a call may take this much longer to notice its timeout.
-pub(crate) const TICK: Duration = Duration::from_millis(50);
 /// How often we publish our note, and so how soon the others see a change of our clock.
 const NOTE_INTERVAL: Duration = Duration::from_millis(250);
 /// A member whose latest note is older than this counts as down. The limit is generous, so that a

@@ -9,9 +9,10 @@
 //! may be due at the same instant. We cannot tell which, so it gets a limited number of ticks.
 
 use crate::header::Header;
-use crate::maintenance::TICK;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+/// A timer fires up to this much late, and a call may take this much longer to notice its timeout.
+pub(crate) const TICK: Duration = Duration::from_millis(50);
 /// This many ticks make 6,400 calls, which take longer than it takes to commit them.
 const MAX_BURST: usize = 64;
 /// We give up hurrying after this many ticks without visible progress. They are enough for a million

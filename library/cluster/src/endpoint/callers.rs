@@ -2,11 +2,11 @@
 
 use super::USUAL_ELECTION;
 use super::desk::Desk;
-use super::encodings::Proposed;
 use super::wire::encode_transition;
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Wakers};
+use crate::protocol::encodings::Proposed;
 use crate::protocol::message::Leadership;
 use crate::util::ticker::{self, TICK, Timed};
 use crossbeam_channel::Receiver;

@@ -4,7 +4,6 @@
 //! caller's side, and they only talk to the leader's side through messages, even at the leader.
 //! This file connects them to the hooks of the two traits.
 
-use super::encodings::Proposed;
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Wakers};
@@ -12,6 +11,7 @@ use crate::api::store::AnyOutcome;
 use crate::calls::proposals::Proposals;
 use crate::calls::reads::Reads;
 use crate::calls::writes::{Priority, Writes};
+use crate::protocol::encodings::Proposed;
 use crate::protocol::entry::{StreamID, Transition};
 use crate::protocol::message::{Leadership, Output, PeerMessage, ReadRequestID};
 use bytes::Bytes;

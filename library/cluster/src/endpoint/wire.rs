@@ -1,8 +1,8 @@
 //! The packets that endpoints send to each other.
 
-use super::encodings::Encodings;
 use crate::api::config::DEFAULT_MAX_COMMAND_BYTES;
 use crate::protocol::convert::convert_message;
+use crate::protocol::encodings::Encodings;
 use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::GroupID;
 use crate::protocol::packet::{MAX_PACKET_BYTES, Packet, encode_sized};

@@ -8,6 +8,7 @@
 //! * `commands`, `entry`: what the log holds.
 //! * `backlog`: how a follower that is too far behind declines entries.
 //! * `convert`: the core's types with a user's transitions, or with their bytes.
+//! * `encodings`: those bytes, on their way from a caller to each peer and each disk.
 //! * `check`: the digests of the consistency check.
 //! * `nomination`: the learners that are to become voters.
 //! * `snapshot`: the bytes of a snapshot, and the messages that transfer them.
@@ -19,6 +20,7 @@ pub mod check;
 pub(crate) mod commands;
 pub(crate) mod convert;
 pub(crate) mod discovery;
+pub(crate) mod encodings;
 pub(crate) mod entry;
 pub(crate) mod identity;
 pub(crate) mod message;

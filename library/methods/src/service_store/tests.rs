@@ -4,8 +4,7 @@
 
 use super::*;
 use crate::context::{microseconds, system_time};
-use crate::maintenance::TICK;
-use crate::pace::{MAX_BLIND_TICKS, Pace};
+use crate::pace::{MAX_BLIND_TICKS, Pace, TICK};
 use crate::state::{Durable, KeyTable, Records, WriteSnapshot};
 use crate::{Config, Consistency, Host, OrStop, Replicated};
 use crate::{now, replicated, testing, version, yield_to_writes};

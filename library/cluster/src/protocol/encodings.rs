@@ -25,20 +25,20 @@ use std::sync::Arc;
 pub(crate) struct Encodings {
     /// A faulty peer may send two entries with the same ID, so the key also has their address.
     entries: BTreeMap<(LogId, usize), Vec<Bytes>>,
-    pub(super) proposed: Option<Proposed>,
+    pub(crate) proposed: Option<Proposed>,
 }
 
-/// The requests that [`Callers`](super::Callers) has just handed to the core.
+/// The requests that `Callers` has just handed to the core.
 #[derive(Debug)]
-pub(super) struct Proposed {
+pub(crate) struct Proposed {
     /// Their IDs and their bytes, in order.
-    pub(super) requests: VecDeque<(u64, Bytes)>,
-    /// Returns the ID of a transition, if it is an [`Attempt`](super::Attempt) of those callers.
-    pub(super) id_of: fn(&dyn Any) -> Option<u64>,
+    pub(crate) requests: VecDeque<(u64, Bytes)>,
+    /// Returns the ID of a transition, if it is an `Attempt` of those callers.
+    pub(crate) id_of: fn(&dyn Any) -> Option<u64>,
 }
 
 impl Encodings {
-    pub(super) fn insert<T>(&mut self, index: Index, entry: &Entry<T>, bytes: Vec<Bytes>) {
+    pub(crate) fn insert<T>(&mut self, index: Index, entry: &Entry<T>, bytes: Vec<Bytes>) {
         self.entries.insert(key(index, entry), bytes);
     }
 
