@@ -81,8 +81,7 @@ fn run_in_a_pod() -> Result<()> {
 
 #[test]
 fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Result<()> {
-    use little_raft_cluster::State;
-    use little_raft_cluster::backup;
+    use little_raft_cluster::{Config, Handle, Host, State, backup};
 
     #[derive(Clone, serde::Serialize, serde::Deserialize)]
     struct NextShow {
@@ -94,10 +93,12 @@ fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Resul
     }
 
     impl State for NextShow {
-        type Command = ();
+        type Command = String;
         type Outcome = ();
 
-        fn apply(&mut self, (): ()) {}
+        fn apply(&mut self, name: String) {
+            self.waiting_list.push(name);
+        }
     }
 
     let dir = tempfile::tempdir()?;
@@ -109,6 +110,20 @@ fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Resul
 
     backup::write(dir.path().join("next"), &show)?;
     assert!(backup::read::<Show>(dir.path().join("next")).is_ok());
+
+    fn join_waiting_list(replica: &Handle<NextShow>, name: String) -> Result<()> {
+        if replica.read(|show| show.waiting_list.is_empty()).wait()? {
+            replica.wait_for_release(2).wait()?;
+        }
+        Ok(replica.submit(name).wait()?)
+    }
+
+    let host = Host::open(dir.path().join("data"), "test", "127.0.0.1:0")?;
+    let mut config = Config::new([host.address()]).bootstrapping();
+    config.release = 2;
+    let replica = host.start("show", config, show)?;
+    join_waiting_list(&replica, "ann".into())?;
+    assert_eq!(replica.read(|show| show.waiting_list.clone()).wait()?, ["ann"]);
     Ok(())
 }
 

@@ -179,6 +179,21 @@ impl<S: Store> Handle<S> {
         Bookmark { group: self.group_id().unwrap_or_default(), index }
     }
 
+    /// Resolves once every member has said that its [`Config::release`](crate::Config::release) is at
+    /// least `release`. Call this before you first submit a command that earlier releases lack.
+    ///
+    /// Only what a member says after this call counts, which takes up to an election timeout. So a
+    /// member that is down, or has been rolled back, never passes for upgraded.
+    ///
+    /// # Errors
+    /// [`Error::NotUpgraded`] after [`Config::call_timeout`](crate::Config::call_timeout).
+    pub fn wait_for_release(&self, release: u32) -> Pending<()> {
+        self.shared.call(|calls, deadline| {
+            self.shared.lifecycle().admit_change()?;
+            calls.releases.begin(release, system::now(), deadline)
+        })
+    }
+
     /// Subscribes to the changes of the leader and of the local state.
     pub fn subscribe(&self) -> Subscription {
         Subscription::new(self.shared.status.watcher())

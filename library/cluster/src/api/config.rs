@@ -39,6 +39,10 @@ pub struct Config {
     pub consent: Consent,
     /// Whether a replica asks to be made a voter, and lets others in that ask. Default: never.
     pub joining: Joining,
+    /// The number of your program's release, for
+    /// [`Handle::wait_for_release`](crate::Handle::wait_for_release). Raise it when you add a command.
+    /// Default: 0.
+    pub release: u32,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_interval: Duration,
     /// The shortest and the longest election timeout. Both must be much longer than a round trip.
@@ -140,6 +144,7 @@ impl Config {
             joining: Joining::Never,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
+            release: 0,
             leader_priority: 0,
             snapshot_bytes: SNAPSHOT_BYTES,
             catch_up_bytes: 512 << 20,

@@ -15,6 +15,7 @@
 //! | a bootstrap                      | `bootstrap`       | none              |
 //! | a snapshot                       | `snapshots`       | none              |
 //! | a repair of diverged data        | `repairs`         | none              |
+//! | a wait for a release             | `releases`        | none              |
 //!
 //! `window` decides how many writes a caller's side sends at once. Two more files make writes fast
 //! at the leader. `batcher` decides when to propose the next entry, and `commit_notifier` tells a
@@ -29,6 +30,7 @@ pub(crate) mod departure;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 pub(crate) mod reconfigure;
+pub(crate) mod releases;
 pub(crate) mod repairs;
 pub(crate) mod snapshots;
 #[cfg(test)]
@@ -42,6 +44,7 @@ use crate::api::pending::Wakers;
 use bootstrap::BootstrapCall;
 use changes::Changes;
 use reads::Reads;
+use releases::ReleaseCalls;
 use repairs::RepairCalls;
 use snapshots::SnapshotCalls;
 use std::time::Instant;
@@ -54,6 +57,7 @@ pub(crate) struct Calls {
     pub(crate) changes: Changes,
     pub(crate) snapshots: SnapshotCalls,
     pub(crate) repairs: RepairCalls,
+    pub(crate) releases: ReleaseCalls,
     pub(crate) bootstrap: BootstrapCall,
 }
 
@@ -65,6 +69,7 @@ impl Calls {
             changes: Changes::new(config),
             snapshots: SnapshotCalls::default(),
             repairs: RepairCalls::default(),
+            releases: ReleaseCalls::new(config),
             bootstrap: BootstrapCall::default(),
         }
     }

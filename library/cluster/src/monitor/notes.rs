@@ -19,6 +19,7 @@ pub(crate) const MAX_NOTE_BYTES: usize = 4096;
 
 pub(crate) struct Notes {
     own_id: ReplicaID,
+    own_release: u32,
     next_version: NoteVersion,
     /// The latest note of each member, including ours.
     latest: BTreeMap<ReplicaID, Latest>,
@@ -36,14 +37,20 @@ struct Latest {
 }
 
 impl Notes {
-    pub(crate) fn new(own_id: ReplicaID) -> Notes {
-        Notes {
+    /// A replica that has a release begins with an empty note, which tells the others that release.
+    pub(crate) fn new(own_id: ReplicaID, own_release: u32, now: Instant) -> Notes {
+        let mut notes = Notes {
             own_id,
+            own_release,
             next_version: NoteVersion { incarnation: system::random(), number: 0 },
             latest: BTreeMap::new(),
             incarnations: BTreeMap::new(),
             send_at: None,
+        };
+        if own_release > 0 {
+            notes.publish(Bytes::new(), now);
         }
+        notes
     }
 
     pub(crate) fn set_own_id(&mut self, id: ReplicaID) {
@@ -53,7 +60,8 @@ impl Notes {
     }
 
     pub(crate) fn publish(&mut self, bytes: Bytes, now: Instant) {
-        let update = NoteUpdate { version: self.next_version, age: Duration::ZERO, bytes };
+        let Notes { next_version: version, own_release: release, .. } = *self;
+        let update = NoteUpdate { version, age: Duration::ZERO, bytes, release };
         self.next_version.number += 1;
         self.record(self.own_id, update, now);
         self.send_at = Some(now);
@@ -99,6 +107,14 @@ impl Notes {
         }
     }
 
+    /// The release in a member's latest note, and when we last got that note.
+    pub(crate) fn release_of(&self, id: ReplicaID, now: Instant) -> Option<(u32, Instant)> {
+        if id == self.own_id {
+            return Some((self.own_release, now));
+        }
+        self.latest.get(&id).map(|latest| (latest.update.release, *latest.heard.end()))
+    }
+
     /// Returns the notes of these members, and forgets those of any others.
     pub(crate) fn of(
         &mut self, members: &BTreeSet<ReplicaID>, now: Instant,
@@ -123,7 +139,7 @@ mod tests {
 
     fn update(process: u64) -> NoteUpdate {
         let version = NoteVersion { incarnation: process, number: 0 };
-        NoteUpdate { version, age: Duration::ZERO, bytes: Bytes::new() }
+        NoteUpdate { version, age: Duration::ZERO, bytes: Bytes::new(), release: 0 }
     }
 
     fn confirmed(notes: &mut Notes, now: Instant) -> Vec<ReplicaID> {
@@ -134,7 +150,7 @@ mod tests {
     #[test]
     fn a_member_that_may_have_stopped_before_another_one_started_is_not_confirmed() {
         let start = Instant::now();
-        let mut notes = Notes::new(1);
+        let mut notes = Notes::new(1, 0, start);
         notes.publish(Bytes::new(), start);
         notes.on_update(2, None, update(20), start);
         notes.on_update(3, None, update(30), start + SECOND);
@@ -146,7 +162,7 @@ mod tests {
     #[test]
     fn a_note_that_arrives_after_its_member_has_restarted_is_ignored() {
         let now = Instant::now();
-        let mut notes = Notes::new(1);
+        let mut notes = Notes::new(1, 0, now);
         notes.on_incarnation(2, 8);
         notes.on_update(2, Some(7), update(20), now);
         assert_eq!(confirmed(&mut notes, now), []);

@@ -241,6 +241,9 @@ pub(crate) struct NoteUpdate {
     pub(crate) version: NoteVersion,
     pub(crate) age: Duration,
     pub(crate) bytes: Bytes,
+    /// The sender's `Config::release`.
+    #[serde(deserialize_with = "if_present")]
+    pub(crate) release: u32,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

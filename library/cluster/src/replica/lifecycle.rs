@@ -160,6 +160,7 @@ impl Lifecycle {
         }
         if let Err(error) = self.check_running() {
             calls.repairs.fail_all(&error, wakers);
+            calls.releases.fail_all(&error, wakers);
             calls.bootstrap.fail(error, wakers);
         }
         // A replica that has asked for its own removal may be fenced before it gets the answer.

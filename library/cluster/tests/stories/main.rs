@@ -6,6 +6,7 @@ mod calls;
 mod lifecycle;
 mod members;
 mod restarts;
+mod rollouts;
 mod stops;
 
 // `testing/suites` uses these two as well.

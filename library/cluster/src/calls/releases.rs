@@ -1,0 +1,77 @@
+//! The callers that wait until all members run a release. That needs no leader, because each member
+//! names its release in its notes.
+//!
+//! A member that is silent may be in the middle of a rollback. So a note only counts for the calls
+//! that had begun when it arrived.
+
+use crate::api::address::Address;
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::api::pending::{Pending, Promise, Wakers, promise};
+use std::time::Instant;
+
+/// Roughly how much memory a waiting call takes.
+const CALL_BYTES: usize = 128;
+
+struct Call {
+    promise: Promise,
+    release: u32,
+    began_at: Instant,
+    deadline: Instant,
+}
+
+/// A member, and the release in its latest note, with the time at which that arrived.
+pub(crate) type MemberRelease = (Address, Option<(u32, Instant)>);
+
+pub(crate) struct ReleaseCalls {
+    waiting: Vec<Call>,
+    max_calls: usize,
+}
+
+impl ReleaseCalls {
+    pub(crate) fn new(config: &Config) -> ReleaseCalls {
+        ReleaseCalls {
+            waiting: Vec::new(),
+            max_calls: config.max_pending_bytes.div_ceil(CALL_BYTES),
+        }
+    }
+
+    pub(crate) fn begin(
+        &mut self, release: u32, began_at: Instant, deadline: Instant,
+    ) -> Result<Pending<()>, Error> {
+        if self.waiting.len() >= self.max_calls {
+            return Err(Error::Busy);
+        }
+        let (promise, pending) = promise();
+        self.waiting.push(Call { promise, release, began_at, deadline });
+        Ok(pending)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Ends the calls that have heard from all `members`, or have run out of time. There are no members
+    /// until we have joined the group.
+    pub(crate) fn on_tick(&mut self, members: &[MemberRelease], now: Instant, wakers: &mut Wakers) {
+        let result_of = |call: &Call| {
+            let is_upgraded = |(release, at)| release >= call.release && at > call.began_at;
+            match members.iter().find(|(_, latest)| !latest.is_some_and(is_upgraded)) {
+                Some((address, _)) => Err(Error::NotUpgraded { address: address.to_string() }),
+                None if members.is_empty() => Err(Error::Timeout),
+                None => Ok(()),
+            }
+        };
+        let is_over = |call: &mut Call| call.deadline <= now || result_of(call).is_ok();
+        for call in self.waiting.extract_if(.., is_over) {
+            let result = result_of(&call);
+            call.promise.resolve(result, wakers);
+        }
+    }
+
+    pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
+        for call in self.waiting.drain(..) {
+            call.promise.resolve(Err(error.clone()), wakers);
+        }
+    }
+}
