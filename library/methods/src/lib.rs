@@ -85,5 +85,6 @@ pub mod macros {
     pub use crate::state_dir::SCRATCH_PREFIX;
     pub use crate::timers::{DueTime, TimerResult};
     pub use little_raft_cluster::store::check_room;
+    pub use little_raft_system::files::open_patiently;
     pub use serde_bytes::ByteBuf;
 }

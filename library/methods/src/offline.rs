@@ -66,6 +66,8 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> S
         path.as_mut_os_string().push(suffix);
         refuse_to_overwrite(&path)?;
     }
+    // If we may not read the directory, we must fail now, and not once the file is in place.
+    file.parent().map_or(Ok(()), sync_dir)?;
     let scratch = scratch_beside(&file)?;
     let mut unpacker = Unpacker { file: scratch.path().join("unpacked"), unpack: S::Kind::unpack };
     backup::restore(backup, &mut unpacker)?;

@@ -12,6 +12,7 @@ use crate::service::Service;
 use crate::state::{Kind, Records};
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::store::{create_dir, sync_dir};
+use little_raft_system::files::open_patiently;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf, absolute};
@@ -106,7 +107,7 @@ impl StateDir {
         let old = self.generation(self.current);
         *state = self.fill_next(fill)?;
         if old.exists() {
-            fs::remove_dir_all(old)?;
+            open_patiently(|| fs::remove_dir_all(&old))?;
         }
         Ok(())
     }
@@ -115,7 +116,7 @@ impl StateDir {
         let next = self.current + 1;
         let dir = self.generation(next);
         create_dir(&self.path)?;
-        File::create(self.marker(next))?;
+        open_patiently(|| File::create(self.marker(next)))?;
         sync_dir(&self.path)?;
         create_dir(&dir)?;
         // If even the removal fails, the next start tries again.

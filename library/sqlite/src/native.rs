@@ -1,6 +1,6 @@
 //! What we need from SQLite's C interface, and rusqlite does not wrap: the clock, the time zone,
-//! the last rowid, the count of deferred violations, and the entry points and hidden errors of
-//! extensions.
+//! how files are opened, the last rowid, the count of deferred violations, and the entry points and
+//! hidden errors of extensions.
 //!
 //! With its own clock replaced, SQLite's date functions run unchanged and at full speed. They also
 //! know when they are called for an index, and refuse `'now'` there, which no wrapper could do.
@@ -28,6 +28,7 @@ thread_local! {
     static CLOCK: Cell<Option<u64>> = const { Cell::new(None) };
     static HAS_REFUSED_TIME_ZONE: Cell<bool> = const { Cell::new(false) };
     static LOGGED_FAILURE: Cell<Option<rusqlite::Error>> = const { Cell::new(None) };
+    static WAITS_FOR_DESCRIPTORS: Cell<bool> = const { Cell::new(true) };
 }
 
 /// Sets the time that SQL sees on this thread, and returns the previous time. While a time is set,
@@ -39,6 +40,14 @@ pub(crate) fn replace_clock(time: Option<u64>) -> Option<u64> {
 /// Whether SQL on this thread has asked for the time zone since the previous call.
 pub(crate) fn take_time_zone_refusal() -> bool {
     HAS_REFUSED_TIME_ZONE.take()
+}
+
+/// While `run` is running, SQLite fails at once on this thread if no file descriptor is free.
+pub(crate) fn without_waiting_for_descriptors<R>(run: impl FnOnce() -> R) -> R {
+    WAITS_FOR_DESCRIPTORS.set(false);
+    let result = run();
+    WAITS_FOR_DESCRIPTORS.set(true);
+    result
 }
 
 /// How many bytes all connections of this process have allocated.
@@ -62,15 +71,16 @@ pub(crate) fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection
     Ok(connection)
 }
 
-/// Registers our VFS and our replacement for `localtime`. If this fails, `open` reports that there
-/// is no such VFS.
+/// Registers our VFS and our replacements for `open` and `localtime`. If this fails, [`open`] reports
+/// that there is no such VFS.
 fn install() {
     type LocalTime = unsafe extern "C" fn(*const c_void, *mut c_void) -> c_int;
     /// The mode of `SQLITE_TESTCTRL_LOCALTIME_FAULT` in which SQLite calls a replacement.
     const REPLACE: c_int = 2;
     // SAFETY: The default VFS lives as long as the process, and so do our copy and its name. Its
     // methods only use the fields that we have copied. The test control takes an int and a function
-    // of this type, in all versions of SQLite that `Cargo.toml` allows.
+    // of this type, in all versions of SQLite that `Cargo.toml` allows. SQLite casts the system call
+    // named "open" back to the type that `open_file` has.
     unsafe {
         let Some(default) = ffi::sqlite3_vfs_find(null()).as_ref() else { return };
         let vfs = ffi::sqlite3_vfs {
@@ -79,6 +89,12 @@ fn install() {
             xCurrentTimeInt64: Some(current_time),
             ..*default
         };
+        #[cfg(unix)]
+        if let Some(set_system_call) = default.xSetSystemCall {
+            type Open = unsafe extern "C" fn(*const c_char, c_int, c_int) -> c_int;
+            let open = std::mem::transmute::<Open, unsafe extern "C" fn()>(open_file);
+            set_system_call(ffi::sqlite3_vfs_find(null()), c"open".as_ptr(), Some(open));
+        }
         ffi::sqlite3_vfs_register(Box::into_raw(Box::new(vfs)), 0);
         ffi::sqlite3_test_control(
             ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT,
@@ -86,6 +102,33 @@ fn install() {
             local_time as LocalTime,
         );
     }
+}
+
+/// Stands in for the C library's `open`, and waits if the process has run out of file descriptors.
+/// Otherwise a burst of clients would stop the node at the next call that needs a temporary file.
+///
+/// Replacing our VFS's `xOpen` would not be enough. SQLite bypasses that for the index of its log,
+/// and for directories, whose fsync it silently skips if it cannot open them. The price is that this
+/// hook applies to the whole process, so the application's other databases wait too.
+#[cfg(unix)]
+unsafe extern "C" fn open_file(path: *const c_char, flags: c_int, mode: c_int) -> c_int {
+    /// SQLite's own `open` is compiled for files above 2 GiB, even on a 32-bit system.
+    const LARGE_FILE: c_int = cfg_select! { target_os = "linux" => libc::O_LARGEFILE, _ => 0 };
+    // SAFETY: SQLite passes a valid C string, and `open` takes its mode as an int.
+    let open = || match unsafe { libc::open(path, flags | LARGE_FILE, mode) } {
+        -1 => Err(std::io::Error::last_os_error()),
+        descriptor => Ok(descriptor),
+    };
+    if !WAITS_FOR_DESCRIPTORS.get() {
+        return open().unwrap_or(-1);
+    }
+    little_raft_methods::macros::open_patiently(open).unwrap_or_else(|error| {
+        // SQLite only says "unable to open database file".
+        if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) {
+            log::error!("SQLite has given up waiting for a file descriptor: {error}");
+        }
+        -1
+    })
 }
 
 unsafe extern "C" fn current_time(_vfs: *mut ffi::sqlite3_vfs, time: *mut i64) -> c_int {

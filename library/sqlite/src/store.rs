@@ -15,7 +15,7 @@ use crate::sandbox::Sandbox;
 use crate::{acceptance, digest, native, schema, space, vacuum, wal};
 use little_raft_methods::StoreResult;
 use little_raft_methods::macros::{
-    Records, SCRATCH_PREFIX, WriteSnapshot, check_room, migration_target,
+    Records, SCRATCH_PREFIX, WriteSnapshot, check_room, migration_target, open_patiently,
 };
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
@@ -139,7 +139,8 @@ impl Database {
         // This has to come before the first page is written.
         space::enable_shrinking(&sandbox.connection)?;
         if let Place::Directory(dir) = &place {
-            sandbox.file = Some(Arc::new(File::options().write(true).open(dir.join(FILE))?));
+            let file = open_patiently(|| File::options().write(true).open(dir.join(FILE)))?;
+            sandbox.file = Some(Arc::new(file));
         }
         sandbox.connection.execute_batch(SETTINGS)?;
         if let Place::Directory(dir) = &place {
@@ -277,11 +278,15 @@ impl Database {
                 "a file of the database was deleted: run `wait`, and then restart this node".into(),
             );
         }
-        let mut sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
-        sandbox.file.clone_from(&self.sandbox.file);
-        sandbox.connection.execute_batch("BEGIN")?;
-        // A transaction takes its snapshot at its first read, not at `BEGIN`.
-        sandbox.connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))?;
+        // The node can do without a view, whereas waiting for one would hold up its writes.
+        let sandbox = native::without_waiting_for_descriptors(|| -> StoreResult<_> {
+            let mut sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
+            sandbox.file.clone_from(&self.sandbox.file);
+            sandbox.connection.execute_batch("BEGIN")?;
+            // A transaction takes its snapshot at its first read, not at `BEGIN`.
+            sandbox.connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))?;
+            Ok(sandbox)
+        })?;
         Ok(Database::new(sandbox, Place::View, self.program, self.draws)?)
     }
 }
@@ -550,7 +555,7 @@ pub fn restore(database: &mut Database, from: &mut dyn Read) -> StoreResult<()> 
 }
 
 fn write_durably(path: &Path, from: &mut dyn Read) -> io::Result<()> {
-    let mut file = create_private(path)?;
+    let mut file = open_patiently(|| create_private(path))?;
     io::copy(from, &mut file)?;
     file.sync_all()
 }

@@ -9,6 +9,7 @@
 
 use crate::sandbox::Sandbox;
 use little_raft_methods::StoreResult;
+use little_raft_methods::macros::open_patiently;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use std::fs::File;
@@ -52,7 +53,7 @@ pub(crate) fn invalidate_index(path: &Path) -> io::Result<()> {
 }
 
 fn open_if_present(path: &Path) -> io::Result<Option<File>> {
-    match File::options().read(true).write(true).open(path) {
+    match open_patiently(|| File::options().read(true).write(true).open(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         opened => opened.map(Some),
     }

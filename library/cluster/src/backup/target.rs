@@ -28,10 +28,18 @@ impl BackupTarget {
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] if `file` is a symbolic link, or anything else that is not a
-    /// backup. [`ErrorKind::ResourceBusy`] if another backup is being written to `file`. Any error
+    /// backup. [`ErrorKind::ResourceBusy`] if another backup is being written to `file`.
+    /// [`ErrorKind::PermissionDenied`] if we may not read the directory, except on Linux. Any error
     /// of the disk.
     pub fn create(file: impl AsRef<Path>) -> io::Result<BackupTarget> {
         let path = absolute(file)?;
+        // Only on Linux can `finish` make the rename durable without opening the directory.
+        if !cfg!(target_os = "linux")
+            && let Err(error) = sync_dir(path.parent().unwrap_or(&path))
+            && error.kind() == ErrorKind::PermissionDenied
+        {
+            return Err(explain(error, "write", &path));
+        }
         let partial_path = path.with_added_extension("little-raft-partial");
         let file = find_earlier(&path).and_then(|_| create_locked(&partial_path));
         let file = file.map_err(|error| explain(error, "write", &path))?;
@@ -72,7 +80,13 @@ impl BackupTarget {
             }
             rename_open(&self.file, self.partial_path(), &self.path)?;
             // Without this fsync, a power loss could undo the rename.
-            sync_dir(self.path.parent().unwrap_or(&self.path))
+            match sync_dir(self.path.parent().unwrap_or(&self.path)) {
+                // We may write to this directory, but not read it, which its fsync would need.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    self.file.sync_file_system()
+                }
+                result => result,
+            }
         };
         finish().map_err(|error| self.explain(error))
     }

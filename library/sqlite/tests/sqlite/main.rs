@@ -5,6 +5,8 @@
 
 mod calls;
 mod cluster;
+#[cfg(unix)]
+mod descriptors;
 mod extensions;
 mod files;
 mod formats;

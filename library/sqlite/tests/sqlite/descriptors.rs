@@ -1,0 +1,123 @@
+//! A burst of clients has taken all file descriptors of the process.
+
+use crate::support::Cluster;
+use little_raft_cluster::backup;
+use little_raft_methods::{Error, ServiceStore, replicated};
+use little_raft_sqlite::{Database, Result};
+use std::fs::File;
+use std::process::Command;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use std::{env, iter, thread};
+use test_support::wait_until;
+
+static CLIENTS: Mutex<Vec<File>> = Mutex::new(Vec::new());
+
+fn take_all_descriptors() {
+    CLIENTS.lock().unwrap().extend(iter::from_fn(|| File::open("/dev/null").ok()));
+}
+
+/// Whether this process runs nothing but `test`, with few descriptors. If not, this starts one that
+/// does.
+fn is_alone(test: &str) -> bool {
+    const ALONE: &str = "LITTLE_RAFT_FEW_DESCRIPTORS";
+    if env::var_os(ALONE).is_some() {
+        return true;
+    }
+    let mut child = Command::new("sh");
+    child.args(["-c", r#"ulimit -n 200 && exec "$0" "$@""#]).arg(env::current_exe().unwrap());
+    let output = child.arg(test).env(ALONE, "").output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && text.contains(" 1 passed"), "{output:?}");
+    false
+}
+
+struct Blobs {
+    db: Database,
+}
+
+#[replicated(sqlite = ["CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(200000))"])]
+impl Blobs {
+    /// SQLite needs a temporary file to be able to undo a change of this size.
+    pub fn overwrite_in_a_burst(&mut self) -> Result<usize> {
+        take_all_descriptors();
+        self.db.execute("UPDATE t SET a = randomblob(length(a))", [])
+    }
+
+    pub fn is_overwritten(&self) -> Result<bool> {
+        self.db.query_row("SELECT a != zeroblob(length(a)) FROM t", [], |row| row.get(0))
+    }
+}
+
+/// The calls of its node time out soon, which is how we see that one is waiting.
+fn impatient_cluster() -> Cluster {
+    let mut cluster = Cluster::new(1);
+    cluster.config.call_timeout = Duration::from_secs(2);
+    cluster.config.consistency_check_interval = None;
+    cluster
+}
+
+#[test]
+fn a_large_write_waits_for_a_descriptor() {
+    if !is_alone("a_large_write_waits_for_a_descriptor") {
+        return;
+    }
+    let cluster = impatient_cluster();
+    let blobs = cluster.start::<Blobs>(0).client();
+    wait_until("the first read", || blobs.is_overwritten().wait().is_ok());
+    assert_eq!(blobs.overwrite_in_a_burst().wait(), Err(Error::OutcomeUnknown.into()));
+    wait_until("the write", || {
+        CLIENTS.lock().unwrap().clear();
+        blobs.is_overwritten().wait() == Ok(Ok(true))
+    });
+}
+
+#[test]
+fn a_stop_keeps_its_deadline_while_sqlite_waits_for_a_descriptor() {
+    if !is_alone("a_stop_keeps_its_deadline_while_sqlite_waits_for_a_descriptor") {
+        return;
+    }
+    let mut cluster = impatient_cluster();
+    cluster.config.stop_timeout = Duration::from_secs(1);
+    let node = cluster.start::<Blobs>(0);
+    wait_until("the first read", || node.client().is_overwritten().wait().is_ok());
+    assert_eq!(node.client().overwrite_in_a_burst().wait(), Err(Error::OutcomeUnknown.into()));
+    let began = Instant::now();
+    thread::scope(|scope| {
+        let stop = scope.spawn(move || node.stop());
+        // The stop frees descriptors, which new clients take.
+        while !stop.is_finished() {
+            take_all_descriptors();
+        }
+    });
+    // SQLite would wait for a minute.
+    assert!(began.elapsed() < Duration::from_secs(30));
+    CLIENTS.lock().unwrap().clear();
+}
+
+/// Loading a snapshot opens a new database, with its log and the log's index.
+#[test]
+fn a_restore_waits_for_each_of_its_descriptors() {
+    /// How long each shortage lasts. The test passes with any value, but a longer one is more likely
+    /// to catch a step that does not wait.
+    const SHORTAGE: Duration = Duration::from_millis(50);
+    if !is_alone("a_restore_waits_for_each_of_its_descriptors") {
+        return;
+    }
+    let cluster = Cluster::new(1);
+    let mut store = ServiceStore::<Blobs>::open(cluster.path("state")).unwrap();
+    let file = cluster.path("backup");
+    backup::write(&file, &store).unwrap();
+    take_all_descriptors();
+    let free_one = || drop(CLIENTS.lock().unwrap().pop());
+    // This one is for the backup itself.
+    free_one();
+    thread::scope(|scope| {
+        let restore = scope.spawn(|| backup::restore(&file, &mut store).map(drop));
+        while !restore.is_finished() {
+            thread::sleep(SHORTAGE);
+            free_one();
+        }
+        restore.join().unwrap().unwrap();
+    });
+}
