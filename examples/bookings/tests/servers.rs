@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
@@ -471,4 +472,57 @@ fn an_amount_with_too_many_digits_is_refused() {
     let result =
         ureq::post(url).send_json(json!({ "customer": "Ann", "amount": format!("{:.30}", 12.5) }));
     assert!(matches!(result, Err(ureq::Error::StatusCode(422))), "{result:?}");
+}
+
+/// A command that runs a program in these new namespaces, unless this machine forbids that.
+fn unshare(options: &[&str]) -> Option<Command> {
+    if !Command::new("unshare").args(options).arg("true").status().is_ok_and(|it| it.success()) {
+        test_support::skip("`unshare` cannot create namespaces");
+        return None;
+    }
+    let mut command = Command::new("unshare");
+    command.args(options);
+    Some(command)
+}
+
+#[test]
+fn as_pid_1_a_server_obeys_sigterm_before_and_after_it_becomes_a_member() {
+    for (is_member, code) in [(false, 143), (true, 0)] {
+        let Some(mut command) = unshare(&["--map-root-user", "--pid", "--kill-child"]) else {
+            return;
+        };
+        let servers = Servers::new(1);
+        // The signal comes when we close standard input.
+        let script = r#"exec 3<&0; (read line <&3; kill -TERM 1) & exec "$0" "$@""#;
+        command.args(["sh", "-c", script, env!("CARGO_BIN_EXE_bookings")]);
+        command.args(["run", "--address", &servers.nodes[0]]).stdin(Stdio::piped());
+        command.env("RAFT_DATA", servers.directory.path().join("0")).env("HTTP", &servers.http[0]);
+        let mut process = Process::spawn(&mut command);
+        servers.repeat(0, &["health", "--live"]);
+        if is_member {
+            servers.repeat(0, &["bootstrap"]);
+            servers.add_concert();
+        }
+        process.stdin.take();
+        let status = test_support::wait_for("the exit", || process.try_wait().unwrap());
+        assert_eq!(status.code(), Some(code));
+    }
+}
+
+#[test]
+fn a_backup_can_go_to_a_directory_that_we_may_write_but_not_read() {
+    // In a user namespace without a mapping, even root has to obey the permissions.
+    let Some(mut command) = unshare(&["--user"]) else { return };
+    let mut servers = Servers::new(1);
+    servers.start(0, 2);
+    servers.add_concert();
+    let drop_box = servers.directory.path().join("drop box");
+    fs::create_dir(&drop_box).unwrap();
+    fs::set_permissions(&drop_box, fs::Permissions::from_mode(0o300)).unwrap();
+    let backup = drop_box.join("backup").display().to_string();
+    command.args([env!("CARGO_BIN_EXE_bookings"), "backup", &backup]);
+    let output = command.env("RAFT_DATA", servers.directory.path().join("0")).output().unwrap();
+    fs::set_permissions(&drop_box, fs::Permissions::from_mode(0o700)).unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(servers.administer(0, &["try-migration", &backup]));
 }

@@ -3,7 +3,7 @@
 
 // `admin_dir` and `protocol` are what the two sides share. `server`, `metrics` and `metrics_port`
 // run in the program. `cli` parses a command, `online` and `offline` carry it out, and `display` prints the
-// result, with `text`. `signals` cleans up after a command that is interrupted.
+// result, with `text`. `signals` ends a process that is interrupted.
 
 mod admin_dir;
 mod cli;
@@ -27,4 +27,7 @@ pub use server::Admin;
 
 // Not part of the public API. The commands of kv and `little_raft_methods` use these.
 #[doc(hidden)]
-pub use {signals::delete_scratch_on_signal, text::escape, text::escape_lines};
+pub use {
+    signals::delete_scratch_on_signal, signals::exit_on_signal_as_pid_1, text::escape,
+    text::escape_lines,
+};

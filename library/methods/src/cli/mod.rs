@@ -30,7 +30,7 @@ use crate::shared::Shared;
 use crate::state::Kind;
 use crate::state_dir::SCRATCH_PREFIX;
 use clap::{Args, FromArgMatches, Subcommand};
-use little_raft_admin::{Admin, delete_scratch_on_signal, escape_lines};
+use little_raft_admin::{Admin, delete_scratch_on_signal, escape_lines, exit_on_signal_as_pid_1};
 use little_raft_cluster::config::Consent;
 use little_raft_cluster::store::create_dir;
 use little_raft_cluster::transport::Transport;
@@ -46,6 +46,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::thread;
 use std::time::Duration;
 
@@ -101,7 +102,8 @@ pub struct Settings {
     /// See [`ServiceStore::with_max_key_bytes`].
     pub max_key_bytes: usize,
     /// Whether SIGTERM and Ctrl-C stop the node cleanly. To finish your requests first, switch this
-    /// off, handle those signals in `serve`, and return from `serve`. Default: true.
+    /// off, handle those signals in `serve`, and return from `serve`. Until we call `serve`, a signal
+    /// then ends the process at once, even if it has PID 1. Default: true.
     pub stops_on_signal: bool,
 }
 
@@ -219,7 +221,7 @@ fn carry_out<S: Service>(
     command: Command, dir: Option<&Path>, run: impl FnOnce(&Path, &Options) -> StoreResult<Stopped>,
 ) -> StoreResult<String> {
     let dir = dir.ok_or("name the node's directory with --data");
-    if !matches!(command, Command::Run(_) | Command::Online(_)) {
+    if !matches!(command, Command::Run(_)) {
         delete_scratch_on_signal()?;
     }
     match command {
@@ -280,12 +282,14 @@ fn run<S: Service>(
     dir: &Path, options: &Options, configure: impl FnOnce(&mut Settings),
     serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
 ) -> StoreResult<Stopped> {
+    let exits_on_signal = exit_on_signal_as_pid_1()?;
     let host = Host::open_with(dir, &options.cluster, &options.address, options.transport()?)?;
     let Settings { config, max_key_bytes, stops_on_signal } =
         options.settings::<S>(host.address(), configure);
     let admin = Admin::open(host)?;
     if stops_on_signal {
         admin.stop_on_signal()?;
+        exits_on_signal.store(false, SeqCst);
     }
     #[cfg(feature = "prometheus")]
     if let Some(address) = &options.metrics {
@@ -315,6 +319,7 @@ fn run<S: Service>(
         let replica = replica.clone();
         let served = served.clone();
         move || {
+            exits_on_signal.store(false, SeqCst);
             let result = catch_unwind(AssertUnwindSafe(|| serve(replica.clone())));
             *served.lock() = result.unwrap_or_else(|_| Err("the program has panicked".into()));
             replica.stop()
