@@ -59,9 +59,10 @@ enum Fidelity {
 /// value by itself, as a decimal does that reads "-0.00" as 0.00, and we accept that.
 ///
 /// # Errors
-/// If the value cannot be serialized or deserialized, or is nested more than 128 levels deep. Each
-/// struct, tuple, enum, collection and `Some` counts as a level. Also if it has a `Some(None)`,
-/// which needs RON, along with something that RON cannot hold.
+/// If the value cannot be serialized or deserialized, or is nested too deeply. 127 levels always
+/// fit, where each struct, tuple, enum, collection and `Some` counts as a level. Also if it has a
+/// `Some(None)`, which needs RON, along with something that RON cannot hold. In RON, 42 levels
+/// always fit.
 pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
     Ok(encode_state(value)?.bytes)
 }

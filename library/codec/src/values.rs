@@ -17,6 +17,10 @@ use std::io::Write;
 
 /// The maximum nesting depth of a value. Without a limit, a recursive type could overflow the
 /// stack. The value is arbitrary.
+///
+/// Some types reach their parser's limit first. `rmp_serde` refuses the 128th array or map. RON
+/// allows 128 levels, but counts a variant with fields as three, which leaves 42. We cannot raise
+/// either limit, because older releases must be able to read what we write.
 pub(crate) const MAX_DEPTH: usize = 128;
 
 /// The initial capacity of a buffer for a value. Most commands fit.
