@@ -5,7 +5,7 @@ use little_raft_cluster::storage::{DiskStorage, Identity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{env, error::Error, fs, thread};
@@ -64,7 +64,7 @@ fn run(config: &Config, id: ReplicaID) -> Result<()> {
             result => Ok(result.map(|()| Answer::Done)?),
         },
     };
-    let listener = Arc::new(TcpListener::bind(for_clients)?);
+    let listener = Arc::new(little_raft_cluster::transport::bind(for_clients)?);
     for (listener, answer) in vec![(listener, answer); CLIENT_THREADS] {
         thread::spawn(move || listener.incoming().flatten().for_each(|it| _ = serve(&it, &answer)));
     }
