@@ -1,8 +1,8 @@
 //! Real nodes with two releases of a program, and the ordinary SQL that could stop them all.
 
 use crate::support::{Cluster, make_leader, wait_for, wait_for_warning};
-use little_raft_methods::CallError;
 use little_raft_methods::check::check_upgrade;
+use little_raft_methods::{CallError, Error};
 use little_raft_sqlite::ErrorKind;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -89,6 +89,38 @@ fn a_duplicate_key_and_a_number_that_sqlite_cannot_bind_stop_no_node() {
     for node in &nodes {
         assert_eq!(node.client().get(2).wait(), Ok(Ok(Some("eggs".into()))));
     }
+}
+
+#[test]
+fn a_clean_stop_of_the_leader_finishes_or_refuses_each_call_and_hands_over() {
+    const IN_FLIGHT: usize = 32;
+    let cluster = Cluster::new(3);
+    let [leader, others @ ..] = cluster.start_all::<v1::Notes, 3>();
+    others.iter().for_each(|it| _ = it.client().get(0).wait().unwrap());
+    make_leader(&leader);
+    let notes = leader.client();
+    let mut calls = (0_u64..).map(|number| notes.add(&number.to_string()));
+    let mut in_flight = VecDeque::from_iter(calls.by_ref().take(IN_FLIGHT));
+    let mut done = 0;
+    thread::scope(|scope| {
+        let stop = scope.spawn(|| leader.stop());
+        while let Some(call) = in_flight.pop_front() {
+            match call.wait() {
+                Ok(result) => {
+                    result.unwrap();
+                    done += 1;
+                    in_flight.extend(calls.next());
+                }
+                Err(error) => assert_eq!(error, Error::Stopped.into()),
+            }
+        }
+        assert!(stop.join().unwrap().unwrap().has_saved);
+    });
+    // We don't wait here, because an election would also produce a leader.
+    assert!(others.iter().any(|it| it.leading_term().is_some()));
+    // Each call that succeeded has left a row, and no refused call has.
+    assert!(done >= IN_FLIGHT as i64);
+    assert_eq!(others[0].client().add("last").wait(), Ok(Ok(done + 1)));
 }
 
 #[test]
