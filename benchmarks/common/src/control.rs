@@ -1,4 +1,4 @@
-//! Takes requests from `served`, which sends one line to the control address and gets one back:
+//! Takes requests from `served`, which sends lines to the control address and gets one back for each:
 //!
 //! * `leader`: the ID of the leader, counting from 1, or 0 if this process knows of none.
 //! * `applied`: how many writes this process has applied.
@@ -45,13 +45,13 @@ pub trait Service: Sync {
     }
 }
 
-/// Answers requests until the process is killed, each on a thread of its own.
+/// Answers requests until the process is killed, with a thread for each connection.
 pub fn serve(control_address: &str, service: &impl Service) -> Result<()> {
     let listener = TcpListener::bind(control_address)?;
     thread::scope(|scope| {
         for stream in listener.incoming().flatten() {
             scope.spawn(move || {
-                if let Err(error) = respond(stream, service) {
+                if let Err(error) = respond(&stream, service) {
                     eprintln!("{control_address}: {error}");
                 }
             });
@@ -60,11 +60,13 @@ pub fn serve(control_address: &str, service: &impl Service) -> Result<()> {
     Ok(())
 }
 
-fn respond(mut stream: TcpStream, service: &impl Service) -> Result<()> {
-    let mut line = String::new();
-    BufReader::new(&stream).read_line(&mut line)?;
-    let response = answer(&Vec::from_iter(line.split_whitespace()), service)?;
-    Ok(writeln!(stream, "{response}")?)
+fn respond(mut stream: &TcpStream, service: &impl Service) -> Result<()> {
+    for line in BufReader::new(stream).lines() {
+        let response = answer(&Vec::from_iter(line?.split_whitespace()), service)?;
+        // With two writes, Nagle's algorithm would delay the second.
+        stream.write_all((response + "\n").as_bytes())?;
+    }
+    Ok(())
 }
 
 fn answer(request: &[&str], service: &impl Service) -> Result<String> {

@@ -11,14 +11,19 @@
 //! * `spread IN_FLIGHT MILLISECONDS`: how many writes succeed in the groups that this process leads.
 //! * `term`: the term of the first group.
 //! * `snapshot`: an empty line, once this replica has taken one.
+//! * `put`: the outcome of one write, which is `done`, `refused` or `unknown`.
+//!
+//! On SIGTERM, it stops its replicas cleanly, and exits.
 
 use common::{Command, Data, Result, Service, VALUE_BYTES, serve, text};
 use little_raft_cluster::transport::Transport;
-use little_raft_cluster::{Config, Handle, Host, Pending, PendingRead, State};
+use little_raft_cluster::{Advice, Config, Handle, Host, Pending, PendingRead, State};
 use serde::{Deserialize, Serialize};
+use signal_hook::consts::SIGTERM;
+use signal_hook::iterator::Signals;
 use std::collections::{BTreeMap, VecDeque};
-use std::env;
 use std::time::{Duration, Instant};
+use std::{env, process, thread};
 
 /// From this many groups on, we use `Config::for_many_groups` instead of the default settings.
 const MANY_GROUPS: usize = 64;
@@ -65,7 +70,25 @@ fn main() -> Result<()> {
         }
         replicas.push(host.start(&format!("group-{group}"), config.clone(), store)?);
     }
+    stop_on_sigterm(replicas.clone())?;
     serve(control, &Library { replicas, seeds: seeds.to_vec() })
+}
+
+fn stop_on_sigterm(replicas: Vec<Handle<Store>>) -> Result<()> {
+    let mut signals = Signals::new([SIGTERM])?;
+    thread::spawn(move || {
+        signals.forever().next();
+        if let Err(error) = replicas.iter().try_for_each(|replica| replica.stop().map(drop)) {
+            eprintln!("{error}");
+            process::exit(1);
+        }
+        process::exit(0);
+    });
+    Ok(())
+}
+
+fn put(replica: &Handle<Store>) -> Pending<()> {
+    replica.submit(Command::Put(text(VALUE_BYTES)))
 }
 
 struct Library {
@@ -111,6 +134,11 @@ impl Service for Library {
 
     fn answer_own(&self, request: &[&str]) -> Result<String> {
         match request {
+            ["put"] => Ok(match put(self.first()).wait().map_err(|error| error.advice()) {
+                Ok(()) => "done".into(),
+                Err(Advice::Retry | Advice::GiveUp) => "refused".into(),
+                Err(Advice::OutcomeUnknown) => "unknown".into(),
+            }),
             ["snapshot"] => {
                 self.first().snapshot().wait()?;
                 Ok(String::new())
@@ -133,11 +161,10 @@ impl Library {
     /// Keeps writes in flight at each group that we lead, and returns how many there were.
     fn spread(&self, in_flight: usize, duration: Duration) -> Result<usize> {
         let end = Instant::now() + duration;
-        let write = |replica: &Handle<Store>| replica.submit(Command::Put(text(VALUE_BYTES)));
         let mut calls = VecDeque::new();
         for replica in &self.replicas {
             if replica.status().is_some_and(|status| status.leader == Some(replica.id())) {
-                calls.extend((0..in_flight).map(|_| (replica, write(replica))));
+                calls.extend((0..in_flight).map(|_| (replica, put(replica))));
             }
         }
         let mut count = 0;
@@ -145,7 +172,7 @@ impl Library {
             call.wait()?;
             count += 1;
             if Instant::now() < end {
-                calls.push_back((replica, write(replica)));
+                calls.push_back((replica, put(replica)));
             }
         }
         Ok(count)

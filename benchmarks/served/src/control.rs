@@ -8,15 +8,31 @@ use std::time::Duration;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub fn request(address: &str, request: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.write_all(format!("{request}\n").as_bytes())?;
-    let mut response = String::new();
-    if BufReader::new(stream).read_line(&mut response)? == 0 {
-        return Err(format!("{address} has not responded to `{request}`").into());
+pub struct Connection {
+    address: String,
+    stream: BufReader<TcpStream>,
+}
+
+impl Connection {
+    pub fn open(address: &str) -> Result<Connection> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        Ok(Connection { address: address.into(), stream: BufReader::new(stream) })
     }
-    Ok(response)
+
+    pub fn request(&mut self, request: &str) -> Result<String> {
+        self.stream.get_mut().write_all(format!("{request}\n").as_bytes())?;
+        let mut response = String::new();
+        if self.stream.read_line(&mut response)? == 0 {
+            return Err(format!("{} has not responded to `{request}`", self.address).into());
+        }
+        Ok(response)
+    }
+}
+
+/// Sends one request on a new connection.
+pub fn request(address: &str, request: &str) -> Result<String> {
+    Connection::open(address)?.request(request)
 }
 
 /// Asks each server who the leader is, and returns its index if they all agree.

@@ -8,7 +8,7 @@ use crate::etcd::etcdserverpb::{
     CompactRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest,
 };
-use crate::etcd::{connect, connect_to, count_events, leader, runtime};
+use crate::etcd::{connect, connect_to, count_events, find_leader, leader, runtime};
 use crate::load::{Result, Run, TIMEOUT, retry};
 use crate::process::Process;
 use crate::{cpu_time, milliseconds};
@@ -56,7 +56,7 @@ pub fn measure(servers: &mut [Process], objects: usize, add: Figures) -> Result<
     add("peak RSS of a server, MB", largest("VmHWM")?);
     add("anonymous memory of a server afterwards, MB", largest("RssAnon")?);
 
-    let follower = (retry(|| runtime()?.block_on(leader()))? + 1) % servers.len();
+    let follower = (retry(find_leader)? + 1) % servers.len();
     servers[follower].restart()?;
     runtime()?.block_on(async {
         add(RESTART, milliseconds(time_to_serve(follower).await?));

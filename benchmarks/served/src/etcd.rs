@@ -3,6 +3,8 @@
 use crate::cloud_disks::{CALLERS, Callers, MAX_PAUSE};
 use crate::load::{Load, Result, Run, TIMEOUT, VALUE, retry};
 use crate::process::{Process, build};
+use crate::program::addresses;
+use crate::rolling_restart::{Outcome, Rollout, STATE_BYTES, Writer};
 use crate::{Fault, System};
 use etcdserverpb::kv_client::KvClient;
 use etcdserverpb::maintenance_client::MaintenanceClient;
@@ -10,17 +12,19 @@ use etcdserverpb::maintenance_client::MaintenanceClient;
 use etcdserverpb::watch_client::WatchClient;
 use etcdserverpb::watch_request::RequestUnion;
 use etcdserverpb::{Empty, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
-use std::fs;
+use std::error::Error;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
+use std::{fs, iter};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout_at};
 use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{ConnectError, Status};
 
 #[allow(clippy::all)]
 pub mod etcdserverpb {
@@ -34,18 +38,23 @@ pub const KV: System = System {
     write,
     read,
     failover: Some(failover),
-    independent_callers: Some(Callers {
-        find_leader: || runtime()?.block_on(leader()),
-        run: run_independently,
-    }),
+    independent_callers: Some(Callers { find_leader, run: run_independently }),
+    rollout: Some(ROLLOUT_OF_KV),
     has_etcd_api: true,
 };
-pub const ETCD: System = System { name: "etcd", start: start_etcd, ..KV };
+pub const ETCD: System = System {
+    name: "etcd",
+    start: start_etcd,
+    rollout: Some(Rollout { start: |dir| fill(start_etcd(dir)?), ..ROLLOUT_OF_KV }),
+    ..KV
+};
+const ROLLOUT_OF_KV: Rollout =
+    Rollout { start: |dir| fill(start_kv(dir)?), find_leader, connect: connect_writer };
 
 /// Where clients reach the three servers.
-const CLIENT_ADDRESSES: [&str; 3] = ["127.0.0.1:7321", "127.0.0.1:7322", "127.0.0.1:7323"];
+static CLIENT_ADDRESSES: LazyLock<[String; 3]> = LazyLock::new(|| addresses(20));
 /// Where the servers reach each other.
-const PEER_ADDRESSES: [&str; 3] = ["127.0.0.1:7331", "127.0.0.1:7332", "127.0.0.1:7333"];
+static PEER_ADDRESSES: LazyLock<[String; 3]> = LazyLock::new(|| addresses(30));
 const KEY: &str = "key";
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -55,14 +64,21 @@ const WATCHERS: usize = 1000;
 const KEYS: usize = 100_000;
 /// The quota of both systems, in bytes: enough for a million objects of a control plane.
 const QUOTA: u64 = 8 << 30;
+/// We build a large state from values of this size, and with this many writers. Both are arbitrary.
+const FILLER_BYTES: usize = 10_000;
+const FILLING_WRITERS: usize = 32;
+/// Errors that begin like this mean that a write had no effect. "etcdserver: server stopped" is not
+/// among them, because etcd also says that about a write that it has already proposed.
+const REFUSALS: [&str; 3] =
+    ["etcdserver: no leader", "etcdserver: too many requests", "nothing was done"];
 
 fn start_kv(dir: &Path) -> Result<Vec<Process>> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let program = build(&repository, "kv")?;
     let mut config = format!("cluster: benchmark\ndata_directory: {}\nnodes:\n", dir.display());
     for id in 1..=3 {
-        let raft = PEER_ADDRESSES[id - 1];
-        let http = CLIENT_ADDRESSES[id - 1];
+        let raft = &PEER_ADDRESSES[id - 1];
+        let http = &CLIENT_ADDRESSES[id - 1];
         config +=
             &format!("  - {{ name: node{id}, id: {id}, raft: \"{raft}\", http: \"{http}\" }}\n");
     }
@@ -108,6 +124,27 @@ fn start(commands: Vec<Command>) -> Result<Vec<Process>> {
     let load = Load { clients: 3, in_flight: 1, duration: Duration::from_millis(100) };
     retry(|| write(&load))?;
     Ok(processes)
+}
+
+/// Writes [`STATE_BYTES`] of random values to the servers, and returns them.
+fn fill(servers: Vec<Process>) -> Result<Vec<Process>> {
+    runtime()?.block_on(async {
+        let mut tasks = JoinSet::new();
+        for (writer, channel) in connect(FILLING_WRITERS).await?.into_iter().enumerate() {
+            let mut client = KvClient::new(channel);
+            tasks.spawn(async move {
+                for number in (writer..STATE_BYTES / FILLER_BYTES).step_by(FILLING_WRITERS) {
+                    let mut value = vec![0; FILLER_BYTES];
+                    fastrand::fill(&mut value);
+                    let key = format!("filler/{number}");
+                    client.put(PutRequest { value: value.into(), ..put(key) }).await?;
+                }
+                Ok(())
+            });
+        }
+        tasks.join_all().await.into_iter().collect::<Result<()>>()
+    })?;
+    Ok(servers)
 }
 
 pub fn runtime() -> Result<Runtime> {
@@ -222,7 +259,7 @@ async fn keep_busy(
 }
 
 fn failover(fault: Fault) -> Result<Duration> {
-    let leader = retry(|| runtime()?.block_on(leader()))?;
+    let leader = retry(find_leader)?;
     runtime()?.block_on(async {
         let channels = connect(CLIENT_ADDRESSES.len()).await?;
         let follower = KvClient::new(channels[(leader + 1) % channels.len()].clone());
@@ -230,6 +267,37 @@ fn failover(fault: Fault) -> Result<Duration> {
         fault(leader)?;
         probe(&follower).await
     })
+}
+
+fn connect_writer(server: usize) -> Result<Writer> {
+    let runtime = runtime()?;
+    let mut client = KvClient::new(runtime.block_on(connect_to(server))?);
+    Ok(Box::new(move || match runtime.block_on(client.put(put(next_key()))) {
+        Ok(_) => Outcome::Done,
+        Err(status) if had_no_effect(&status) => Outcome::Refused,
+        Err(status) => Outcome::Unknown(status.message().into()),
+    }))
+}
+
+fn had_no_effect(status: &Status) -> bool {
+    REFUSALS.iter().any(|refusal| status.message().starts_with(refusal))
+        || iter::successors(status.source(), |&error| error.source()).any(was_not_delivered)
+}
+
+/// Whether the request was never sent, or HTTP/2 guarantees that the server ignored it (RFC 9113,
+/// §8.7). gRPC's own clients retry these requests without telling their caller.
+fn was_not_delivered(error: &(dyn Error + 'static)) -> bool {
+    let was_ignored = |error: &h2::Error| {
+        (error.is_go_away() && error.is_remote())
+            || error.reason() == Some(h2::Reason::REFUSED_STREAM)
+    };
+    error.is::<ConnectError>()
+        || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
+        || error.downcast_ref().is_some_and(was_ignored)
+}
+
+pub fn find_leader() -> Result<usize> {
+    runtime()?.block_on(leader())
 }
 
 /// The index of the leader, if exactly one server claims to be it.

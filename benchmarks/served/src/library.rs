@@ -3,17 +3,18 @@
 //! Besides the usual loads, this has the studies that only concern the library.
 
 use crate::cloud_disks::{CALLERS, Callers, MAX_PAUSE};
-use crate::control::{parse_run, request};
+use crate::control::{Connection, parse_run, request};
 use crate::load::{Load, Result, Run, retry};
 use crate::process::Process;
 use crate::program::{ADDRESSES, CONTROL_ADDRESSES, build_program, find_leader, run, run_at};
 use crate::report::Report;
+use crate::rolling_restart::{Outcome, Rollout, STATE_BYTES, Writer};
 use crate::{Fault, System, cpu_time, delay, milliseconds};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::{fs, thread};
 
 pub const SYSTEM: System = System {
     name: "library",
@@ -24,6 +25,7 @@ pub const SYSTEM: System = System {
     read: |load| run("read", load),
     failover: Some(failover),
     independent_callers: Some(Callers { find_leader, run: run_independently }),
+    rollout: Some(Rollout { start: start_for_rollout, find_leader, connect: connect_writer }),
     has_etcd_api: false,
 };
 
@@ -56,10 +58,7 @@ struct Setup {
 
 impl Setup {
     fn start(&self, dir: &Path) -> Result<Vec<Process>> {
-        let program = match env::var_os("LIBRARY_PROGRAM") {
-            Some(program) => program.into(),
-            None => build_program("library")?,
-        };
+        let program = build_program("library")?;
         // With a delay, a server's peers know it by the address of its proxy.
         let mut seeds = Vec::new();
         for address in ADDRESSES.iter() {
@@ -88,6 +87,23 @@ fn run_independently(server: usize, operation: &str, duration: Duration) -> Resu
     parse_run(&request(&CONTROL_ADDRESSES[server], &line)?)
 }
 
+fn start_for_rollout(dir: &Path) -> Result<Vec<Process>> {
+    let servers = Setup { state_bytes: STATE_BYTES, ..Setup::default() }.start(dir)?;
+    // A group that has been running for a while has a snapshot.
+    snapshot_at_all()?;
+    Ok(servers)
+}
+
+fn connect_writer(server: usize) -> Result<Writer> {
+    let mut connection = Connection::open(&CONTROL_ADDRESSES[server])?;
+    Ok(Box::new(move || match connection.request("put").as_deref().map(str::trim) {
+        Ok("done") => Outcome::Done,
+        Ok("refused") => Outcome::Refused,
+        Ok(_) => Outcome::Unknown("OutcomeUnknown".into()),
+        Err(error) => Outcome::Unknown(error.to_string()),
+    }))
+}
+
 fn find_follower() -> Result<usize> {
     Ok((find_leader()? + 1) % CONTROL_ADDRESSES.len())
 }
@@ -100,6 +116,10 @@ fn at_all<R: Send>(work: impl Fn(&str) -> Result<R> + Sync) -> Result<Vec<R>> {
             CONTROL_ADDRESSES.each_ref().map(|address| scope.spawn(move || work(address)));
         threads.into_iter().map(|it| it.join().map_err(|_| "a thread has panicked")?).collect()
     })
+}
+
+fn snapshot_at_all() -> Result<()> {
+    at_all(|address| request(address, "snapshot")).map(drop)
 }
 
 /// The CPU time of all servers for each of the calls that `work` counts, in microseconds.
@@ -204,7 +224,7 @@ fn write_during_snapshot() -> Result<Run> {
     thread::scope(|scope| {
         let writes = scope.spawn(|| run("write", &load));
         thread::sleep(Duration::from_millis(500));
-        at_all(|address| request(address, "snapshot"))?;
+        snapshot_at_all()?;
         writes.join().map_err(|_| "a thread has panicked")?
     })
 }

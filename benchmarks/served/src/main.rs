@@ -18,6 +18,7 @@ mod load;
 mod process;
 mod program;
 mod report;
+mod rolling_restart;
 mod side_by_side;
 
 use crate::cloud_disks::FSYNC_MILLISECONDS;
@@ -37,9 +38,9 @@ Each run measures every system once, in a new cluster. The tables show the media
 
 --runs N          Default: 3
 --seconds N       The duration of each load, such as 0.5. Default: 3
---only LIST       Some of side-by-side,write,read,watch,failover,cloud-disks,control-plane and,
-                  for the library, commands,single-calls,groups,idle-groups,snapshot,
-                  large-state,disk-space,distant-quorum. Default: all
+--only LIST       Some of side-by-side,write,read,watch,failover,rolling-restart,cloud-disks,
+                  control-plane and, for the library, commands,single-calls,groups,idle-groups,
+                  snapshot,large-state,disk-space,distant-quorum. Default: all
 --calls LIST      For side-by-side: the bytes of a write, nested or read.
                   Default: 16,256,65536,nested,read
 --in-flight LIST  For side-by-side: calls in flight. Default: 1,16,256
@@ -75,6 +76,7 @@ struct System {
     read: Workload,
     failover: Option<Failover>,
     independent_callers: Option<cloud_disks::Callers>,
+    rollout: Option<rolling_restart::Rollout>,
     /// Whether watches and a control plane can be measured.
     has_etcd_api: bool,
 }
@@ -173,7 +175,10 @@ fn parse_load(text: &str) -> Option<(usize, usize)> {
 
 fn all_measurements() -> impl Iterator<Item = &'static str> {
     let studies = library::STUDIES.map(|(name, _)| name);
-    [side_by_side::NAME, "control-plane"].into_iter().chain(IN_ONE_CLUSTER).chain(studies)
+    [side_by_side::NAME, rolling_restart::NAME, "control-plane"]
+        .into_iter()
+        .chain(IN_ONE_CLUSTER)
+        .chain(studies)
 }
 
 fn parse_measurement(text: &str) -> Option<&'static str> {
@@ -192,6 +197,9 @@ fn measure_all(options: &Options) -> Result<()> {
         for system in &options.systems {
             if IN_ONE_CLUSTER.into_iter().any(is_selected) {
                 measure(system, options, &mut report)?;
+            }
+            if is_selected(rolling_restart::NAME) {
+                measure_rolling_restart(system, &mut report)?;
             }
             #[cfg(feature = "etcd")]
             if system.has_etcd_api && is_selected("control-plane") {
@@ -258,6 +266,20 @@ fn measure(system: &System, options: &Options, report: &mut Report) -> Result<()
             }
         };
         cloud_disks::measure(&mut servers, callers, dir.path(), options.duration, &mut add)?;
+    }
+    Ok(())
+}
+
+fn measure_rolling_restart(system: &System, report: &mut Report) -> Result<()> {
+    let Some(rollout) = system.rollout else { return Ok(()) };
+    for (signal, column) in [("TERM", "SIGTERM"), ("KILL", "kill -9")] {
+        let dir = tempfile::tempdir_in(".")?;
+        let disruption = rollout.measure(dir.path(), signal)?;
+        let mut add = |figure, value| {
+            report.add(&format!("rolling restart: {figure}"), system.name, column, value);
+        };
+        add("unknown outcomes", disruption.unknown_outcomes as f64);
+        add("longest write at the other nodes, ms", milliseconds(disruption.longest_write));
     }
     Ok(())
 }

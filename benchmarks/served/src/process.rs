@@ -1,9 +1,9 @@
 //! The processes of the servers.
 
-use crate::load::Result;
+use crate::load::{Result, retry};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 use std::{env, fs};
 
@@ -30,7 +30,7 @@ impl Process {
         }
     }
 
-    /// Kills the process, and starts it again with the same arguments.
+    /// Kills the process if it is still running, and starts it again with the same arguments.
     pub fn restart(&mut self) -> Result<()> {
         self.child.kill()?;
         self.child.wait()?;
@@ -49,6 +49,12 @@ impl Process {
     /// Sends SIGKILL, and does not wait for the process to end.
     pub fn kill(&mut self) -> Result<()> {
         Ok(self.child.kill()?)
+    }
+
+    /// Sends a signal, and waits for the process to end.
+    pub fn stop(&mut self, signal: &str) -> Result<ExitStatus> {
+        self.signal(signal)?;
+        retry(|| Ok(self.child.try_wait()?.ok_or(format!("SIG{signal} did not end a server"))?))
     }
 
     pub fn signal(&self, name: &str) -> Result<()> {
@@ -107,7 +113,12 @@ fn cpu_time_in(stat: &str) -> Result<Duration> {
 }
 
 /// Builds a package of a workspace with the profile `release`, and returns the path of its program.
+/// To measure another build instead, name it in a variable such as `KV_PROGRAM`.
 pub fn build(workspace: &Path, package: &str) -> Result<PathBuf> {
+    let variable = format!("{}_PROGRAM", package.to_uppercase().replace('-', "_"));
+    if let Some(program) = env::var_os(variable) {
+        return Ok(program.into());
+    }
     let target = target_of(workspace)?;
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "--release", "--package", package, "--target-dir"]).arg(&target);

@@ -18,6 +18,7 @@ pub const BASELINE: System = System {
     read: |load| run("read", load),
     failover: None,
     independent_callers: None,
+    rollout: None,
     has_etcd_api: false,
 };
 
@@ -40,7 +41,8 @@ pub static ADDRESSES: LazyLock<[String; 3]> = LazyLock::new(|| addresses(0));
 /// Where we reach the servers.
 pub static CONTROL_ADDRESSES: LazyLock<[String; 3]> = LazyLock::new(|| addresses(10));
 
-fn addresses(offset: u16) -> [String; 3] {
+/// Three consecutive addresses, the first of which is `offset` ports after `FIRST_PORT`.
+pub fn addresses(offset: u16) -> [String; 3] {
     let first_port: u16 = match env::var("FIRST_PORT") {
         Ok(port) => port.parse().expect("FIRST_PORT must be a port number"),
         Err(_) => 7371,
