@@ -19,7 +19,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// an `untagged` enum does whose fields fit an earlier one. The log then keeps the data, and grows
 /// until you correct the type. We cannot notice that if serde writes both variants just alike.
 ///
-/// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 128
+/// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 127
 /// levels, and at about 100,000 the clone overflows the stack at every replica.
 ///
 /// # Changing your types

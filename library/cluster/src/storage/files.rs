@@ -1,32 +1,11 @@
 //! Helpers for creating, syncing and locking files, and for errors that name the file at fault.
 
-use little_raft_system::files::{Access, File};
-use little_raft_system::{files, now, thread};
+use little_raft_system::files;
+use little_raft_system::files::{Access, File, open_patiently};
 use std::fmt::Display;
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf, absolute};
-use std::time::Duration;
-
-/// Opens a file or a directory, and waits if the process has run out of file descriptors. A burst
-/// of clients can cause that, and must not stop the replicas of a whole cluster.
-pub(crate) fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    /// `ENFILE` and `EMFILE`, which have these numbers on every Unix.
-    const OUT_OF_DESCRIPTORS: [Option<i32>; 2] = [Some(23), Some(24)];
-    /// `PAUSE` and `PATIENCE` are arbitrary. After a minute, the cause is more likely a leak than a
-    /// burst.
-    const PAUSE: Duration = Duration::from_millis(10);
-    const PATIENCE: Duration = Duration::from_secs(60);
-    let began = now();
-    loop {
-        let result = open();
-        let code = result.as_ref().err().and_then(io::Error::raw_os_error);
-        if !cfg!(unix) || !OUT_OF_DESCRIPTORS.contains(&code) || now() - began > PATIENCE {
-            return result;
-        }
-        thread::sleep(PAUSE);
-    }
-}
 
 /// Creates a directory and any missing parents, and fsyncs them so that they survive a power loss.
 /// The new directories are only accessible to their owner. Existing ones keep their permissions.

@@ -1,8 +1,9 @@
 //! What our files have in common: their first line, and the error for a corrupt file.
 
-use super::files::{explain, open_patiently, write_atomically};
+use super::files::{explain, write_atomically};
 use crate::protocol::packet::encode_sized;
 use little_raft_system::files;
+use little_raft_system::files::open_patiently;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind, Read, Write};

@@ -14,11 +14,12 @@
 //! The list has a file of its own because 0.3 ignores files that it does not know, so a replica can
 //! still be rolled back. The file is text, so that an operator can look up the list.
 
-use super::files::{explain, open_patiently, other_version, write_atomically};
+use super::files::{explain, other_version, write_atomically};
 use super::wal::log::Wal;
 use bytes::Bytes;
 use little_raft::{LogUpdate, ReplicaID};
 use little_raft_system::files;
+use little_raft_system::files::open_patiently;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;

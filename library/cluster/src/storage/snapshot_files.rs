@@ -8,7 +8,7 @@
 
 use super::deleter::Deleter;
 use super::files::write_atomically;
-use super::files::{explain, list_dir, open_patiently, remove, rename_open, sync_dir};
+use super::files::{explain, list_dir, remove, rename_open, sync_dir};
 use super::format::{corrupt, read_header, strip_format_line};
 use super::group_dir::LogDir;
 use super::paced::{BeforeStep, Paced, STEP};
@@ -19,7 +19,7 @@ use crate::api::snapshot_writer::{Encoder, Loss, SnapshotWriter};
 use crate::protocol::entry::{Transition, contains, snapshot_at};
 use crate::protocol::snapshot::{SnapshotData, hash, write_to_file};
 use little_raft::{LogId, LogUpdate, Snapshot};
-use little_raft_system::files::{Access, File};
+use little_raft_system::files::{Access, File, open_patiently};
 use little_raft_system::simulator::Action;
 use little_raft_system::{self as system, files};
 use std::io::{self, ErrorKind, Seek, SeekFrom, Write};

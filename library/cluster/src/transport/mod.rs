@@ -31,6 +31,4 @@ pub use tcp::Traffic;
 pub use tcp::tls::Tls;
 pub use tcp::transport::Transport;
 
-// Not part of the public API. kv and `little_raft_admin` open their own ports with this.
-#[doc(hidden)]
 pub use little_raft_system::streams::bind;

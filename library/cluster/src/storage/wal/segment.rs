@@ -3,11 +3,11 @@
 
 use super::record::write_record;
 use super::record::{Record, RecordOwner, SECTOR, latest_record, read_record, record_length};
-use crate::storage::files::{corrupt, explain, open_patiently};
+use crate::storage::files::{corrupt, explain};
 use crate::util::subjects::STORAGE;
 use little_raft::Index;
 use little_raft_system::files;
-use little_raft_system::files::{Access, File, Metadata};
+use little_raft_system::files::{Access, File, Metadata, open_patiently};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
