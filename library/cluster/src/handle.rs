@@ -1,5 +1,7 @@
 //! What your threads and tasks call. Each call is queued, and the replica's thread does the rest.
 
+pub(crate) mod follow;
+
 use crate::api::address::Address;
 use crate::api::bookmark::Bookmark;
 use crate::api::command::Encode;
@@ -143,7 +145,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// A read is always safe to repeat.
     pub fn read<R, F: FnOnce(&S) -> R>(&self, read: F) -> PendingRead<S, F> {
-        self.read_after(self.read_barrier(), read)
+        PendingRead::new(self, Some(self.read_barrier()), read)
     }
 
     /// Reads the local state without asking another replica, so this also works without a quorum,
@@ -169,7 +171,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// As for [`read`](Self::read), or [`Error::ForeignBookmark`].
     pub fn read_at<R, F: FnOnce(&S) -> R>(&self, bookmark: Bookmark, read: F) -> PendingRead<S, F> {
-        self.read_after(self.shared.barrier_at(bookmark), read)
+        PendingRead::new(self, Some(self.shared.barrier_at(bookmark)), read)
     }
 
     /// A position in the log that covers all that this replica has returned so far, from writes and
@@ -618,17 +620,6 @@ impl<S: Store> Handle<S> {
         Handle { shared, owner: Some(owner), store: PhantomData }
     }
 
-    fn read_after<F>(&self, permission: Pending<()>, read: F) -> PendingRead<S, F> {
-        PendingRead {
-            shared: self.shared.clone(),
-            store: PhantomData,
-            permission: Some(permission),
-            deadline: None,
-            ticket: Ticket::default(),
-            read: Some(read),
-        }
-    }
-
     fn back_up(&self, file: &File) -> io::Result<()> {
         Encoder::try_both(|encoder| {
             let file = file.try_clone()?;
@@ -853,6 +844,17 @@ impl<S: Store> fmt::Debug for Handle<S> {
 }
 
 impl<S: Store, R, F: FnOnce(&S) -> R> PendingRead<S, F> {
+    fn new(replica: &Handle<S>, permission: Option<Pending<()>>, read: F) -> Self {
+        PendingRead {
+            shared: replica.shared.clone(),
+            store: PhantomData,
+            permission,
+            deadline: None,
+            ticket: Ticket::default(),
+            read: Some(read),
+        }
+    }
+
     /// Blocks this thread until the read is done.
     ///
     /// # Errors

@@ -59,6 +59,7 @@ pub mod offline;
 pub use call::{Call, Consistency};
 pub use context::{OrStop, now, should_yield, term, version, yield_to_writes};
 pub use error::CallError;
+pub use little_raft_cluster::feed::{Cursor, Feed, Page};
 pub use little_raft_cluster::{Advice, Bookmark, Config, Error, Host, StoreResult};
 pub use little_raft_methods_macros::replicated;
 pub use replicated::Replicated;

@@ -13,6 +13,7 @@ use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
 use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
+use little_raft_cluster::feed::{Cursor, Excerpt, Feed, Page};
 use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Term};
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, digest_exactly, encode_command};
@@ -120,6 +121,27 @@ impl<S: Service> Replicated<S> {
         let run =
             move |state: &S| find(state).map_or(Poll::Pending, |found| Poll::Ready(Ok(found)));
         self.node().read(consistency, Query { source: Source::Closure, run: Box::new(run) })
+    }
+
+    /// Returns the next events of a [`Feed`] in your struct, as [`Handle::follow`] does. For a cursor at
+    /// the end of the feed, use [`Handle::cursor_at`].
+    pub fn follow<E: Clone + Send + 'static>(
+        &self, feed: impl Fn(&S) -> &Feed<E> + Send + Sync + 'static, cursor: Cursor,
+        max_events: usize, timeout: Duration,
+    ) -> Call<Page<E>> {
+        let read = move |state: &S| Ok(Excerpt::of(feed(state), cursor.number(), max_events));
+        self.follow_with(read, cursor, timeout)
+    }
+
+    /// Not part of the public API. Like [`follow`](Self::follow), for a feed of any kind.
+    #[doc(hidden)]
+    pub fn follow_with<E: Send + 'static>(
+        &self, read: impl Fn(&S) -> Result<Excerpt<E>, Error> + Send + Sync + 'static,
+        cursor: Cursor, timeout: Duration,
+    ) -> Call<Page<E>> {
+        let read = move |store: &ServiceStore<S>| store.read_if_enabled(&read)?;
+        let page = self.handle().follow_with(read, cursor, timeout);
+        Call::new(async move { Ok(page.await?) })
     }
 
     /// Runs an operator's query as a linearizable read, which is what the command `sql` does.

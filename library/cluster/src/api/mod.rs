@@ -7,6 +7,7 @@
 //! * `config`: the settings of a replica.
 //! * `address`: the addresses of hosts, and the names of groups.
 //! * `pending`, `error`, `bookmark`: the result of a call, and its position in the log.
+//! * `feed`, `cursor`: the events that a state keeps, and a reader's place among them.
 //! * `loss_mark`: how a snapshot says that a `State` changes when it is loaded.
 //! * `health`, `phase`, `statistics`, `progress`: what a replica reports about itself and its snapshots.
 
@@ -14,8 +15,10 @@ pub(crate) mod address;
 pub(crate) mod bookmark;
 pub(crate) mod command;
 pub(crate) mod config;
+pub(crate) mod cursor;
 pub(crate) mod dyn_store;
 pub(crate) mod error;
+pub(crate) mod feed;
 pub(crate) mod health;
 pub(crate) mod loss_mark;
 pub(crate) mod pending;

@@ -5,6 +5,7 @@
 //! it was the leader, it may have been replaced, so we show it as a follower without a leader.
 
 use super::lifecycle::{Lifecycle, ReplicaStage};
+use crate::api::config::CENTURY;
 use crate::api::health::{LastCheck, Update};
 use crate::api::pending::Wakers;
 use crate::protocol::meta::Addresses;
@@ -12,12 +13,13 @@ use crate::protocol::stats::GroupHealth;
 use crate::storage::crash_marker::CommandPlace;
 use crate::storage::space::SpaceEstimate;
 use little_raft::{Index, ReplicaID, Role, Status};
+use little_raft_system as system;
 use little_raft_system::files::Space;
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::block_on;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -78,8 +80,8 @@ pub(crate) struct StatusWatch {
 #[derive(Debug, Default)]
 struct Watched {
     status: ReplicaStatus,
-    /// The watchers that are waiting, by their IDs.
-    waiting: BTreeMap<u64, Waker>,
+    /// The watchers that are waiting, by their deadlines and their IDs.
+    waiting: BTreeMap<(Instant, u64), Waker>,
     next_id: u64,
 }
 
@@ -87,6 +89,8 @@ struct Watched {
 #[derive(Debug)]
 pub(crate) struct Watcher {
     id: u64,
+    /// The deadline of its latest wait.
+    deadline: Instant,
     watch: StatusWatch,
 }
 
@@ -184,33 +188,46 @@ impl StatusWatch {
     pub(crate) fn watcher(&self) -> Watcher {
         let mut watched = self.watched.lock();
         watched.next_id += 1;
-        Watcher { id: watched.next_id, watch: self.clone() }
+        Watcher { id: watched.next_id, deadline: system::now(), watch: self.clone() }
+    }
+
+    /// Wakes the watchers whose deadline has passed.
+    pub(super) fn expire(&self, now: Instant) {
+        let mut wakers = Wakers::default();
+        let mut watched = self.watched.lock();
+        for (_, waker) in watched.waiting.extract_if(..=(now, u64::MAX), |_, _| true) {
+            wakers.push(waker);
+        }
     }
 
     /// Blocks until the replica has published its first status, or has stopped.
     pub(super) fn wait_while_loading(&self) {
-        let watcher = self.watcher();
+        let mut watcher = self.watcher();
+        let never = system::now() + CENTURY;
         let is_loaded = |status: &ReplicaStatus| (!status.is_loading()).then_some(());
-        block_on(poll_fn(|context| watcher.poll(context, is_loaded)));
+        block_on(poll_fn(|context| watcher.poll(context, never, is_loaded)));
     }
 }
 
 impl Watcher {
-    /// Polls the status, and is ready once `check` returns something.
+    /// Polls the status, and is ready once `check` returns something. The caller is also woken after
+    /// `deadline`.
     pub(super) fn poll<R>(
-        &self, context: &Context<'_>, check: impl FnOnce(&ReplicaStatus) -> Option<R>,
+        &mut self, context: &Context<'_>, deadline: Instant,
+        check: impl FnOnce(&ReplicaStatus) -> Option<R>,
     ) -> Poll<R> {
         let mut watched = self.watch.watched.lock();
+        watched.waiting.remove(&(replace(&mut self.deadline, deadline), self.id));
         if let Some(result) = check(&watched.status) {
             return Poll::Ready(result);
         }
-        watched.waiting.insert(self.id, context.waker().clone());
+        watched.waiting.insert((deadline, self.id), context.waker().clone());
         Poll::Pending
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.watch.watched.lock().waiting.remove(&self.id);
+        self.watch.watched.lock().waiting.remove(&(self.deadline, self.id));
     }
 }

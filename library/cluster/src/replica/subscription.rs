@@ -3,11 +3,14 @@
 //! We only keep the latest update. A slow subscriber therefore costs no memory and holds up nobody.
 
 use super::status::Watcher;
+use crate::api::config::CENTURY;
 use crate::api::error::Error;
 use crate::api::health::Update;
+use little_raft_system as system;
 use little_raft_system::thread::block_on;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 /// A subscription to the changes of a replica's leader and state.
 ///
@@ -40,6 +43,7 @@ pub struct Subscription {
 #[must_use = "this does nothing unless you wait for it"]
 pub struct PendingUpdate<'a> {
     subscription: &'a mut Subscription,
+    deadline: Instant,
 }
 
 impl Subscription {
@@ -52,7 +56,13 @@ impl Subscription {
     /// skipped, and there is no timeout. Once the replica has stopped, the result is
     /// [`Error::Stopped`] or [`Error::Fenced`].
     pub fn changed(&mut self) -> PendingUpdate<'_> {
-        PendingUpdate { subscription: self }
+        self.changed_within(CENTURY)
+    }
+
+    /// Like [`changed`](Self::changed), but fails with [`Error::Timeout`] if nothing changes in time.
+    /// That can be 50 ms late, or ten times as much [for many groups](crate::Config::for_many_groups).
+    pub fn changed_within(&mut self, timeout: Duration) -> PendingUpdate<'_> {
+        PendingUpdate { subscription: self, deadline: system::now() + timeout.min(CENTURY) }
     }
 }
 
@@ -60,7 +70,7 @@ impl PendingUpdate<'_> {
     /// Blocks this thread until there is an update.
     ///
     /// # Errors
-    /// [`Error::Stopped`] or [`Error::Fenced`].
+    /// [`Error::Stopped`], [`Error::Fenced`], or [`Error::Timeout`] if you have set a timeout.
     pub fn wait(self) -> Result<Update, Error> {
         block_on(self)
     }
@@ -70,11 +80,16 @@ impl Future for PendingUpdate<'_> {
     type Output = Result<Update, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let deadline = self.deadline;
         let Subscription { watcher, seen } = &mut *self.subscription;
-        let update = ready!(watcher.poll(context, |status| {
+        let update = ready!(watcher.poll(context, deadline, |status| {
             let update = status.lifecycle.check_running().map(|()| status.update());
             let is_seen = update.as_ref().is_ok_and(|update| Some(*update) == *seen);
-            (!is_seen).then_some(update)
+            if is_seen {
+                (system::now() >= deadline).then_some(Err(Error::Timeout))
+            } else {
+                Some(update)
+            }
         }))?;
         *seen = Some(update);
         Poll::Ready(Ok(update))

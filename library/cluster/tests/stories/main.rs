@@ -3,6 +3,7 @@
 
 mod backups;
 mod calls;
+mod feeds;
 mod lifecycle;
 mod members;
 mod restarts;

@@ -37,6 +37,7 @@ use little_raft_system::sync::Mutex;
 use std::fmt;
 use std::io::{self, Read};
 use std::mem::replace;
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -124,6 +125,21 @@ impl<S: Service> ServiceStore<S> {
     pub(crate) fn show<R>(&self, look: impl FnOnce(&S, &Header) -> R) -> R {
         let inner = self.inner.lock();
         look(&inner.state, &inner.own.header)
+    }
+
+    /// Runs code of ours on the state, unless the state may still need a migration.
+    pub(crate) fn read_if_enabled<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
+        self.show(|state, header| {
+            check_not_failed(&self.shared).map_err(|_| Error::Stopped)?;
+            header.enabled.as_ref().ok_or(Error::NotCurrent)?;
+            match header.local_context().run(|| read(state)) {
+                Ok(result) => Ok(result.unwrap_or_else(|panic| resume_unwind(panic))),
+                Err(failure) => {
+                    let _ = self.shared.failure.set(failed_in("follow", failure).to_string());
+                    Err(Error::Stopped)
+                }
+            }
+        })
     }
 
     /// Not part of the public API. Shows the state to the simulator, unless nobody may see it yet.

@@ -1,0 +1,98 @@
+//! A reader of a feed sees each event once and in order, or hears why it cannot.
+
+use crate::support::*;
+use little_raft_cluster::feed::{Cursor, Feed, Page};
+use little_raft_cluster::{Error, Handle, State, backup};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Each command adds this many numbers, and the feed keeps a hundred.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Numbers {
+    feed: Feed<u64>,
+}
+
+impl State for Numbers {
+    type Command = u64;
+    type Outcome = ();
+
+    fn apply(&mut self, count: u64) {
+        (0..count).for_each(|_| self.feed.push(self.feed.end()));
+        self.feed.keep_last(100);
+    }
+}
+
+fn page(replica: &Handle<Numbers>, cursor: Cursor, timeout: Duration) -> Result<Page<u64>, Error> {
+    replica.follow(|numbers| &numbers.feed, cursor, 4, timeout).wait()
+}
+
+#[test]
+fn a_reader_goes_on_at_any_replica_and_after_restarts_until_its_events_are_trimmed() {
+    let disks = Disks::new(3, 0).calm();
+    let replicas = disks.bootstrap::<Numbers, 3>();
+    replicas[0].submit(6).wait().unwrap();
+    let first = page(&replicas[1], Cursor::default(), DEADLINE).unwrap();
+    assert_eq!(first.events, [0, 1, 2, 3]);
+    let (_, after_two) = first.clone().with_cursors().nth(1).unwrap();
+    assert_eq!(page(&replicas[2], after_two, DEADLINE).unwrap().events, [2, 3, 4, 5]);
+    let stored = format!("\u{feff}{}\r\n", first.next);
+
+    drop(replicas);
+    let replicas = disks.bootstrap::<Numbers, 3>();
+    let second = page(&replicas[2], stored.parse().unwrap(), DEADLINE).unwrap();
+    assert_eq!(second.events, [4, 5]);
+
+    replicas[0].submit(101).wait().unwrap();
+    let oldest = replicas[0].cursor_at(7).unwrap();
+    assert_eq!(page(&replicas[0], second.next, DEADLINE), Err(Error::Trimmed { oldest }));
+    assert_eq!(page(&replicas[0], Cursor::default(), DEADLINE), Err(Error::Trimmed { oldest }));
+    assert_eq!(page(&replicas[0], oldest, DEADLINE).unwrap().events, [7, 8, 9, 10]);
+}
+
+#[test]
+fn a_wait_ends_with_an_event_a_timeout_or_a_stop() {
+    let disks = Disks::new(1, 0);
+    let [replica] = disks.bootstrap::<Numbers, 1>();
+    let empty = page(&replica, Cursor::default(), Duration::from_millis(20)).unwrap();
+    assert_eq!((&empty.events[..], empty.next), (&[][..], replica.cursor_at(0).unwrap()));
+
+    let start = |cursor| {
+        let waiting = replica.follow(|numbers| &numbers.feed, cursor, 4, Duration::MAX);
+        std::thread::spawn(|| waiting.wait())
+    };
+    let [first, second] = [0, 1].map(|number| start(replica.cursor_at(number).unwrap()));
+    replica.submit(1).wait().unwrap();
+    assert_eq!(first.join().unwrap().unwrap().events, [0]);
+    drop(replica);
+    assert_eq!(second.join().unwrap(), Err(Error::Stopped));
+}
+
+#[test]
+fn a_cursor_from_before_a_restore_is_refused_although_its_number_exists_again() {
+    let [before, after] = [(); 2].map(|()| Disks::new(1, 0));
+    let [replica] = before.bootstrap::<Numbers, 1>();
+    replica.submit(2).wait().unwrap();
+    let file = before.dir(1).with_extension("backup");
+    replica.write_backup(&file).unwrap();
+    replica.submit(2).wait().unwrap();
+    let cursor = page(&replica, Cursor::default(), DEADLINE).unwrap().next;
+
+    let config = after.config.clone().restoring();
+    let restored = after.host(1).start("main", config, backup::read::<Numbers>(&file).unwrap());
+    let restored = restored.unwrap();
+    restored.submit(10).wait().unwrap();
+    let oldest = restored.cursor_at(0).unwrap();
+    assert_eq!(page(&restored, cursor, DEADLINE), Err(Error::Restored { oldest }));
+}
+
+#[test]
+fn a_wait_for_a_subscription_can_time_out_and_then_goes_on() {
+    let mut disks = Disks::new(1, 0);
+    disks.config.consistency_check_interval = None;
+    let [replica] = disks.bootstrap::<Numbers, 1>();
+    let mut subscription = replica.subscribe();
+    let mut next = |timeout| subscription.changed_within(timeout).wait();
+    wait_until("a timeout", || next(Duration::from_millis(100)) == Err(Error::Timeout));
+    replica.submit(1).wait().unwrap();
+    assert!(next(Duration::MAX).is_ok());
+}
