@@ -508,6 +508,10 @@ impl<S: Store> Handle<S> {
     /// of the commands of each entry. So all replicas can get the time, or a random seed, from one
     /// source, and the value is taken after the callers have submitted their commands.
     ///
+    /// **A time from here is only as right as the leader's clock,** and one that is too late cannot be
+    /// taken back. A service should use `#[replicated]` instead, whose time a quorum has confirmed.
+    /// Call this again after each start.
+    ///
     /// `stamp` runs on the replica's thread, so it must be quick, and must not use or own a
     /// handle of this replica. Some of its results are never applied. A command that cannot be
     /// encoded is left out.

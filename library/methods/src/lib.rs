@@ -1,6 +1,7 @@
 // The README defines these links as paths in the repository, which would be dead on docs.rs. In
 // Markdown, the first definition of a link wins.
 //! [cluster]: little_raft_cluster
+//! [growing]: Replicated::follow
 //! [sqlite]: https://docs.rs/little_raft_sqlite
 //! [testkit]: https://docs.rs/little_raft_testkit
 //! [types]: little_raft_cluster::State#changing-your-types
@@ -20,7 +21,7 @@
 //    `health` explains to an operator.
 // 5. `maintenance` is the thread that publishes notes, and submits what the cluster does by itself.
 // 6. `replicated` starts the replica and that thread, and `call` carries out the user's calls.
-// 7. `offline`, `cli` and `check` are tools.
+// 7. `offline`, `cli`, `check` and `test_cluster` are tools.
 
 // For the code that `#[replicated]` generates in our own tests.
 #[cfg(test)]
@@ -44,6 +45,8 @@ mod service_store;
 mod shared;
 mod state;
 mod state_dir;
+#[cfg(feature = "check")]
+mod test_cluster;
 mod timers;
 mod undo;
 mod upgrade;
@@ -66,9 +69,12 @@ pub use replicated::Replicated;
 pub use service::Service;
 pub use service_store::ServiceStore;
 
-/// Lets you test your methods on a plain value, by setting what they would get from the cluster.
+/// Lets you test your methods in a cluster in one process, or on a plain value, by setting what they
+/// would get from the cluster.
 pub mod testing {
     pub use crate::context::{at, at_term, at_version};
+    #[cfg(feature = "check")]
+    pub use crate::test_cluster::TestCluster;
     pub use crate::timers::run_timers;
 }
 
@@ -85,6 +91,7 @@ pub mod macros {
     };
     pub use crate::state_dir::SCRATCH_PREFIX;
     pub use crate::timers::{DueTime, TimerResult};
+    pub use little_raft_cluster::feed::Excerpt;
     pub use little_raft_cluster::store::check_room;
     pub use little_raft_system::files::open_patiently;
     pub use serde_bytes::ByteBuf;

@@ -19,6 +19,10 @@ const HEADER: u8 = b'h';
 const KEY: u8 = b'k';
 const POSITION: u8 = b'p';
 
+const LENGTH_BYTES: usize = size_of::<u64>();
+
+pub(crate) const NOT_OURS: &str = "this is not a `#[replicated]` state";
+
 /// The header's record begins with this line, which gives the format version of all the records. We
 /// use the number of the rules, so a release refuses a state whose rules it lacks. That record's key
 /// sorts first, so we check the version before we try to decode any of the others.
@@ -43,9 +47,13 @@ pub(crate) struct Own {
 }
 
 impl Own {
+    pub(crate) fn new() -> Own {
+        Own { header: Header::new(1), keys: Keys::default() }
+    }
+
     /// Also returns the position, if the records have one.
     pub(crate) fn from_records(records: &Records) -> StoreResult<(Own, Option<Position>)> {
-        let mut own = Own { header: Header::new(1), keys: Keys::default() };
+        let mut own = Own::new();
         let mut position = None;
         for (key, value) in records {
             match key.split_first() {
@@ -88,14 +96,21 @@ impl Own {
 
     /// Reads the beginning of a snapshot.
     pub(crate) fn read(from: &mut dyn Read) -> StoreResult<Own> {
-        let mut length = [0; 8];
-        from.read_exact(&mut length)?;
+        Ok(Own::find(from)?.map_err(|_| NOT_OURS)?)
+    }
+
+    /// Like [`read`](Self::read), but if the snapshot does not begin with our records, this returns the
+    /// bytes that it has read.
+    pub(crate) fn find(from: &mut dyn Read) -> StoreResult<Result<Own, Vec<u8>>> {
         let mut bytes = Vec::new();
-        from.take(u64::from_le_bytes(length)).read_to_end(&mut bytes)?;
-        let records = postcard::from_bytes::<Records>(&bytes).ok();
-        let records = records.filter(|records| records.contains_key([HEADER].as_slice()));
-        let (own, _) = Own::from_records(&records.ok_or("this is not a `#[replicated]` state")?)?;
-        Ok(own)
+        from.take(LENGTH_BYTES as u64).read_to_end(&mut bytes)?;
+        let Some(length) = bytes.first_chunk() else { return Ok(Err(bytes)) };
+        from.take(u64::from_le_bytes(*length)).read_to_end(&mut bytes)?;
+        let records = postcard::from_bytes::<Records>(&bytes[LENGTH_BYTES..]).ok();
+        match records.filter(|records| records.contains_key([HEADER].as_slice())) {
+            Some(records) => Ok(Ok(Own::from_records(&records)?.0)),
+            None => Ok(Err(bytes)),
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use crate::keys::Key;
 use crate::maintenance::Maintenance;
 use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
+use crate::shared::Shared;
 use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
 use little_raft_cluster::feed::{Cursor, Excerpt, Feed, Page};
@@ -26,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::Poll;
 use std::task::Wake;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 /// A key is stored, and often comes from a stranger. This is plenty for any ID.
@@ -77,7 +78,14 @@ impl<S: Service> Replicated<S> {
         let shared = store.shared.clone();
         let wall_clock = store.wall_clock;
         let call_timeout = config.call_timeout;
-        let handle = start(config, store)?;
+        Replicated::around(start(config, store)?, shared, wall_clock, call_timeout)
+    }
+
+    /// Makes a node of a replica that has just been started. `shared` comes from its store.
+    pub(crate) fn around(
+        handle: Handle<ServiceStore<S>>, shared: Arc<Shared>, wall_clock: fn() -> SystemTime,
+        call_timeout: Duration,
+    ) -> io::Result<Replicated<S>> {
         let for_health = shared.clone();
         let program = Program::of::<S>();
         handle.amend_health(move |health| health::amend(health, &for_health, &program));
@@ -123,14 +131,21 @@ impl<S: Service> Replicated<S> {
         self.node().read(consistency, Query { source: Source::Closure, run: Box::new(run) })
     }
 
-    /// Returns the next events of a [`Feed`] in your struct, as [`Handle::follow`] does. For a cursor at
-    /// the end of the feed, use [`Handle::cursor_at`].
+    /// Returns the next events of a [`Feed`] in your struct, as [`Handle::follow`] does.
     pub fn follow<E: Clone + Send + 'static>(
         &self, feed: impl Fn(&S) -> &Feed<E> + Send + Sync + 'static, cursor: Cursor,
         max_events: usize, timeout: Duration,
     ) -> Call<Page<E>> {
         let read = move |state: &S| Ok(Excerpt::of(feed(state), cursor.number(), max_events));
         self.follow_with(read, cursor, timeout)
+    }
+
+    /// The cursor in front of the event with this number, as from [`Handle::cursor_at`].
+    ///
+    /// # Errors
+    /// If this node is not a member yet.
+    pub fn cursor_at(&self, number: u64) -> Result<Cursor, CallError> {
+        Ok(self.handle().cursor_at(number)?)
     }
 
     /// Not part of the public API. Like [`follow`](Self::follow), for a feed of any kind.

@@ -1,5 +1,6 @@
 // The README defines these links as paths in the repository, which would be dead on docs.rs. In
 // Markdown, the first definition of a link wins.
+//! [feeds]: little_raft_methods::Feed
 //! [methods]: little_raft_methods
 //! [upgrading]: little_raft_methods#upgrades
 //! [runbook]: https://docs.rs/little_raft_admin
@@ -17,6 +18,7 @@ mod database;
 mod digest;
 mod error;
 mod extensions;
+mod feed;
 mod functions;
 mod json_indexes;
 mod keys;
@@ -35,6 +37,7 @@ mod wal;
 pub use database::Database;
 pub use error::{Error, ErrorKind, Result};
 pub use extensions::{Extend, Extensions};
+pub use feed::Feed;
 pub use migration::{Migration, RustStep};
 pub use native::NativeExtension;
 pub use rusqlite::{self, Row, named_params, params};
@@ -44,6 +47,7 @@ pub use rusqlite::{self, Row, named_params, params};
 pub mod macros {
     pub use crate::console::{dry_run, execute, query};
     pub use crate::database::{Outcome, Savepoint};
+    pub use crate::feed::HasDatabase;
     pub use crate::space::{shrink, shrinking, snapshot_space, unsaved_bytes};
     pub use crate::store::{
         adopt, checkpoint, checksums, digest, engine, files, migrate, open, open_with, records,
@@ -66,6 +70,12 @@ macro_rules! durable {
             use $crate::macros::{self as store, Durable, Records, StoreResult, WriteSnapshot};
 
             assert!(!$migrations.is_empty(), "list at least one migration");
+
+            impl store::HasDatabase for $state {
+                fn database(&self) -> &$crate::Database {
+                    &self.db
+                }
+            }
 
             impl Durable for $state {
                 const CONSOLE: Option<store::Console<Self>> = Some(store::Console {

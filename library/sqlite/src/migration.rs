@@ -8,6 +8,7 @@
 use crate::acceptance;
 use crate::digest;
 use crate::error::{Error, Result};
+use crate::feed;
 use crate::lexer::{self, Kind, Token};
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end};
@@ -220,6 +221,11 @@ impl Migration<'_> {
                 self.sandbox
                     .connection
                     .set_db_config(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, boolean(value)?)?;
+            }
+            ("little_raft_feed", Some(name)) => {
+                for statement in feed::schema(name) {
+                    self.run_statement(&statement, run_to_end)?;
+                }
             }
             ("little_raft_quoted_strings", None) => self.sandbox.allow_quoted_strings(true)?,
             ("little_raft_step", Some(name)) => self.run_step(name)?,

@@ -68,6 +68,11 @@ pub(crate) fn last_committed() -> Index {
     SEEN.with_borrow(|seen| seen.committed)
 }
 
+/// A restored group has another log.
+pub(crate) fn forget_group() {
+    SEEN.take();
+}
+
 impl Observer for Checks {
     fn iterate(&self, replica: &mut dyn LoadedReplica, alarm: &AtomicBool) -> io::Result<Time> {
         let earlier_commit = raft_of(replica).commit;

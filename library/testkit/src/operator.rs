@@ -7,11 +7,13 @@ use crate::engine::os::scheduler::{self, MachineID, NEVER, Time, check, count, n
 use crate::engine::os::volume::Volume;
 use crate::engine::os::{self, disk, machines};
 use crate::engine::settings::{all_machines, settings};
-use crate::plan::{BadRelease, NEW, OLD, ReleaseID, plan};
+use crate::plan::{BACKUP, BadRelease, NEW, OLD, ReleaseID, plan};
 use crate::program::{self, ask, name_of_release};
 use crate::{nemesis, observer, story};
-use little_raft_cluster::Config;
+use little_raft_cluster::error::BootstrapRefusal;
 use little_raft_cluster::health::{Health, LastCheck, Phase};
+use little_raft_cluster::{Config, Error};
+use std::path::Path;
 use std::time::Duration;
 
 const RECOVERS: &str = "the group recovers";
@@ -25,6 +27,9 @@ pub(crate) fn draw_config() -> Config {
     config.call_timeout = Duration::from_secs(one_of([1, 1, 2]));
     config.snapshot_bytes = one_of([4 << 10, 8 << 10, 32 << 10, 1 << 20]);
     config.catch_up_bytes = 16 << 10;
+    if plan().has_restore {
+        config = config.consenting();
+    }
     for change in &plan().configure {
         change(&mut config);
     }
@@ -47,6 +52,9 @@ pub(crate) fn run(config: &Config) {
     } else {
         maybe_replace(0.4);
     }
+    if plan().has_restore {
+        restore();
+    }
     scheduler::sleep_until(settings().faults_end);
     end_clients(3 * call_timeout);
     judge();
@@ -66,6 +74,10 @@ fn start_group(config: &Config) {
     }
     (1..=plan().last_voter()).for_each(wait_until_serving);
     program::IS_BOOTSTRAPPED.set(true);
+    add_learners();
+}
+
+fn add_learners() {
     all_machines().skip(plan().last_voter()).for_each(add);
 }
 
@@ -128,9 +140,38 @@ fn health_of(machine: MachineID) -> Result<Health, String> {
 }
 
 fn back_up(machine: MachineID) {
-    insist("backups work during a rollout", machine, || {
+    insist("backups work", machine, || {
         ask(machine, |replica| replica.write_backup().map_err(|error| error.to_string()))
     });
+}
+
+/// Replaces the group with a new one, which lacks the latest writes.
+fn restore() {
+    let keeper = dice::within(1..=plan().last_voter());
+    back_up(keeper);
+    let with_backup = disk::with(keeper, |disk| disk.volume.clone());
+    let_clients_work(3);
+    count("restores");
+    story::add_event(story::ALL, "lose their disks, and restore a backup".into());
+    for id in all_machines() {
+        os::cut_power(id);
+        disk::with(id, |disk| disk.volume = Volume::default());
+    }
+    observer::forget_group();
+    disk::with(keeper, |disk| {
+        let file = Path::new(BACKUP);
+        let dir = file.parent().expect("the path is absolute");
+        disk.volume.copy_from(&with_backup, file, dir).expect("the volume is empty");
+        disk.volume.sync_all();
+    });
+    insist("a backup can be restored", keeper, || {
+        ask(keeper, |replica| match replica.bootstrap_from_backup() {
+            Ok(()) | Err(Error::CannotBootstrap(BootstrapRefusal::AlreadyMember)) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        })
+    });
+    add_learners();
+    let_clients_work(3);
 }
 
 fn upgrade() {

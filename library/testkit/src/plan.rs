@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const GROUP: &str = "main";
+/// Where each machine keeps its backup.
+pub(crate) const BACKUP: &str = "/srv/backup";
 
 /// A position in [`Plan::releases`].
 pub(crate) type ReleaseID = usize;
@@ -34,6 +36,7 @@ pub(crate) struct Plan {
     pub(crate) voters: Option<usize>,
     pub(crate) learners: Option<usize>,
     pub(crate) wrong_clocks: Option<usize>,
+    pub(crate) has_restore: bool,
     pub(crate) duration: Option<Duration>,
     pub(crate) configure: Vec<Configure>,
     pub(crate) bad_release: Option<BadRelease>,
@@ -95,6 +98,7 @@ pub(crate) trait Replica {
     fn check_consistency(&self) -> Result<(), Error>;
     fn replace_data(&self) -> Result<(), Error>;
     fn write_backup(&self) -> io::Result<()>;
+    fn bootstrap_from_backup(&self) -> Result<(), Error>;
     fn stop(&self);
     fn wait_until_stopped(&self) -> io::Result<()>;
 }
@@ -212,7 +216,11 @@ impl<R: 'static, S: Store> Replica for Running<R, S> {
     }
 
     fn write_backup(&self) -> io::Result<()> {
-        self.handle().write_backup("/srv/backup")
+        self.handle().write_backup(BACKUP)
+    }
+
+    fn bootstrap_from_backup(&self) -> Result<(), Error> {
+        self.handle().bootstrap_from(BACKUP)
     }
 
     fn stop(&self) {

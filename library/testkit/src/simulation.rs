@@ -153,6 +153,7 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
             voters: new.voters.or(old.voters),
             learners: new.learners.or(old.learners),
             wrong_clocks: new.wrong_clocks.or(old.wrong_clocks),
+            has_restore: new.has_restore || old.has_restore,
             duration: new.duration.or(old.duration),
             configure: old.configure.into_iter().chain(new.configure).collect(),
             bad_release,
@@ -183,6 +184,13 @@ impl<R: 'static, S: 'static> Simulation<R, S> {
     /// up to an hour off, until the faults end. Default: 0.
     pub fn wrong_clocks(mut self, count: usize) -> Self {
         self.plan.wrong_clocks = Some(count);
+        self
+    }
+
+    /// Once in each run, all disks are lost, and the operator restores a backup that is a few seconds
+    /// old. That undoes the writes since then, so your assertions must allow for it.
+    pub fn with_restore(mut self) -> Self {
+        self.plan.has_restore = true;
         self
     }
 

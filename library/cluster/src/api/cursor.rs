@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 /// The place between two events of a [`Feed`](crate::feed::Feed). It also names the group, because a
 /// restored group uses the numbers after its backup again. The default is the place before the very
-/// first event, in any group.
+/// first event, in any group. A cursor does not name its feed, so don't mix up those of two feeds.
 ///
 /// As text, a cursor fits into a file, a URL or a header:
 ///

@@ -6,7 +6,7 @@
 pub(crate) const LOSS_MARK: [u8; 2] = [0, 0];
 
 /// Returns the encoded state in a snapshot, without any mark.
-pub(crate) fn without_loss_mark(snapshot: &[u8]) -> &[u8] {
+pub fn without_loss_mark(snapshot: &[u8]) -> &[u8] {
     match snapshot {
         [0, 0, state @ ..] => state,
         // Release 0.3 also wrote marks with two digests.

@@ -43,6 +43,8 @@ const PREFIX: &str = "little-raft-";
 #[derive(Debug)]
 pub struct ReplicaDir {
     scratch: ScratchDir,
+    /// The group that the replica has joined, if it is an initial member.
+    pub(super) group: GroupID,
 }
 
 impl ReplicaDir {
@@ -59,7 +61,7 @@ impl ReplicaDir {
         } else {
             ScratchDir::new(env::temp_dir(), PREFIX)?
         };
-        Ok(ReplicaDir { scratch: scratch.without_fsyncs() })
+        Ok(ReplicaDir { scratch: scratch.without_fsyncs(), group: GroupID(1) })
     }
 
     pub(super) fn start(
@@ -75,7 +77,7 @@ impl ReplicaDir {
         let dir = GroupDir::reserve(&Arc::new(data_dir), "main")?;
         let mut meta = dir.open()?;
         if is_initial_member && meta.member_meta().is_none() {
-            meta = create_initial_member(&dir, id, &config, &*store)?;
+            meta = create_initial_member(&dir, self.group, id, &config, &*store)?;
         }
         start(config, Resources { sender, dir, meta, host: HostLoad::default(), wrap_log }, store)
     }
@@ -83,12 +85,12 @@ impl ReplicaDir {
 
 /// Writes the files that a bootstrap with this store would have left, and returns the metadata.
 fn create_initial_member(
-    dir: &GroupDir, id: ReplicaID, config: &Config, store: &dyn DynStore,
+    dir: &GroupDir, group: GroupID, id: ReplicaID, config: &Config, store: &dyn DynStore,
 ) -> io::Result<ReplicaMeta> {
     let mut members = Addresses::new();
     members.extend(config.check()?.into_iter().filter_map(|seed| Some((seed.as_id()?, seed))));
     let membership = CommittedMembership::initial(members);
-    let member_meta = MemberMeta::new(GroupID(1), id, Address::of(id), membership);
+    let member_meta = MemberMeta::new(group, id, Address::of(id), membership);
     dir.create_log(&member_meta)?;
     let mut log = GroupStorage::open(dir.log_dir(&member_meta), config.snapshot_bytes)?;
     log.begin(&member_meta, |files| {

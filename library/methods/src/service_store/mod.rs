@@ -23,14 +23,14 @@ use crate::error::CallError;
 use crate::header::{Header, Program, RULES, Trial, check_version};
 use crate::keys::{Ending, Key};
 use crate::migration::{MigrationFailure, migrate_and_blame, migrate_on_trial};
-use crate::records::Own;
+use crate::records::{NOT_OURS, Own};
 use crate::service::{NoResult, Reply, Service};
 use crate::shared::{Shared, Summary};
 use crate::state::{Kind, Shrinking};
 use crate::state_dir::StateDir;
 use crate::timers::Timers;
 use crate::undo::{Call, Undo};
-use little_raft_cluster::store::{Scan, differs, outdated};
+use little_raft_cluster::store::{Scan, differs, outdated, without_loss_mark};
 use little_raft_cluster::{Batch, Error, Position, SnapshotWriter, Store, StoreResult, Term};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
@@ -58,8 +58,7 @@ pub(crate) const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
 ///
 /// You only need this type for [`Replicated::start_with`](crate::Replicated::start_with), and for
 /// the library's functions that work on a store, such as `backup::restore` and `recover`. On a
-/// plain `Host` or in a `TestCluster` this store serves no calls, because nobody tells it the time
-/// there.
+/// plain `Host` this store serves no calls, because nobody tells it the time there.
 pub struct ServiceStore<S: Service> {
     /// A store must be `Sync`, but a connection to a database often is not.
     inner: Mutex<Inner<S>>,
@@ -98,11 +97,7 @@ impl<S: Service> ServiceStore<S> {
         })?;
         let shared = inner.shared.clone();
         inner.publish();
-        Ok(ServiceStore {
-            inner: Mutex::new(inner),
-            shared,
-            wall_clock: || SystemTime::UNIX_EPOCH + system::unix_time(),
-        })
+        Ok(ServiceStore { inner: Mutex::new(inner), shared, wall_clock: system_clock })
     }
 
     /// While idempotency keys and their results take about this much memory, calls with new keys
@@ -119,6 +114,13 @@ impl<S: Service> ServiceStore<S> {
     #[must_use]
     pub fn with_clock(self, wall_clock: fn() -> SystemTime) -> ServiceStore<S> {
         ServiceStore { wall_clock, ..self }
+    }
+
+    /// Replaces the value of a new store in memory.
+    #[cfg(feature = "check")]
+    pub(crate) fn with_state(mut self, state: S) -> ServiceStore<S> {
+        self.inner.get_mut().state = state;
+        self
     }
 
     /// Lets a read see the state. The state must not be used once [`Shared::failure`] is set.
@@ -230,6 +232,10 @@ impl<S: Service> ServiceStore<S> {
     }
 }
 
+pub(crate) fn system_clock() -> SystemTime {
+    SystemTime::UNIX_EPOCH + system::unix_time()
+}
+
 fn check_not_failed(shared: &Shared) -> StoreResult<()> {
     shared.failure.get().map_or(Ok(()), |failure| Err(failure.clone().into()))
 }
@@ -305,7 +311,15 @@ impl<S: Service> Store for ServiceStore<S> {
     fn restore_backup(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut from = Checksummed { from, hasher: crc32fast::Hasher::new() };
         let inner = self.inner.get_mut();
-        inner.restore(Own::read(&mut from)?, &mut from)?;
+        match Own::find(&mut from)? {
+            Ok(own) => inner.restore(own, &mut from)?,
+            Err(_) if S::Kind::IS_DURABLE => return Err(NOT_OURS.into()),
+            // The backup of a `State` has nothing but the struct.
+            Err(mut bytes) => {
+                from.read_to_end(&mut bytes)?;
+                inner.restore(Own::new(), &mut without_loss_mark(&bytes))?;
+            }
+        }
         inner.own.header = inner.own.header.restored(from.hasher.finalize());
         Ok(())
     }

@@ -8,6 +8,7 @@ mod cluster;
 #[cfg(unix)]
 mod descriptors;
 mod extensions;
+mod feeds;
 mod files;
 mod formats;
 #[path = "../../examples/ledger/ledger.rs"]
