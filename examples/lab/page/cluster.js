@@ -2,8 +2,6 @@
 
 import { fill, hue, narrow, setText, svg } from "./elements.js";
 
-const CENTER = { x: 320, y: 275 };
-const RADIUS = 200;
 const DISC = 38;
 const RING = 47;
 const CIRCUMFERENCE = 2 * Math.PI * RING;
@@ -29,14 +27,15 @@ const isVoter = ({ members, id }) => [...members.voters, ...members.outgoing].in
 export function describe(machine) {
   if (machine.is_paused) return "paused";
   const { members, id } = machine;
-  if (machine.role === "leader" && machine.transferee) return `transfers to ${machine.transferee}`;
+  if (machine.role === "leader" && machine.transferee) return `hands over to ${machine.transferee}`;
   if (machine.role === "down" || machine.role === "leader") return ROLES[machine.role];
   if (!isVoter(machine)) return members.learners.includes(id) ? "learner" : "not a member";
   if (machine.role === "follower" && !machine.leader) return "waits for a leader";
   return ROLES[machine.role];
 }
 
-const pressesButton = (event) => event.key === "Enter" || event.key === " ";
+/** What makes a shape a button. */
+const asButton = (press) => ({ role: "button", onclick: press, onkeydown: (event) => event.key === "Enter" && press() });
 
 export class Cluster {
   constructor(root, onSelect) {
@@ -45,43 +44,41 @@ export class Cluster {
     this.links = svg("g", { class: "links" });
     this.messages = svg("g", { class: "messages" });
     this.replicas = svg("g", { class: "replicas" });
-    root.append(this.links, this.messages, this.replicas);
+    root.append(this.links, this.replicas, this.messages);
     this.shownReplicas = new Map();
     this.shownMessages = new Map();
-    this.view = null;
   }
 
   position(id) {
-    return this.positions.get(id) ?? CENTER;
+    return this.positions.get(id);
   }
 
-  /** Puts the replicas on a circle, which is wider where there is room. */
+  /** Puts the replicas on a circle, which is flattened on a phone. */
   arrange(machines) {
     const ids = machines.map((machine) => machine.id);
     const key = `${narrow.matches} ${ids}`;
     if (this.arranged === key) return;
     this.arranged = key;
-    const width = narrow.matches ? 0.98 : 1.12;
+    const radius = { x: 190, y: narrow.matches ? Math.max(90, 23 * ids.length) : 185 };
     this.positions = new Map(ids.map((id, position) => {
       const angle = (position / ids.length) * 2 * Math.PI - Math.PI / 2;
-      return [id, { x: CENTER.x + RADIUS * width * Math.cos(angle), y: CENTER.y + RADIUS * Math.sin(angle) }];
+      return [id, { x: radius.x * Math.cos(angle), y: radius.y * Math.sin(angle) }];
     }));
     // Below the lowest replica there is room for its role and state.
-    const lowest = Math.max(...[...this.positions.values()].map(({ y }) => y));
-    const height = (lowest + RING + 35).toFixed(0);
-    this.root.setAttribute("viewBox", narrow.matches ? `72 10 496 ${height}` : `0 10 640 ${height}`);
+    const top = -radius.y - RING - 6;
+    const bottom = Math.max(...[...this.positions.values()].map(({ y }) => y)) + RING + 44;
+    this.root.setAttribute("viewBox", `-265 ${top} 530 ${(bottom - top).toFixed(0)}`);
     this.shownReplicas.clear();
     this.replicas.replaceChildren(...ids.map((id) => this.makeReplica(id)));
   }
 
   /** Shows a new state. */
   update(view, selection, isPlaying) {
-    this.view = view;
     this.arrange(view.machines);
     this.drawLinks(view, selection);
     this.drawReplicas(view, selection);
     this.drawMessages(view, selection, isPlaying);
-    this.frame(view.now);
+    this.move(view);
   }
 
   drawLinks(view, selection) {
@@ -146,18 +143,14 @@ export class Cluster {
 
   makeReplica(id) {
     const { x, y } = this.position(id);
-    const select = () => this.onSelect({ replica: id });
     const ring = svg("circle", { class: "timer", r: RING, "stroke-dasharray": CIRCUMFERENCE, transform: "rotate(-90)" });
-    const term = svg("text", { class: "term", y: 20 });
+    const term = svg("text", { class: "term", y: 19 });
     const role = svg("text", { class: "role", y: RING + 20 });
     const state = svg("text", { class: "state", y: RING + 39 });
     const group = svg(
-      "g", {
-        transform: `translate(${x} ${y})`, tabindex: 0, role: "button", onclick: select,
-        onkeydown: (event) => { if (pressesButton(event)) { event.preventDefault(); event.stopPropagation(); select(); } },
-      },
+      "g", { transform: `translate(${x} ${y})`, tabindex: 0, ...asButton(() => this.onSelect({ replica: id })) },
       svg("circle", { class: "track", r: RING }), ring, svg("circle", { class: "disc", r: DISC }),
-      svg("text", { class: "id", y: 4 }, String(id)), term, role, state,
+      svg("text", { class: "id", y: 1 }, String(id)), term, role, state,
     );
     this.shownReplicas.set(id, { group, ring, term, role, state, offset: "" });
     return group;
@@ -166,11 +159,13 @@ export class Cluster {
   drawMessages(view, selection, isPlaying) {
     const left = new Set(this.shownMessages.keys());
     for (const message of view.messages) {
-      left.delete(message.number);
-      let shown = this.shownMessages.get(message.number);
+      // In another run, the same number is another message.
+      const key = [message.number, message.from, message.to, message.kind, message.term, message.text].join();
+      left.delete(key);
+      let shown = this.shownMessages.get(key);
       if (!shown) {
         shown = this.makeMessage(message);
-        this.shownMessages.set(message.number, shown);
+        this.shownMessages.set(key, shown);
         this.messages.append(shown.group);
       }
       shown.message = message;
@@ -180,18 +175,16 @@ export class Cluster {
       const order = isPlaying ? "-1" : "0";
       if (shown.group.getAttribute("tabindex") !== order) shown.group.setAttribute("tabindex", order);
     }
-    for (const number of left) {
-      this.shownMessages.get(number).group.remove();
-      this.shownMessages.delete(number);
+    for (const key of left) {
+      this.shownMessages.get(key).group.remove();
+      this.shownMessages.delete(key);
     }
   }
 
   makeMessage(message) {
-    const select = () => this.onSelect({ message });
     const group = svg("g", {
-      class: `message ${message.kind}`, style: hue(message.term), role: "button", onclick: select,
+      class: `message ${message.kind}`, style: hue(message.term), ...asButton(() => this.onSelect({ message: message.number })),
       "aria-label": `From replica ${message.from} to ${message.to}: ${NAMES[message.kind]}`,
-      onkeydown: (event) => { if (pressesButton(event)) { event.preventDefault(); event.stopPropagation(); select(); } },
     }, svg("circle", { class: "touch", r: 20 }));
     const sign = message.kind === "append" ? message.text || "·" : SIGNS[message.kind];
     if (message.kind === "append" || message.kind === "snapshot") {
@@ -210,9 +203,8 @@ export class Cluster {
     return { group, message };
   }
 
-  /** Moves the messages and the timers to their positions at this time. */
-  frame(now) {
-    if (!this.view) return;
+  /** Moves the messages and the timers to their positions. */
+  move({ now, machines, max_timer }) {
     for (const { group, message } of this.shownMessages.values()) {
       const from = this.position(message.from);
       const to = this.position(message.to);
@@ -227,12 +219,12 @@ export class Cluster {
       // The attribute `transform` would cost a layout, the style does not.
       group.style.transform = `translate(${x.toFixed(1)}px, ${y.toFixed(1)}px)`;
     }
-    for (const machine of this.view.machines) {
+    for (const machine of machines) {
       const shown = this.shownReplicas.get(machine.id);
       let part = 0;
       if (machine.role === "leader") part = 1;
-      else if (machine.timer !== null && !machine.is_paused) {
-        part = Math.min(1, Math.max(0, (machine.timer - now) / this.view.max_timer));
+      else if (machine.timer !== null) {
+        part = Math.min(1, Math.max(0, (machine.timer - now) / max_timer));
       }
       const offset = (CIRCUMFERENCE * (1 - part)).toFixed(0);
       if (shown.offset !== offset) {

@@ -24,19 +24,22 @@ export function setText(node, text) {
 /**
  * Whether the page is as narrow as on a phone. Asking an element for its width would cost a layout.
  */
-export const narrow = matchMedia("(max-width: 560px)");
+export const narrow = matchMedia("(max-width: 800px)");
 
 const keys = new WeakMap();
+const controlsIn = (node) => [...node.querySelectorAll("button, select, a")];
 
 /**
  * Fills an element with what `make` returns, unless `key` is the same as last time. So a button stays
- * the same during a click.
+ * the same during a click. The focus passes to the control that takes its place.
  */
 export function fill(node, key, make) {
   const text = JSON.stringify(key);
   if (keys.get(node) === text) return;
   keys.set(node, text);
+  const focused = controlsIn(node).indexOf(document.activeElement);
   node.replaceChildren(...make());
+  if (focused >= 0) (controlsIn(node)[focused] ?? controlsIn(node)[0])?.focus({ preventScroll: true });
 }
 
 /** The colour of a term, for the style sheet. Before the first term there is none. */

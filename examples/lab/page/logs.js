@@ -30,13 +30,13 @@ function makeEntry(machine, index, onSelect) {
   const entry = entryAt(machine, index);
   if (!entry) {
     const isRemoved = index <= machine.base.index;
-    return html("td", { class: isRemoved ? "removed" : "", title: isRemoved ? "in the snapshot" : "" });
+    return html("td", { class: isRemoved ? "removed" : "", title: isRemoved ? "only in the snapshot" : "" });
   }
   const text = sign(entry);
   return html("td", {}, html("button", {
     type: "button", class: `${styleClasses(machine, index)} ${text.length > 1 ? "long" : ""}`, style: hue(entry.term),
     "aria-label": `Entry ${index} of term ${entry.term} at replica ${machine.id}: ${text}, ${words(machine, index)}`,
-    onclick: () => onSelect({ entry: [machine.id, index] }),
+    onclick: () => onSelect({ entry: { replica: machine.id, id: { term: entry.term, index } } }),
   }, text.length > 3 ? `${text.slice(0, 2)}…` : text));
 }
 
@@ -47,7 +47,7 @@ let columns = 12;
  * state.
  */
 export function measureLogs(root) {
-  columns = Math.max(6, Math.min(16, Math.floor((root.clientWidth - 152) / 34)));
+  columns = Math.max(6, Math.min(16, Math.floor((root.clientWidth - 110) / 28)));
 }
 
 export function drawLogs(root, view, onSelect) {

@@ -3,7 +3,7 @@
 import { Cluster } from "./cluster.js";
 import { html, setText } from "./elements.js";
 import { drawLogs, measureLogs } from "./logs.js";
-import { drawAnswers, drawClock, drawDetails, drawLesson, drawMembers, drawNotes } from "./panels.js";
+import { drawAnswers, drawDetails, drawLesson, drawNotes, seconds } from "./panels.js";
 import { request } from "./simulation.js";
 
 const element = (id) => document.getElementById(id);
@@ -11,43 +11,22 @@ const MAX_REPLICAS = 7;
 const PLAY = "M8 5v14l11-7z";
 const PAUSE = "M8 5v14M16 5v14";
 
+/** The moment that is shown. All that the page says comes from here. */
 let view = null;
-let now = 0;
 let isPlaying = true;
 /** Where to stop, while one step is shown. */
 let stopAt = null;
 let selection = null;
 let lastFrame = null;
-let timeDrawn = 0;
 /** How many letters the page still writes by itself, so that a new cluster shows something. */
 let lettersToWrite = 0;
 
 /** How much slower than real time the cluster runs, from 200 times to not at all. */
 const slowness = () => 200 ** (1 - element("speed").value / 100);
 
-function show(answer) {
-  if (answer.kind === "now") {
-    now = answer.value;
-    return;
-  }
-  const before = view?.lesson;
-  view = answer.value;
-  now = view.now;
-  const { lesson } = view;
-  if (lesson && (before?.name !== lesson.name || before.step !== lesson.step)) {
-    // Each step begins with a pause, so that its text can be read. Only the last one goes on.
-    isPlaying = lesson.step + 1 === lesson.steps;
-    stopAt = null;
-  }
-  draw();
-  writeFirstLetters();
-}
-
 function writeFirstLetters() {
-  if (lettersToWrite === 0 || !isPlaying) return;
   const leader = leading();
-  const isIdle = leader && leader.commit === leader.first + leader.entries.length - 1;
-  if (isIdle) {
+  if (lettersToWrite > 0 && leader && leader.commit === leader.first + leader.entries.length - 1) {
     lettersToWrite -= 1;
     ask({ do: "act", action: `write.${leader.id}` });
   }
@@ -67,7 +46,8 @@ function send(content) {
 /** Sends a request, and shows the new state. Returns whether there is one. */
 function ask(content) {
   const answer = send(content);
-  if (answer) show(answer);
+  view = answer ?? view;
+  if (answer) draw();
   return answer !== null;
 }
 
@@ -83,41 +63,42 @@ function stop(error) {
 let hasStopped = false;
 
 function draw() {
+  // A step back in time can take us to before the selected replica was added.
+  const ids = [selection?.replica, selection?.entry?.replica, ...selection?.link ?? []];
+  if (ids.some((id) => id > view.machines.length)) selection = null;
   cluster.update(view, selection, isPlaying);
   drawLogs(element("logs"), view, lab.select);
-  drawMembers(element("members"), view);
+  setText(element("members"), view.members);
   drawDetails(element("details"), view, selection, lab);
   drawAnswers(element("answers"), view);
   drawNotes(element("notes"), view, lab);
+  setText(element("latest"), view.notes.slice(0, 2).map((note) => `${seconds(note.at)}: ${note.text}`).join("\n"));
   drawLesson(element("lesson"), view, isPlaying, lab);
   element("intro").hidden = Boolean(view.lesson);
-  element("new").hidden = Boolean(view.lesson);
   drawControls();
-  if (!isPlaying) drawTime();
 }
 
 function drawControls() {
   const leader = leading();
-  const isAnyDown = view.machines.some((machine) => machine.role === "down");
-  element("crash").disabled = !leader;
-  element("write").disabled = !leader;
-  element("read").disabled = !leader;
-  element("heal").disabled = !isAnyDown && !view.links.length && !view.machines.some((machine) => machine.is_paused);
-  element("transport").dataset.state = isPlaying ? "playing" : stopAt === null ? "paused" : "stepping";
+  const isBroken = view.links.length || view.machines.some((machine) => machine.role === "down" || machine.is_paused);
   // A leader changes no members before its first entry is committed.
-  const isReady = leader && leader.commit >= leader.term_start;
-  element("replicas").value = view.machines.length;
-  element("add").disabled = !isReady || view.machines.length === MAX_REPLICAS;
+  const canAdd = leader && leader.commit >= leader.term_start && view.machines.length < MAX_REPLICAS;
+  const uses = { crash: leader, write: leader, read: leader, heal: isBroken, add: canAdd, back: view.now, step: view.next };
+  // Unlike `disabled`, this leaves the focus where it is.
+  for (const [id, use] of Object.entries(uses)) element(id).ariaDisabled = String(!use);
+  element("transport").dataset.state = isPlaying ? "playing" : stopAt === null ? "paused" : "stepping";
   element("play-icon").setAttribute("d", isPlaying ? PAUSE : PLAY);
-  element("play").setAttribute("aria-label", isPlaying ? "Pause" : "Go on");
-  element("back").disabled = now === 0;
+  element("play").ariaLabel = isPlaying ? "Pause" : "Go on";
+  // Setting a value would undo what the visitor is choosing in an open list.
+  for (const [id, value] of [["lessons", view.lesson?.name ?? ""], ["replicas", view.machines.length]]) {
+    if (element(id).dataset.shown !== String(value)) element(id).dataset.shown = element(id).value = value;
+  }
+  setText(element("clock"), seconds(view.now));
+  element("timeline").max = view.end;
+  element("timeline").value = view.now;
 }
 
-/** The leader of the latest term. */
-function leading() {
-  const leaders = view.machines.filter((machine) => machine.role === "leader");
-  return leaders.sort((one, other) => other.term - one.term)[0];
-}
+const leading = () => view.machines.find((machine) => machine.id === view.leader);
 
 let toastTimer = 0;
 function say(text) {
@@ -134,66 +115,47 @@ const lab = {
     lettersToWrite = 0;
     for (const action of actions) ask({ do: "act", action });
   },
+  explain: send,
   select(chosen) {
     selection = chosen;
-    if (chosen?.message) {
-      const { number, from, to } = chosen.message;
-      const answer = send({ do: "message", number });
-      const heading = `From replica ${from} to replica ${to}`;
-      selection = answer && { message: number, heading, explanation: answer.value };
-      return lab.pause();
-    }
-    if (chosen?.entry) {
-      const [replica, index] = chosen.entry;
-      const answer = send({ do: "entry", replica, index });
-      selection = answer && { explanation: answer.value };
-    }
+    if (chosen?.message) lab.pause();
     draw();
+    element("details").scrollIntoView({ block: "nearest" });
   },
-  play() {
-    isPlaying = true;
+  toggle() {
+    isPlaying = !isPlaying;
     stopAt = null;
     draw();
   },
-  pause() {
+  /** Pauses, and then sends this request, if there is one. */
+  pause(content) {
     isPlaying = false;
     stopAt = null;
-    draw();
+    lettersToWrite = 0;
+    return content ? ask(content) : draw();
   },
-  go(to) {
-    isPlaying = false;
-    ask({ do: "go", to });
-  },
-  back() {
-    isPlaying = false;
-    stopAt = null;
-    ask({ do: "back" });
-  },
+  go: (to) => lab.pause({ do: "go", to }),
+  back: () => lab.pause({ do: "back" }),
+  repeat: () => lab.pause({ do: "repeat" }),
   step() {
-    isPlaying = false;
+    lab.pause();
     stopAt = view.next;
     draw();
   },
   begin() {
-    const seed = Math.floor(Math.random() * 1e6);
-    selection = null;
+    leaveRun();
     isPlaying = true;
     lettersToWrite = 3;
-    element("lessons").value = "";
-    ask({ do: "begin", replicas: Number(element("replicas").value), seed });
+    ask({ do: "begin", replicas: Number(element("replicas").value), seed: Math.floor(Math.random() * 1e6) });
   },
   lesson(name) {
-    selection = null;
-    lettersToWrite = 0;
-    if (ask({ do: "lesson", name })) element("lessons").value = name;
+    leaveRun();
+    lab.pause({ do: "lesson", name });
+    history.replaceState(null, "", `#${view.moment}`);
   },
   nextLesson() {
     const names = [...element("lessons").options].map((option) => option.value);
     lab.lesson(names[names.indexOf(view.lesson.name) + 1] || names[1]);
-  },
-  crash() {
-    const leader = leading();
-    if (leader) lab.act(`crash.${leader.id}`);
   },
   ask(name) {
     const leader = leading();
@@ -207,6 +169,7 @@ const lab = {
     }
   },
   async share() {
+    lab.pause();
     const link = new URL(location.href);
     link.hash = view.moment;
     history.replaceState(null, "", link);
@@ -221,37 +184,28 @@ const lab = {
 
 const cluster = new Cluster(element("cluster"), lab.select);
 
+/** Keeps the present moment in the browser's history, so that its Back button returns here. */
+function leaveRun() {
+  selection = null;
+  stopAt = null;
+  if (view) history.replaceState(null, "", `#${view.moment}`);
+  history[view ? "pushState" : "replaceState"](null, "", location.pathname);
+}
+
 function frame(time) {
   const elapsed = Math.min(100, time - (lastFrame ?? time));
   lastFrame = time;
   if (isPlaying || stopAt !== null) {
-    let to = now + (elapsed * 1000) / slowness();
-    if (stopAt !== null) {
-      // A step that takes long is shown faster.
-      to = Math.min(stopAt, Math.max(to, now + ((stopAt - now) * elapsed) / 250));
-      if (stopAt - to < 1) to = stopAt;
-    }
-    ask({ do: "advance", to: Math.floor(to) });
-    if (now === Math.floor(to)) now = to;
-    if (stopAt !== null && now >= stopAt) {
-      stopAt = null;
-      draw();
-    }
-    cluster.frame(now);
-    // The clock changes only ten times a second, so that it can be read.
-    if (time >= timeDrawn + 100) {
-      timeDrawn = time;
-      drawTime();
-    }
+    let to = view.now + Math.round((elapsed * 1000) / slowness());
+    // A step that takes long is shown faster.
+    if (stopAt !== null) to = Math.min(stopAt, Math.max(to, view.now + Math.round(((stopAt - view.now) * elapsed) / 250)));
+    const step = view.lesson?.step;
+    ask({ do: "advance", to });
+    // Each step of a lesson begins with a pause, so that its text can be read.
+    if (view.now === stopAt || view.now < to || view.lesson?.step !== step) lab.pause();
+    writeFirstLetters();
   }
   requestAnimationFrame(frame);
-}
-
-function drawTime() {
-  drawClock(element("clock"), view, selection, now);
-  const timeline = element("timeline");
-  timeline.max = Math.max(view.end, now);
-  timeline.value = now;
 }
 
 function drawSpeed() {
@@ -260,32 +214,31 @@ function drawSpeed() {
 }
 
 const KEYS = {
-  " ": () => (isPlaying ? lab.pause() : lab.play()),
-  ArrowLeft: lab.back, ArrowRight: lab.step, w: () => lab.ask("write"), r: () => lab.ask("read"), c: lab.crash,
-  h: lab.repair, Escape: () => lab.select(null),
+  " ": lab.toggle, arrowleft: lab.back, arrowright: lab.step, escape: () => lab.select(null),
+  w: () => lab.ask("write"), r: () => lab.ask("read"), c: () => lab.ask("crash"), h: lab.repair,
 };
+for (let replica = 1; replica <= MAX_REPLICAS; replica++) KEYS[replica] = () => lab.select({ replica });
 
+/** Our keys work wherever the focus is. That leaves Enter for buttons, and ↑ and ↓ for sliders and lists. */
 function onKey(event) {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
-  const isControl = event.target.closest?.("input, select, textarea, summary");
-  const isButton = event.target.closest?.("button") && event.key === " ";
-  if (isControl || isButton) return;
-  const number = Number(event.key);
-  if (number >= 1 && number <= view.machines.length) lab.select({ replica: number });
-  else if (KEYS[event.key]) KEYS[event.key]();
-  else return;
-  event.preventDefault();
+  const action = KEYS[event.key.toLowerCase()];
+  // Almost any key would choose from a closed list, and so begin another run. We open the list instead.
+  const isInList = event.target.matches("select") && !["Tab", "Shift"].includes(event.key) && !/^F\d/.test(event.key);
+  if (action || isInList) event.preventDefault();
+  if (event.type === "keyup") return;
+  if (action) action();
+  else if (isInList) event.target.showPicker();
 }
 
 function connect() {
-  const on = (id, event, action) => element(id).addEventListener(event, action);
-  on("write", "click", () => lab.ask("write"));
-  on("read", "click", () => lab.ask("read"));
-  on("crash", "click", lab.crash);
+  const on = (id, event, action) => element(id).addEventListener(event, (it) => element(id).ariaDisabled !== "true" && action(it));
+  for (const name of ["write", "read", "crash"]) on(name, "click", () => lab.ask(name));
   on("heal", "click", lab.repair);
   on("add", "click", () => lab.act("add"));
+  on("close", "click", () => lab.select(null));
   on("first-lesson", "click", () => lab.lesson(element("lessons").options[1].value));
-  on("play", "click", () => (isPlaying ? lab.pause() : lab.play()));
+  on("play", "click", lab.toggle);
   on("back", "click", lab.back);
   on("step", "click", lab.step);
   on("share", "click", lab.share);
@@ -294,6 +247,7 @@ function connect() {
   on("replicas", "change", lab.begin);
   on("lessons", "change", (event) => (event.target.value ? lab.lesson(event.target.value) : lab.begin()));
   addEventListener("keydown", onKey);
+  addEventListener("keyup", onKey);
   addEventListener("resize", () => {
     measureLogs(element("logs"));
     draw();
@@ -305,15 +259,11 @@ function connect() {
 function openLink() {
   // Some programs encode these two characters in a link.
   const moment = location.hash.slice(1).replaceAll("%7E", "~").replaceAll("%40", "@");
-  if (!moment) return false;
-  isPlaying = false;
-  lettersToWrite = 0;
-  return ask({ do: "open", moment });
+  selection = null;
+  return moment && lab.pause({ do: "open", moment });
 }
 
-for (const lesson of request({ do: "lessons" }).value) {
-  element("lessons").append(html("option", { value: lesson.name }, lesson.title));
-}
+for (const [value, title] of request({ do: "lessons" })) element("lessons").append(html("option", { value }, title));
 element("loading").remove();
 connect();
 measureLogs(element("logs"));

@@ -1,14 +1,14 @@
 // The texts beside the cluster: what is selected, answers, what has happened, and lessons.
 
 import { describe } from "./cluster.js";
-import { fill, html, setText } from "./elements.js";
+import { fill, html } from "./elements.js";
 
-const seconds = (time) => `${(time / 1e6).toFixed(3)} s`;
+export const seconds = (time) => `${(time / 1e6).toFixed(3)} s`;
 const button = (text, onclick, properties = {}) => html("button", { type: "button", onclick, ...properties }, text);
 
-/** An explanation: a title, paragraphs, and the section of the paper. */
+/** An explanation: its paragraphs, and the section of the paper. */
 function explanation({ text, section }) {
-  return [...text.map((part) => html("p", {}, part)), html("p", { class: "section" }, sectionName(section))];
+  return [...text.map((part) => html("p", {}, part)), section ? html("p", { class: "section" }, sectionName(section)) : ""];
 }
 
 function sectionName(section) {
@@ -20,79 +20,70 @@ function sectionName(section) {
 /** Shows what is selected, and what can be done with it. */
 export function drawDetails(root, view, selection, lab) {
   root.hidden = !selection;
-  if (!selection) return fill(root, null, () => []);
-  const close = button("×", () => lab.select(null), { class: "close", "aria-label": "Close" });
-  const part = (title, ...children) => [close, html("h2", {}, title), ...children];
-  if (selection.replica !== undefined) {
-    const machine = view.machines.find((machine) => machine.id === selection.replica);
-    if (!machine) return lab.select(null);
-    fill(root, replicaKey(view, machine), () => part(`Replica ${machine.id}`, ...replica(view, machine, lab)));
+  if (!selection) return;
+  const [facts, controls, more] = ["#facts", "#controls", "#more"].map((id) => root.querySelector(id));
+  const machine = view.machines.find((machine) => machine.id === selection.replica);
+  const { title, text, section } = machine ? aboutReplica(machine, view.now) : about(selection, view, lab);
+  fill(facts, [title, text], () => [html("h2", {}, title), ...explanation({ text, section })]);
+  more.hidden = !machine;
+  if (machine) {
+    const { id, role, is_paused, will_crash, timer } = machine;
+    const leader = view.machines.find((other) => other.id === view.leader);
+    const others = view.machines.map((other) => other.id).filter((other) => other !== id);
+    const key = [id, role === "down", is_paused, will_crash, timer === null, leader?.id, leader?.members];
+    fill(controls, key, () => [...replicaControls(machine, lab), ...membership(leader, machine, lab)]);
+    fill(more.lastChild, [id, others, view.links], () => others.map((other) => linkChoice(view, id, other, lab)));
   } else if (selection.link) {
-    const [one, other] = selection.link;
-    fill(root, [selection, view.links], () => part(
-      `Between replicas ${one} and ${other}`, linkChoice(view, one, other, lab),
-    ));
-  } else if (selection.explanation) {
-    const number = selection.message;
-    const isOnItsWay = view.messages.some((message) => message.number === number);
-    fill(root, [selection.explanation, isOnItsWay], () => part(
-      selection.explanation.title,
-      selection.heading ? html("p", { class: "heading" }, selection.heading) : "",
-      ...explanation(selection.explanation),
-      number && isOnItsWay ? html(
-        "p", { class: "buttons" },
-        button("Let it arrive now", () => lab.act(`deliver.${number}`)),
-        button("Lose it", () => lab.act(`lose.${number}`)),
-      ) : "",
-    ));
+    fill(controls, [selection, view.links], () => [linkChoice(view, ...selection.link, lab)]);
+  } else {
+    const message = view.messages.find((message) => message.number === selection.message && !message.is_lost);
+    fill(controls, [message?.number], () => (message ? [html(
+      "p", { class: "buttons" },
+      button("Let it arrive now", () => lab.act(`deliver.${message.number}`)),
+      button("Lose it", () => lab.act(`lose.${message.number}`)),
+    )] : []));
   }
 }
 
-function replicaKey(view, machine) {
-  const { id, role, term, voted_for, leader, is_paused, will_crash, state, members } = machine;
-  const leading = view.machines.find((other) => other.role === "leader" && other.id === leader);
-  return [
-    id, role, term, voted_for, leader, is_paused, will_crash, state, members, view.links, view.machines.length,
-    leading?.members, machine.transferee,
-  ];
+function about({ link, entry, message }, view, lab) {
+  if (link) return { title: `Between replicas ${link[0]} and ${link[1]}`, text: [] };
+  if (entry) return lab.explain({ do: "entry", ...entry });
+  if (view.messages.some(({ number }) => number === message)) return lab.explain({ do: "message", number: message });
+  return { title: "A message", text: ["It is not in flight at this moment."] };
 }
 
-function replica(view, machine, lab) {
-  const { id } = machine;
+function aboutReplica(machine, now) {
   const words = describe(machine);
-  const vote = machine.voted_for === null ? "It has not voted in this term" : `It voted for replica ${machine.voted_for}`;
-  const facts = html(
-    "p", {}, `${words[0].toUpperCase()}${words.slice(1)}, in term ${machine.term}. ${vote}. `,
-    machine.state ? `Its state is ${machine.state}. ` : "", html("span", { id: "until" }),
-  );
-  const act = (name) => () => lab.act(`${name}.${id}`);
+  const sentences = [
+    `${words[0].toUpperCase()}${words.slice(1)}, in term ${machine.term}.`,
+    machine.voted_for === null ? "It has not voted in this term." : `It has voted for replica ${machine.voted_for}.`,
+    machine.state && `Its state is ${machine.state}.`,
+    machine.timer !== null && `Its election timer ends in ${seconds(Math.max(0, machine.timer - now))}.`,
+    machine.role === "down" && "What you see is on its disk.",
+  ];
+  return { title: `Replica ${machine.id}`, text: [sentences.filter(Boolean).join(" ")] };
+}
+
+function replicaControls(machine, lab) {
+  const act = (name) => () => lab.act(`${name}.${machine.id}`);
   if (machine.role === "down") {
-    return [
-      facts, html("p", {}, "What you see is on its disk."),
-      html("p", { class: "buttons" }, button("Start it again", act("restart"), { class: "primary" })),
-    ];
+    return [html("p", { class: "buttons" }, button("Start it again", act("restart"), { class: "primary" }))];
   }
   const buttons = [
     button("Write here", act("write")), button("Read here", act("read")),
     machine.is_paused ? button("Let it go on", act("resume")) : button("Pause it", act("pause")),
   ];
-  if (machine.role !== "leader") buttons.push(button("End its timer", act("timeout")));
+  if (machine.timer !== null) buttons.push(button("End its timer", act("timeout")));
   const crashes = [
     "Crash it:", button("now", act("crash")),
     button("before its next fsync", act("crash-before-fsync"), { disabled: machine.will_crash }),
-    button("after its next fsync", act("crash-after-fsync"), { disabled: machine.will_crash }),
+    button("after it", act("crash-after-fsync"), { disabled: machine.will_crash }),
   ];
-  const links = view.machines.filter((other) => other.id !== id).map((other) => linkChoice(view, id, other.id, lab));
-  return [
-    facts, html("p", { class: "buttons" }, ...buttons),
-    html("p", { class: "buttons" }, ...crashes), ...membership(view, machine, lab),
-    html("details", {}, html("summary", {}, "Links"), ...links),
-  ];
+  return [html("p", { class: "buttons" }, ...buttons), html("p", { class: "buttons" }, ...crashes)];
 }
 
 /** What the leader can be asked to do with a replica. */
-function membership(view, machine, lab) {
-  const leader = view.machines.filter((other) => other.role === "leader").sort((a, b) => b.term - a.term)[0];
+function membership(leader, machine, lab) {
   if (!leader) return [];
   const { id } = machine;
   const { voters, learners } = leader.members;
@@ -136,21 +127,6 @@ function linkChoice(view, one, other, lab) {
     html("select", { onchange: choose }, ...options));
 }
 
-/** "1, 2 and 3" */
-const list = (ids) => ids.join(", ").replace(/, (\d+)$/, " and $1");
-
-/** Says which replicas vote, according to the latest configuration that a replica knows. */
-export function drawMembers(node, view) {
-  const latest = [...view.machines].sort((one, other) => other.term - one.term || (other.role === "leader") - (one.role === "leader"))[0];
-  const { voters, outgoing, learners } = latest.members;
-  const texts = [`Voters: ${list(voters)}.`];
-  if (outgoing.length) {
-    texts.push(`They are being changed: until that is complete, a majority of the former voters ${list(outgoing)} is needed too.`);
-  }
-  if (learners.length) texts.push(`Learners: ${list(learners)}.`);
-  setText(node, texts.join(" "));
-}
-
 const answers = new Map();
 
 /** Shows the questions. An answer that is open stays open while it changes. */
@@ -177,8 +153,7 @@ export function drawAnswers(root, view) {
 
 /** Shows the latest events. A click leads back to one. */
 export function drawNotes(root, view, lab) {
-  const notes = view.notes.slice(-12).reverse();
-  fill(root, notes, () => notes.map((note) => html(
+  fill(root, view.notes, () => view.notes.map((note) => html(
     "li", {}, button(seconds(note.at), () => lab.go(note.at), { title: "Go back to this moment" }),
     html("span", {}, note.text),
   )));
@@ -191,24 +166,14 @@ export function drawLesson(root, view, isPlaying, lab) {
   fill(root, [lesson, isPlaying], () => {
     if (!lesson) return [];
     const isLast = lesson.step + 1 === lesson.steps;
-    const next = isLast
-      ? button("Next lesson", () => lab.nextLesson(), { class: "primary" })
-      : button("Go on", () => lab.play(), { class: "primary", disabled: isPlaying });
+    const buttons = [];
+    if (lesson.is_disturbed) buttons.push(button("Start this step again", lab.repeat, { class: "primary" }));
+    else if (!isLast) buttons.push(button(isPlaying ? "Pause" : "Go on", lab.toggle, { class: "primary" }));
+    if (isLast) buttons.push(button("Next lesson", lab.nextLesson, { class: "primary" }));
     return [
       html("p", { class: "heading" }, `${lesson.title} `, html("span", {}, `${lesson.step + 1} of ${lesson.steps}`)),
-      html("p", { class: "text" }, lesson.text),
-      html("p", { class: "buttons" }, next, button("Leave the lesson", () => lab.begin()), sectionName(lesson.section)),
+      html("p", { class: "text" }, lesson.text ?? "", " ", html("span", {}, lesson.next)),
+      html("p", { class: "buttons" }, ...buttons, button("Leave", lab.begin), sectionName(lesson.section)),
     ];
   });
-}
-
-/** Shows the time, and the time until the selected replica campaigns. */
-export function drawClock(node, view, selection, now) {
-  setText(node, seconds(now));
-  const until = document.getElementById("until");
-  const machine = until && view.machines.find((machine) => machine.id === selection?.replica);
-  if (!machine) return;
-  const isWaiting = machine.timer !== null && machine.role !== "leader" && !machine.is_paused;
-  const left = Math.max(0, machine.timer - now);
-  setText(until, isWaiting ? `Without a leader, it stands for election in ${seconds(left)}.` : "");
 }

@@ -8,7 +8,7 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 
 /**
- * Sends a request to the simulation. Returns `{kind, value}`, or throws an error with a sentence.
+ * Sends a request to the simulation. Returns the answer, or throws an error with a sentence.
  */
 export function request(content) {
   const bytes = encoder.encode(JSON.stringify(content));
@@ -19,5 +19,5 @@ export function request(content) {
   const text = decoder.decode(new Uint8Array(memory.buffer, answer(), length));
   const [[kind, value]] = Object.entries(JSON.parse(text));
   if (kind === "error") throw new Error(value);
-  return { kind, value };
+  return value;
 }

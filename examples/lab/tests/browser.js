@@ -1,8 +1,9 @@
 // Tests of the page. They run in a browser. `browser.rs` serves this file, and gets the results.
 
 /** Opens the page in a new frame. */
-async function open(hash = "") {
+async function open(hash = "", width = 1366, height = 641) {
   const frame = document.createElement("iframe");
+  frame.style = `width: ${width}px; height: ${height}px; border: 0`;
   frame.src = `/${hash}`;
   document.body.replaceChildren(frame);
   await new Promise((resolve) => { frame.onload = resolve; });
@@ -13,8 +14,15 @@ async function open(hash = "") {
     find: (selector) => page.querySelector(selector),
     text: (selector) => page.querySelector(selector)?.textContent ?? "",
     button: (text) => [...page.querySelectorAll("button")].find((button) => button.textContent === text),
+    /** Returns whether the browser would also do its own thing with the key. */
     press: (key, target = page.body) =>
-      target.dispatchEvent(new frame.contentWindow.KeyboardEvent("keydown", { key, bubbles: true })),
+      target.dispatchEvent(new frame.contentWindow.KeyboardEvent("keydown", { key, bubbles: true, cancelable: true })),
+    isPaused: () => page.querySelector("#transport").dataset.state === "paused",
+    /** Whether the middle of an element is on the screen, and nothing covers it. */
+    shows(element) {
+      const { x, y, width, height } = element.getBoundingClientRect();
+      return element.contains(page.elementFromPoint(x + width / 2, y + height / 2));
+    },
     choose(selector, value) {
       const control = page.querySelector(selector);
       control.value = value;
@@ -26,7 +34,7 @@ async function open(hash = "") {
 /** The page as text: the labels of the replicas, messages and entries, and the latest events. */
 function describe(lab) {
   const labels = [...lab.page.querySelectorAll("main [aria-label]")].map((element) => element.getAttribute("aria-label"));
-  return `${labels.sort().join("\n")}\n${lab.text("#notes")}`;
+  return `${labels.sort().join("\n")}\n${lab.text("#notes")}\n${lab.text("#clock")}`;
 }
 
 /** Waits until something is true. `browser.rs` has the deadline. */
@@ -88,7 +96,7 @@ const tests = {
       lab.button("Go on")?.click();
       return lab.button("Next lesson");
     }, "the lesson ends");
-    same(lab.text(".replica.leader .state"), "…HIJKLMNOP", "the end of the sixteen letters");
+    same(lab.text(".replica.leader .state"), "…DEFGHIJKL", "the end of the twelve letters");
   },
 
   async "a step back gives the same state"() {
@@ -97,11 +105,12 @@ const tests = {
     await until(() => lab.text(".replica.leader .state") === "ABC", "three letters are applied");
     lab.find("#play").click();
     const step = async () => {
-      const before = describe(lab);
+      const before = lab.find("#timeline").value;
       lab.find("#step").click();
-      await until(() => lab.find("#transport").dataset.state === "paused", "a step is complete");
-      holds(describe(lab) !== before, "a step must change something");
+      await until(lab.isPaused, "a step is complete");
+      holds(lab.find("#timeline").value !== before, "a step must take time");
     };
+    await step();
     for (let count = 0; count < 30; count++) {
       const before = describe(lab);
       await step();
@@ -118,6 +127,8 @@ const tests = {
     lab.choose("#speed", 90);
     await until(() => lab.text(".replica.leader .state") === "ABC", "three letters are applied");
     lab.find("#crash").click();
+    const crashed = lab.text("#clock");
+    await until(() => lab.text("#clock") !== crashed, "time passes");
     lab.find("#play").click();
     lab.find("#share").click();
     const before = describe(lab);
@@ -139,7 +150,7 @@ const tests = {
     lab.choose("#replicas", 3);
     await until(() => lab.find(".replica.leader"), "a leader is elected");
     const isAt = (id, role) => lab.find(`.replica[aria-label^="Replica ${id}, ${role}"]`);
-    await until(() => !lab.find("#add").disabled, "a replica can be added");
+    await until(() => lab.find("#add").ariaDisabled === "false", "a replica can be added");
     lab.find("#add").click();
     await until(() => isAt(4, "learner"), "replica 4 is a learner");
     lab.press("4");
@@ -182,6 +193,70 @@ const tests = {
     const count = lab.page.querySelectorAll(".message").length;
     lab.button("Lose it").click();
     same(lab.page.querySelectorAll(".message").length, count - 1, "the number of messages");
+    holds(lab.text("#latest").includes("is lost") && !lab.button("Lose it"), "the page must say that it is gone");
+  },
+
+  async "a lesson's last step opens paused, and a disturbed step can be repeated"() {
+    const lab = await open("#5~1~election~@900000");
+    same(lab.find("#lessons").value, "election", "the menu");
+    holds(lab.isPaused() && lab.text("#clock") === "0.900 s" && lab.button("Next lesson"), "it must open paused");
+    lab.choose("#timeline", 170000);
+    const step = lab.text("#lesson .heading");
+    lab.find("#crash").click();
+    holds(!lab.text("#lesson").includes("leads") && lab.text("#lesson").includes("You have changed"), lab.text("#lesson"));
+    lab.button("Start this step again").click();
+    holds(lab.text("#lesson").includes("replica 3 leads") && lab.text("#lesson .heading") === step, lab.text("#lesson"));
+  },
+
+  async "a step with nothing left to do does nothing"() {
+    const lab = await open("#3~1~~1.crash.1~2.crash.2~3.crash.3~@5000");
+    lab.press("ArrowRight");
+    holds(lab.isPaused() && lab.text("#clock") === "0.005 s", lab.text("#clock"));
+  },
+
+  async "the keys work wherever the focus is"() {
+    const lab = await open("#5~1~~@500000");
+    for (const selector of ["#write", "#lessons", "#replicas", "#speed", "#timeline", ".replica"]) {
+      const control = lab.find(selector);
+      control.focus();
+      holds(!lab.press(" ", control) && !lab.isPaused(), `space must go on at ${selector}`);
+      holds(!lab.press("ArrowLeft", control) && lab.isPaused(), `← must step back at ${selector}`);
+      holds(!lab.press("3", control) && !lab.find("#details").hidden, `3 must select at ${selector}`);
+      lab.press("Escape", control);
+    }
+    holds(!lab.press("End", lab.find("#replicas")), "a key must not choose from a closed list");
+    lab.press("W");
+    holds(lab.text("#latest").includes("appends A"), lab.text("#latest"));
+  },
+
+  async "open panels follow their subjects"() {
+    const lab = await open("#3~1~~400000.write.2~@401000");
+    lab.find("#logs .volatile").click();
+    holds(lab.text("#details").includes("has yet to persist"), lab.text("#details"));
+    lab.choose("#speed", 100);
+    lab.press(" ");
+    await until(() => lab.text("#details").includes("has applied it"), "the panel follows the entry");
+    lab.press("2");
+    lab.find("#more").open = true;
+    lab.find("#more select").focus();
+    lab.choose("#more select", "cut-cut");
+    holds(lab.find("#more").open && lab.page.activeElement === lab.find("#more select"), "the list must stay as it is");
+  },
+
+  async "a laptop and a phone show the controls and their results"() {
+    for (const [width, height] of [[1366, 641], [390, 720]]) {
+      const lab = await open("#5~1~figure-8~@400000", width, height);
+      const [firstLog, lastLog] = [1, 5].map((row) => lab.find(`#logs tbody tr:nth-child(${row}) button`));
+      holds(lab.shows(firstLog) && lab.shows(lastLog), `the logs must be in view at ${width}`);
+      lab.press("2");
+      for (const element of lab.page.querySelectorAll("#actions button, #latest, .replica .id, #details h2")) {
+        holds(lab.shows(element) || lab.shows(element.parentNode), `${element.textContent} must be in view at ${width}`);
+      }
+      for (const label of lab.page.querySelectorAll(".replica .term, .replica .role")) {
+        const size = parseFloat(lab.frame.contentWindow.getComputedStyle(label).fontSize) * label.getScreenCTM().a;
+        holds(size >= 10, `${label.textContent} has ${size} px at ${width}`);
+      }
+    }
   },
 };
 

@@ -8,6 +8,7 @@
 
 mod bounds;
 mod clients;
+mod explore;
 mod fingerprint;
 mod hosted;
 mod input;
@@ -20,6 +21,7 @@ mod state;
 
 pub use bounds::{Bounds, Budget, Network};
 pub use clients::Clients;
+pub use explore::page;
 pub use input::{Input, Packet};
 pub use model::{Action, ClusterModel};
 pub use print::print_path;

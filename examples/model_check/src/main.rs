@@ -1,12 +1,13 @@
 //! `check` visits every state within the bounds; `explore` shows them in the browser.
 
 use clap::{Parser, Subcommand};
-use model_check::{Bounds, ClusterModel, print_path};
+use model_check::{Bounds, ClusterModel, Network, page, print_path};
 use stateright::report::{ReportData, ReportDiscovery, Reporter};
 use stateright::{Checker, HasDiscoveries, Model};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::thread::available_parallelism;
+use tiny_http::{Header, Response, Server};
 
 #[derive(Parser)]
 #[command(about = "Visits every state that a small Little Raft cluster can reach, within bounds")]
@@ -34,7 +35,7 @@ enum Command {
         #[command(flatten)]
         bounds: Bounds,
         /// The address of the web page.
-        #[arg(long, default_value = "localhost:3000")]
+        #[arg(long, default_value = "127.0.0.1:3000")]
         address: String,
     },
 }
@@ -42,12 +43,35 @@ enum Command {
 fn main() -> ExitCode {
     match Arguments::parse().command {
         Command::Check { bounds, depth, threads } => check(bounds, depth, threads),
-        Command::Explore { bounds, address } => {
-            println!("open http://{address}");
-            ClusterModel::new(bounds).checker().serve(address);
-            ExitCode::SUCCESS
-        }
+        Command::Explore { bounds, address } => explore(bounds, &address),
     }
+}
+
+fn explore(mut bounds: Bounds, address: &str) -> ExitCode {
+    let server = match Server::http(address) {
+        Ok(server) => server,
+        Err(error) => {
+            eprintln!(
+                "cannot listen at {address:?}: {error}. Pass --address HOST:PORT with a free port"
+            );
+            return ExitCode::FAILURE;
+        }
+    };
+    println!("open http://{}", server.server_addr());
+    // The page should not offer a budget that no step can use.
+    bounds.budget.duplicates *= u8::from(bounds.network == Network::Duplicating);
+    bounds.budget.changes *= u8::from(!bounds.change_to.is_empty());
+    let model = ClusterModel::new(bounds);
+    let html = Header::from_bytes("Content-Type", "text/html").expect("this is a valid header");
+    for request in server.incoming_requests() {
+        let response = match page(&model, request.url()) {
+            Some(page) => Response::from_data(page).with_header(html.clone()),
+            None => Response::from_string("No steps lead here.").with_status_code(404),
+        };
+        // The browser may have moved on.
+        let _ = request.respond(response);
+    }
+    ExitCode::SUCCESS
 }
 
 fn check(bounds: Bounds, depth: Option<usize>, threads: Option<usize>) -> ExitCode {

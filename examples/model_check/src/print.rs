@@ -37,14 +37,25 @@ impl Debug for State {
         for packet in &self.network {
             writeln!(f, "in flight: {packet:?}")?;
         }
-        write!(f, "committed:")?;
-        for committed in self.history.invariants.committed() {
-            write!(f, " {} in term {}", show_id(committed.id), committed.leader_term)?;
-        }
+        let committed = self.history.invariants.committed().map(|it| show_id(it.id));
+        write!(f, "committed: {}", show_list(committed))?;
         if let Some(violation) = &self.history.violation {
             write!(f, "\nviolated: {violation}")?;
         }
-        write!(f, "\nleft of the budget: {:?}", self.left)
+        let left = [
+            ("timeouts", self.left.timeouts),
+            ("heartbeats", self.left.heartbeats),
+            ("drops", self.left.drops),
+            ("duplicates", self.left.duplicates),
+            ("misdeliveries", self.left.misdeliveries),
+            ("crashes", self.left.crashes),
+            ("proposals", self.left.proposals),
+            ("reads", self.left.reads),
+            ("transfers", self.left.transfers),
+            ("changes", self.left.changes),
+        ];
+        let left = left.iter().filter(|(_, it)| *it > 0).map(|(name, it)| format!("{name} {it}"));
+        write!(f, "\nleft of the budget: {}", show_list(left))
     }
 }
 
@@ -69,12 +80,14 @@ impl Debug for Action {
 fn show_input(id: ReplicaID, input: &Input, f: &mut Formatter<'_>) -> fmt::Result {
     match input {
         Input::Start => write!(f, "replica {id} starts again"),
-        Input::Message(packet) if packet.message.to_id == id => write!(f, "{packet:?}"),
-        Input::Message(packet) => write!(f, "misdelivered to replica {id}: {packet:?}"),
+        Input::Message(packet) if packet.message.to_id == id => {
+            write!(f, "replica {id} receives {packet:?}")
+        }
+        Input::Message(packet) => write!(f, "replica {id} wrongly receives {packet:?}"),
         Input::Timeout => write!(f, "replica {id} times out"),
         Input::Tick => write!(f, "replica {id} does what is due"),
-        Input::Propose(number) => write!(f, "proposal {number} at replica {id}"),
-        Input::Read(number) => write!(f, "read {number} at replica {id}"),
+        Input::Propose(number) => write!(f, "replica {id} gets proposal {number}"),
+        Input::Read(number) => write!(f, "replica {id} gets read {number}"),
         Input::ChangeMembers => write!(f, "replica {id} is asked to change the configuration"),
         Input::TransferLeadership(to) => {
             write!(f, "replica {id} is asked to transfer its leadership to {to}")
@@ -85,22 +98,22 @@ fn show_input(id: ReplicaID, input: &Input, f: &mut Formatter<'_>) -> fmt::Resul
 impl Debug for Packet {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let message = &self.message;
-        write!(f, "{} to {}, term {}: ", message.from_id, message.to_id, message.term)?;
+        write!(f, "[{} to {}, term {}: ", message.from_id, message.to_id, message.term)?;
         match &message.body {
             Body::RequestVote { last, pre_vote, early } => {
                 let kind = if *pre_vote { "pre-vote" } else { "vote" };
                 let reason = if *early { ", early" } else { "" };
-                write!(f, "asks for a {kind}, log ends with {}{reason}", show_id(*last))
+                write!(f, "asks for a {kind}, {}{reason}", show_end(*last))
             }
             Body::Vote { pre_vote: true } => write!(f, "pre-vote granted"),
             Body::Vote { pre_vote: false } => write!(f, "vote granted"),
             Body::Append { prev, entries, commit, .. } => {
                 let kind = if entries.is_empty() { "heartbeat" } else { "append" };
-                write!(f, "{kind} after {}:", show_id(*prev))?;
+                write!(f, "{kind}")?;
                 for (position, entry) in entries.iter().enumerate() {
                     write!(f, " {}", show_entry(prev.index + 1 + position, entry))?;
                 }
-                write!(f, " (committed: {commit})")
+                write!(f, " after {} (committed: {commit})", show_id(*prev))
             }
             Body::InstallSnapshot { snapshot, .. } => {
                 write!(f, "install the snapshot at {}", show_id(snapshot.last()))
@@ -109,12 +122,13 @@ impl Debug for Packet {
                 write!(f, "accepted up to {}", show_id(*last))
             }
             Body::AppendResponse { success: false, last, .. } => {
-                write!(f, "rejected, log ends with {}", show_id(*last))
+                write!(f, "rejected, {}", show_end(*last))
             }
             Body::TimeoutNow => write!(f, "start an election now"),
             Body::NewerTerm => write!(f, "your term is over"),
             body => write!(f, "{body:?}"),
-        }
+        }?;
+        write!(f, "]")
     }
 }
 
@@ -147,9 +161,8 @@ impl Debug for Replica {
         if self.disk.base.index > 0 {
             write!(f, " (compacted up to {})", show_id(self.disk.base))?;
         }
-        for (position, entry) in self.disk.entries.iter().enumerate() {
-            write!(f, " {}", show_entry(self.disk.base.index + 1 + position, entry))?;
-        }
+        let entries = (self.disk.base.index + 1..).zip(&self.disk.entries);
+        write!(f, " {}", show_list(entries.map(|(index, entry)| show_entry(index, entry))))?;
         if let Some(running) = &self.running {
             write!(f, " (committed: {})", running.raft().commit)?;
         }
@@ -167,7 +180,15 @@ impl Debug for Replica {
 }
 
 fn show_id(id: LogId) -> String {
-    if id.index == 0 { "nothing".into() } else { format!("{}@{}", id.index, id.term) }
+    if id.index == 0 { "the start of the log".into() } else { format!("{}@{}", id.index, id.term) }
+}
+
+fn show_end(last: LogId) -> String {
+    if last.index == 0 { "log is empty".into() } else { format!("log ends with {}", show_id(last)) }
+}
+
+fn show_list(items: impl Iterator<Item = String>) -> String {
+    items.reduce(|list, item| format!("{list}, {item}")).unwrap_or("nothing".into())
 }
 
 /// Formats an entry like `3@2=noop`, which means index 3 and term 2.

@@ -526,3 +526,20 @@ fn votes_count_in_the_fingerprint() {
     without_vote.left = with_vote.left;
     assert_ne!(model.fingerprint(&without_vote), with_vote.fingerprint);
 }
+
+#[test]
+fn the_page_carries_out_the_step_that_was_clicked() {
+    let model = ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT));
+    let mut page = model_check::page(&model, "/").unwrap();
+    for (step, result) in [
+        ("replica 2 times out", "replica 2: has pre-votes of {2}"),
+        ("replica 1 receives [2 to 1", "in flight: [1 to 2, term 0: pre-vote granted]"),
+    ] {
+        let link = page.lines().find(|line| line.contains(step)).unwrap();
+        page = model_check::page(&model, link.split('"').nth(1).unwrap()).unwrap();
+        assert!(page.contains(result) && !page.contains("replica 0 times out"), "{page}");
+    }
+    for address in ["/99", "/x", "/-1", "/favicon.ico"] {
+        assert_eq!(model_check::page(&model, address), None);
+    }
+}

@@ -192,9 +192,8 @@ impl Display for Moment {
     }
 }
 
-/// The longest run that a link may describe, which is an hour. This keeps a corrupt link from
-/// freezing the page.
-const MAX_RUN: Time = 3_600_000_000;
+/// A run ends after an hour. This keeps a corrupt link from freezing the page.
+pub const MAX_RUN: Time = 3_600_000_000;
 
 impl FromStr for Moment {
     type Err = String;

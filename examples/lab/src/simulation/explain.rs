@@ -1,6 +1,8 @@
 //! What a message says and why it was sent, for readers who do not know the paper yet.
 
-use little_raft::{Body, Entry, LogId, Message};
+use super::words::content;
+use super::world::Packet;
+use little_raft::{Body, LogId, Message};
 use serde::{Deserialize, Serialize};
 
 /// An explanation for the visitor.
@@ -38,19 +40,9 @@ fn entry_name(id: LogId) -> String {
     format!("entry {} of term {}", id.index, id.term)
 }
 
-fn content<T>(entry: &Entry<T>, text: impl Fn(&T) -> String) -> String {
-    let texts: Vec<String> = entry.transitions.iter().map(text).collect();
-    let text = texts.join(" ");
-    match (text.is_empty(), &entry.membership) {
-        (false, _) => text,
-        (true, Some(_)) if entry.transitions.is_empty() => "a new configuration".into(),
-        _ => "the empty first entry of a leader".into(),
-    }
-}
-
-/// Explains a message.
-pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Explanation {
-    let Message { from_id: from, to_id: to, term, body, .. } = message;
+/// Explains a message. Its sender may have changed since, so the reasons are in the past tense.
+pub fn explain(packet: &Packet) -> Explanation {
+    let Message { from_id: from, to_id: to, term, body, .. } = &packet.message;
     let (title, says, why, section) = match body {
         Body::RequestVote { last, pre_vote: true, .. } => (
             "Would you vote for me?",
@@ -60,8 +52,8 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
                 term + 1
             ),
             format!(
-                "Replica {from} has heard no leader for an election timeout. Before it starts a \
-                 new term, it asks whether it would win, because a new term would disrupt a leader \
+                "Replica {from} had heard no leader for an election timeout. Before a replica starts \
+                 a new term, it asks whether it would win, because a new term would disrupt a leader \
                  that others still hear."
             ),
             "thesis §9.6",
@@ -76,8 +68,8 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "Vote for me",
             format!("My log ends with {}. Vote for me in term {term}.", entry_name(*last)),
             format!(
-                "Replica {from} has won the pre-vote, so it has started term {term} and voted for \
-                 itself. With a majority of the votes it leads."
+                "Replica {from} had won the pre-vote, so it started term {term} and voted for itself. \
+                 A candidate leads once it has a majority of the votes."
             ),
             "§5.2",
         ),
@@ -85,7 +77,7 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "I would vote for you",
             format!("You would get my vote in term {}.", term + 1),
             format!(
-                "Replica {from} hears no leader either, and its log is not more up-to-date than \
+                "Replica {from} heard no leader either, and its log was not more up to date than \
                  that of replica {to}. This promises nothing."
             ),
             "thesis §9.6",
@@ -94,8 +86,8 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "You have my vote",
             format!("I vote for you in term {term}."),
             format!(
-                "Replica {from} has not voted for another replica in term {term}, and its log is \
-                 not more up-to-date than that of replica {to}. The vote is persisted, so it \
+                "Replica {from} had not voted for another replica in term {term}, and its log was \
+                 not more up to date than that of replica {to}. The vote is persisted, so it \
                  cannot vote again after a crash."
             ),
             "§5.2, §5.4.1",
@@ -107,22 +99,22 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
                 entry_name(*prev)
             ),
             format!(
-                "Replica {from} leads. If the others do not hear it for a while, they elect \
-                 another leader."
+                "Replica {from} sent this as the leader. If followers don't hear their leader for a \
+                 while, they elect another one."
             ),
             "§5.2",
         ),
         Body::Append { prev, entries, commit, .. } => {
-            let contents: Vec<String> = entries.iter().map(|entry| content(entry, &text)).collect();
+            let contents: Vec<String> = entries.iter().map(content).collect();
             (
                 "New entries",
                 format!(
                     "After {} comes: {}. The log is committed up to entry {commit}.",
                     entry_name(*prev),
-                    contents.join(", ")
+                    contents.join("; ")
                 ),
                 format!(
-                    "Replica {to} does not have these entries yet, as far as the leader knows. It \
+                    "Replica {to} did not have these entries, as far as the leader knew. It \
                      takes them only if it has the entry before them. So two logs with the same \
                      last entry are the same everywhere."
                 ),
@@ -136,7 +128,7 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
                 entry_name(snapshot.last())
             ),
             format!(
-                "Replica {to} needs entries that the leader has already compacted, so it gets the \
+                "Replica {to} needed entries that the leader had already compacted, so it was sent the \
                  state that they led to."
             ),
             "§7",
@@ -144,10 +136,9 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
         Body::AppendResponse { success: true, last, .. } => (
             "I have that",
             format!("My log is the same as yours up to {}, and it is durable.", entry_name(*last)),
-            format!(
-                "Replica {to} counts such acknowledgements. What a quorum has persisted is \
-                 committed."
-            ),
+            "A leader counts such acknowledgements, and commits an entry of its term once a quorum has \
+             persisted it."
+                .into(),
             "§5.3",
         ),
         Body::AppendResponse { last, commit, .. } => (
@@ -157,17 +148,16 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
                  entry {commit}.",
                 entry_name(*last)
             ),
-            format!(
-                "Replica {to} now looks for the index up to which both logs are the same, and goes \
-                 on from there."
-            ),
+            "A leader that hears this looks for the index up to which both logs are the same, and goes \
+             on from there."
+                .into(),
             "§5.3",
         ),
         Body::TimeoutNow => (
             "Take over",
             "Start an election at once.".into(),
             format!(
-                "Replica {from} transfers its leadership to replica {to}, which has the whole log."
+                "Replica {from} was handing over to replica {to}, which had its whole log."
             ),
             "thesis §3.10",
         ),
@@ -175,13 +165,16 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "Your term is over",
             format!("There is already term {term}."),
             format!(
-                "Replica {to} has sent something in an older term. Now it knows the newer one, and \
-                 follows."
+                "Replica {to} had sent something in an older term. A replica that hears of a newer \
+                 term adopts it, and becomes a follower."
             ),
             "§5.1",
         ),
         _ => unreachable!("the lab must explain every kind of message"),
     };
-    let text = vec![format!("“{says}”"), why];
+    let mut text = vec![format!("From replica {from} to replica {to}: “{says}”"), why];
+    if packet.is_lost {
+        text.push("It has met a cut link, so it will not arrive.".into());
+    }
     Explanation { title: title.into(), text, section: section.into() }
 }

@@ -1,19 +1,20 @@
 //! The page's requests, and our responses to them.
 
 use super::action::{LinkState, Moment, Setup, Time};
+use super::course::{Lesson, Progress};
 use super::explain::{Explanation, explain, kind};
 use super::lessons::{self, LESSONS};
 use super::node::{ELECTION, Node};
 use super::run::Run;
 use super::view::{ReplicaView, RoleView};
-use super::why::{RefusedVote, WaitingRead, answers, why_entry};
-use super::world::{Lesson, Packet, World};
-use little_raft::{Body, Index, ReplicaID};
+use super::why::{answers, may_campaign, why_entry};
+use super::words::configuration;
+use super::world::{Packet, World};
+use little_raft::{Body, LogId, ReplicaID};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
-/// How long we keep explaining a refused vote after the candidate has stopped asking.
-const REFUSALS_LAST: Time = 200_000;
+/// How many of the latest notes the page shows.
+const SHOWN_NOTES: usize = 12;
 
 /// What the page asks for.
 #[derive(Debug, Deserialize)]
@@ -31,12 +32,14 @@ enum Request {
     Go { to: Time },
     /// Undo the last thing that happened.
     Back,
+    /// Begin the lesson's step again.
+    Repeat,
     /// Do something to the cluster.
     Act { action: String },
     /// Explain a message that is in flight.
     Message { number: u64 },
-    /// Explain an entry in the log of a replica.
-    Entry { replica: ReplicaID, index: Index },
+    /// Explain an entry that is or was in the log of a replica.
+    Entry { replica: ReplicaID, id: LogId },
     /// The titles of all lessons.
     Lessons,
 }
@@ -49,7 +52,7 @@ struct Machine {
     is_paused: bool,
     is_persisting: bool,
     will_crash: bool,
-    /// When the replica's timer expires, if it has one.
+    /// When the replica campaigns, unless it leads, has no vote, or does nothing.
     timer: Option<Time>,
     /// The replicated state.
     state: String,
@@ -88,24 +91,32 @@ struct LessonView {
     name: &'static str,
     title: &'static str,
     section: &'static str,
-    text: &'static str,
+    /// `None` once it is no longer true.
+    text: Option<&'static str>,
+    next: String,
     step: usize,
     steps: usize,
+    is_disturbed: bool,
 }
 
 /// Everything that the page needs in order to draw the current state.
 #[derive(Debug, Serialize)]
 struct View {
     now: Time,
-    /// When the next thing happens.
-    next: Time,
+    /// When the next thing happens, if anything does.
+    next: Option<Time>,
     /// The latest time that the run has reached.
     end: Time,
     /// The longest that a timer can run.
     max_timer: Time,
     machines: Vec<Machine>,
+    /// The replica that leads the latest term.
+    leader: Option<ReplicaID>,
+    /// The latest configuration, as a sentence.
+    members: String,
     messages: Vec<MessageView>,
     links: Vec<LinkView>,
+    /// The latest comes first.
     notes: Vec<NoteView>,
     answers: Vec<Explanation>,
     lesson: Option<LessonView>,
@@ -116,11 +127,10 @@ struct View {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Response {
-    /// Only the time has changed.
-    Now(Time),
     View(Box<View>),
     Explanation(Explanation),
-    Lessons(Vec<LessonView>),
+    /// The name and the title of each.
+    Lessons(Vec<[&'static str; 2]>),
     Error(String),
 }
 
@@ -172,84 +182,39 @@ impl Lab {
                     .map_err(|error| format!("this link is corrupt: {error}"))?;
                 *run = Run::at(moment);
             }
-            Request::Lessons => return Ok(Response::Lessons(all_lessons())),
-            Request::Advance { to } => {
-                let before = run.world.changed;
-                run.advance_in_lesson(to);
-                if run.world.changed == before {
-                    return Ok(Response::Now(run.world.now));
-                }
+            Request::Lessons => {
+                return Ok(Response::Lessons(
+                    LESSONS.iter().map(|it| [it.name, it.title]).collect(),
+                ));
             }
+            Request::Advance { to } => _ = run.advance_in_lesson(to),
             Request::Go { to } => run.go(to),
             Request::Back => run.back(),
+            Request::Repeat => run.repeat_step(),
             Request::Act { action } => run.act(action.parse()?),
             Request::Message { number } => {
                 let packet = run.world.packets.iter().find(|packet| packet.number == number);
-                let Packet { message, .. } = packet.ok_or(ARRIVED)?;
-                return Ok(Response::Explanation(explain(message, String::clone)));
+                return Ok(Response::Explanation(explain(
+                    packet.ok_or("there is no such message")?,
+                )));
             }
-            Request::Entry { replica, index } => {
-                let replicas: Vec<ReplicaView> =
-                    run.world.nodes.iter().map(|node| machine(node).replica).collect();
-                let explanation = why_entry(&replicas, replica, index);
-                return Ok(Response::Explanation(explanation.ok_or(REMOVED)?));
+            Request::Entry { replica, id } => {
+                let node = run.world.node(replica).ok_or("there is no such replica")?;
+                return Ok(Response::Explanation(why_entry(&run.world, node, id)));
             }
         }
         Ok(Response::View(Box::new(view_run(run))))
     }
 }
 
-const ARRIVED: &str = "this message has arrived already";
-const REMOVED: &str = "this entry is not there any more";
-
-/// The votes that were refused recently, or to a replica that is still campaigning.
-fn refused_votes<'a>(world: &'a World, machines: &[Machine]) -> Vec<RefusedVote<'a>> {
-    let mut candidates = BTreeSet::new();
-    for Machine { replica, .. } in machines {
-        if replica.role == RoleView::Candidate || replica.role == RoleView::PreCandidate {
-            candidates.insert(replica.id);
-        }
-    }
-    let mut refused = Vec::new();
-    for node in &world.nodes {
-        for (candidate, refusal) in &node.refusals {
-            if candidates.contains(candidate) || refusal.at + REFUSALS_LAST >= world.now {
-                refused.push(RefusedVote {
-                    voter: node.id,
-                    candidate: *candidate,
-                    pre_vote: refusal.pre_vote,
-                    reason: &refusal.reason,
-                });
-            }
-        }
-    }
-    refused
-}
-
-/// The first waiting read on each leader. Later reads are waiting for the same responses.
-fn waiting_reads(world: &World) -> Vec<WaitingRead> {
-    let mut reads = Vec::new();
-    for node in &world.nodes {
-        if let Some(confirmed) = node.waiting_reads().into_iter().next() {
-            reads.push(WaitingRead { replica: node.id, confirmed });
-        }
-    }
-    reads
-}
-
 fn view_run(run: &Run) -> View {
     let world = &run.world;
-    let machines: Vec<Machine> = world.nodes.iter().map(machine).collect();
-    let replicas: Vec<ReplicaView> =
-        machines.iter().map(|machine| machine.replica.clone()).collect();
-    let refused = refused_votes(world, &machines);
-    let reads = waiting_reads(world);
     let mut links = Vec::new();
     for ((from, to), state) in &world.links {
         links.push(LinkView { from: *from, to: *to, is_cut: *state == LinkState::Cut });
     }
     let mut notes = Vec::new();
-    for note in &world.notes {
+    for note in world.notes.iter().rev().take(SHOWN_NOTES) {
         notes.push(NoteView { at: note.at, text: note.text.clone() });
     }
     let messages = world.packets.iter().map(message).collect();
@@ -258,27 +223,38 @@ fn view_run(run: &Run) -> View {
         next: run.next_event(),
         end: run.end,
         max_timer: ELECTION.1,
-        machines,
+        machines: world.nodes.iter().map(machine).collect(),
+        leader: world.leader().map(|leader| leader.id),
+        members: members(world),
         messages,
         links,
         notes,
-        answers: answers(&replicas, &refused, &reads),
-        lesson: world.progress.map(|progress| lesson(progress.lesson, progress.step)),
+        answers: answers(world),
+        lesson: world.progress.as_ref().map(|progress| lesson(progress, world.now)),
         moment: run.moment().to_string(),
     }
 }
 
+/// The most up-to-date log has the latest configuration, except for a new machine's, which has none.
+fn members(world: &World) -> String {
+    let latest = world.nodes.iter().rev().map(Node::known).max_by_key(|raft| raft.log.last());
+    let members = latest.map(|raft| configuration(raft.log.membership())).unwrap_or_default();
+    format!("The latest configuration has {members}.")
+}
+
 fn machine(node: &Node) -> Machine {
-    let replica = match &node.raft {
-        Some(raft) => ReplicaView::of(raft),
-        None => ReplicaView::of_persisted(node.id, node.disk.as_ref()),
-    };
+    let raft = node.known();
+    let mut replica = ReplicaView::of(&raft);
+    if node.raft.is_none() {
+        replica.role = RoleView::Down;
+    }
+    let has_timer = node.is_working() && replica.role != RoleView::Leader && may_campaign(&raft);
     Machine {
         replica,
         is_paused: node.is_paused,
         is_persisting: node.persisting.is_some(),
         will_crash: node.crash.is_some(),
-        timer: node.timer(),
+        timer: node.timer().filter(|_| has_timer),
         state: node.state.clone(),
     }
 }
@@ -304,17 +280,17 @@ fn message(packet: &Packet) -> MessageView {
     }
 }
 
-fn lesson(lesson: &Lesson, step: usize) -> LessonView {
-    LessonView {
-        name: lesson.name,
-        title: lesson.title,
-        section: lesson.section,
-        text: lesson.steps[step].text,
-        step,
-        steps: lesson.steps.len(),
-    }
-}
-
-fn all_lessons() -> Vec<LessonView> {
-    LESSONS.iter().map(|found| lesson(found, 0)).collect()
+fn lesson(progress: &Progress, now: Time) -> LessonView {
+    let Progress { step, is_disturbed, .. } = *progress;
+    let Lesson { name, title, section, steps, .. } = *progress.lesson;
+    let text = progress.holds.then_some(steps[step].text);
+    let next = match steps[step].next {
+        next if step + 1 == steps.len() => next.into(),
+        _ if is_disturbed => {
+            "You have changed the cluster, so the lesson cannot go on from here.".into()
+        }
+        next if now == progress.since => format!("Next: {next}"),
+        next => format!("Under way: {next}"),
+    };
+    LessonView { name, title, section, text, next, step, steps: steps.len(), is_disturbed }
 }

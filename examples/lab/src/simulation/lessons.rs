@@ -1,10 +1,15 @@
 //! Lessons of about a minute each. A lesson sets up a situation, explains it step by step, and then
 //! leaves the cluster for the visitor to play with.
+//!
+//! Each step's `holds` checks all that its `text` says about the cluster, because the page shows the
+//! text exactly while that is true.
 
 use super::action::{Action, CrashPoint, LinkState};
-use super::world::{Lesson, Step, World};
-use little_raft::raft::Raft;
-use little_raft::{Body, Membership, ReplicaID, Role};
+use super::course::{Lesson, Step};
+use super::node::Replica;
+use super::words::changes_voters;
+use super::world::World;
+use little_raft::{Body, Membership, ReplicaID, Role, Term};
 use std::collections::BTreeSet;
 
 /// The lesson with this name.
@@ -12,72 +17,115 @@ pub fn find(name: &str) -> Option<&'static Lesson> {
     LESSONS.iter().find(|lesson| lesson.name == name)
 }
 
+/// Whether a replica runs, and passes a test.
+fn is(world: &World, id: ReplicaID, test: impl Fn(&Replica) -> bool) -> bool {
+    world.running().any(|raft| raft.id == id && test(raft))
+}
+
+fn is_new(world: &World) -> bool {
+    world.running().all(|raft| raft.term == 0 && matches!(raft.role, Role::Follower))
+}
+
+fn leads(world: &World, id: ReplicaID) -> bool {
+    world.leaders().any(|leader| leader.id == id)
+}
+
+fn asks_for_pre_votes(world: &World, id: ReplicaID, term: Term) -> bool {
+    is(world, id, |raft| {
+        raft.term == term && matches!(raft.role, Role::Candidate { pre_vote: true, .. })
+    })
+}
+
+/// Whether a replica is a candidate in term 1, with the votes of exactly these replicas.
+fn has_votes(world: &World, id: ReplicaID, voters: &[ReplicaID]) -> bool {
+    is(world, id, |raft| match &raft.role {
+        Role::Candidate { pre_vote: false, votes, .. } => raft.term == 1 && votes.iter().eq(voters),
+        _ => false,
+    })
+}
+
+/// Whether there is a leader, and all replicas have applied its whole log.
+fn all_agree(world: &World) -> bool {
+    let Some(last) = world.leader().map(|leader| leader.log.last().index) else { return false };
+    world.nodes.iter().all(|node| is(world, node.id, |raft| raft.applied == last))
+}
+
+fn leads_calmly(world: &World, id: ReplicaID) -> bool {
+    leads(world, id) && all_agree(world)
+}
+
+/// The leader that has replaced replica 1, once it has committed its whole log.
+fn successor(world: &World) -> Option<ReplicaID> {
+    let leader = world.leader().filter(|it| it.id != 1 && it.commit == it.log.last().index);
+    leader.map(|leader| leader.id)
+}
+
+fn has_state(world: &World, id: ReplicaID, letters: &str) -> bool {
+    world.node(id).is_some_and(|node| node.state == letters)
+}
+
+/// The replicas that have this letter in the log on their disks.
+fn holders(world: &World, letter: &str) -> Vec<ReplicaID> {
+    let disks = world.nodes.iter().filter_map(|node| Some((node.id, node.disk.as_ref()?)));
+    let with_it =
+        disks.filter(|(_, disk)| disk.entries.iter().any(|it| *it.transitions == [letter]));
+    with_it.map(|(id, _)| id).collect()
+}
+
+fn has_noted(world: &World, words: &str) -> bool {
+    world.notes.iter().any(|note| note.text.contains(words))
+}
+
+fn has_waiting_read(world: &World, id: ReplicaID) -> bool {
+    world.node(id).is_some_and(|node| node.confirmers_of_read().is_some())
+}
+
+/// The latest configuration of replica 1, and whether that is committed.
+fn members(world: &World, test: impl Fn(&Membership, bool) -> bool) -> bool {
+    is(world, 1, |raft| {
+        let latest = raft.log.membership();
+        test(latest, raft.log.membership_at(raft.commit) == latest)
+    })
+}
+
+/// Cuts the links between a replica and these others, in both directions.
+fn cut(id: ReplicaID, others: &[ReplicaID]) -> Vec<Action> {
+    let links = others.iter().flat_map(|other| [(id, *other), (*other, id)]);
+    links.map(|(from, to)| Action::Link(from, to, LinkState::Cut)).collect()
+}
+
+fn is_cut_off(world: &World, id: ReplicaID) -> bool {
+    let is_cut = |other| [world.link(id, other), world.link(other, id)] == [LinkState::Cut; 2];
+    world.nodes.iter().all(|node| node.id == id || is_cut(node.id))
+}
+
+/// Crashes replica 1, and lets only replica 5 reach a quorum.
+fn make_way_for_5() -> Vec<Action> {
+    let crash = vec![Action::Crash(1, CrashPoint::Now)];
+    [crash, cut(2, &[3, 4, 5]), cut(3, &[4]), [3, 4, 5].map(Action::Timeout).into()].concat()
+}
+
 fn nothing(_: &World) -> Vec<Action> {
     Vec::new()
 }
 
-fn never(_: &World) -> bool {
-    false
+fn heal(_: &World) -> Vec<Action> {
+    vec![Action::Heal]
 }
 
-fn raft(world: &World, id: ReplicaID) -> Option<&Raft<String, String>> {
-    world.node(id)?.raft.as_ref()
+fn write_at_successor(world: &World) -> Vec<Action> {
+    successor(world).map(Action::Write).into_iter().collect()
 }
 
-fn leads(world: &World, id: ReplicaID) -> bool {
-    raft(world, id).is_some_and(|raft| matches!(raft.role, Role::Leader { .. }))
+/// The first step of a lesson that needs replica 1 to lead.
+const fn introduction(text: &'static str) -> Step {
+    Step { text, holds: is_new, next: "replica 1 is elected.", actions: nothing }
 }
 
-/// Whether a replica leads, and all running replicas have applied its whole log.
-fn leads_calmly(world: &World, id: ReplicaID) -> bool {
-    let Some(leader) = raft(world, id) else { return false };
-    let last = leader.log.last().index;
-    let mut running = world.nodes.iter().filter_map(|node| node.raft.as_ref());
-    leads(world, id) && leader.commit == last && running.all(|raft| raft.applied == last)
-}
-
-/// The replica that leads, unless it is this one.
-fn other_leader(world: &World, id: ReplicaID) -> Option<ReplicaID> {
-    world.leader().map(|leader| leader.id).filter(|leader| *leader != id)
-}
-
-fn other_leader_is_calm(world: &World, id: ReplicaID) -> bool {
-    let Some(leader) = other_leader(world, id).and_then(|leader| raft(world, leader)) else {
-        return false;
-    };
-    leader.commit == leader.log.last().index
-}
-
-/// Whether all replicas are running and have applied the same entries.
-fn all_agree(world: &World) -> bool {
-    let Some(leader) = world.leader().and_then(|node| node.raft.as_ref()) else { return false };
-    let last = leader.log.last().index;
-    world.nodes.iter().all(|node| node.raft.as_ref().is_some_and(|raft| raft.applied == last))
-}
-
-/// The configuration that the leader has committed, if it is the latest one.
-fn committed_members(world: &World) -> Option<&Membership> {
-    let raft = world.leader()?.raft.as_ref()?;
-    let committed = raft.log.membership_at(raft.commit);
-    (committed == raft.log.membership()).then_some(committed)
-}
-
-/// Sets the links between two replicas, in both directions.
-fn set_links(pairs: &[(ReplicaID, ReplicaID)], state: LinkState) -> Vec<Action> {
-    let mut actions = Vec::new();
-    for (one, other) in pairs {
-        actions.push(Action::Link(*one, *other, state));
-        actions.push(Action::Link(*other, *one, state));
-    }
-    actions
-}
-
-fn cut(pairs: &[(ReplicaID, ReplicaID)]) -> Vec<Action> {
-    set_links(pairs, LinkState::Cut)
-}
-
-fn crash(id: ReplicaID) -> Action {
-    Action::Crash(id, CrashPoint::Now)
+/// The step after the [`introduction`].
+const fn under_replica_1(next: &'static str, actions: fn(&World) -> Vec<Action>) -> Step {
+    let text = "Replica 1 leads, and all replicas have applied its empty first entry.";
+    Step { text, holds: |world| leads_calmly(world, 1), next, actions }
 }
 
 /// All lessons, in the recommended order.
@@ -91,43 +139,43 @@ pub static LESSONS: &[Lesson] = &[
         limit: 100,
         steps: &[
             Step {
-                text: "Five replicas have just started, and there is no leader yet. The ring \
-                       around each replica is its election timer. The first one whose timer ends \
-                       campaigns.",
+                text: "Five replicas have just started, and there is no leader yet. The ring around \
+                       each replica is its election timer.",
+                holds: is_new,
+                next: "the first replica whose timer ends campaigns.",
                 actions: nothing,
-                until: |world| {
-                    raft(world, 3).is_some_and(|raft| matches!(raft.role, Role::Candidate { .. }))
-                },
             },
             Step {
-                text: "The timer of replica 3 has expired. First it asks whether it would win an \
+                text: "The timer of replica 3 has ended, and it asks whether it would win an \
                        election. This is the pre-vote. It changes nothing, so a replica with a bad \
                        connection does no harm with it.",
+                holds: |world| asks_for_pre_votes(world, 3, 0),
+                next: "it collects answers until it has a quorum, which is a majority of the \
+                       voters.",
                 actions: nothing,
-                until: |world| {
-                    raft(world, 3).is_some_and(|raft| {
-                        matches!(raft.role, Role::Candidate { pre_vote: false, .. })
-                    })
-                },
             },
             Step {
-                text: "A quorum, which is a majority of the voters, has answered. Now replica 3 \
-                       starts term 1, votes for itself, and asks for votes. Each replica has one \
-                       vote in each term, and persists it before it answers.",
+                text: "A quorum has granted the pre-vote. So replica 3 has started term 1, has \
+                       voted for itself, and asks the others for their votes.",
+                holds: |world| has_votes(world, 3, &[3]),
+                next: "each of the others persists its one vote of this term, and only then \
+                       answers.",
                 actions: nothing,
-                until: |world| leads(world, 3),
             },
             Step {
-                text: "Three of five votes are a quorum: replica 3 leads. It adds an empty entry \
-                       to its log, and sends it to the others.",
+                text: "Three of five votes are a quorum, so replica 3 leads. It has added an empty \
+                       entry to its log.",
+                holds: |world| leads(world, 3),
+                next: "it sends that entry to the others, and commits it once a quorum has \
+                       persisted it.",
                 actions: nothing,
-                until: |world| leads_calmly(world, 3),
             },
             Step {
-                text: "From now on, the leader sends heartbeats. Each one restarts the timers of \
-                       the others. Crash the leader, and see what happens when the timers end.",
+                text: "All replicas have applied that entry. The leader keeps sending heartbeats, \
+                       each of which restarts a follower's timer.",
+                holds: |world| leads_calmly(world, 3),
+                next: "Try to crash a leader, and see what happens when the timers end.",
                 actions: nothing,
-                until: never,
             },
         ],
     },
@@ -140,46 +188,36 @@ pub static LESSONS: &[Lesson] = &[
         limit: 100,
         steps: &[
             Step {
-                text: "With four replicas, a quorum is three. The timers of replicas 1 and 2 \
-                       will end at the same time. Two links are slow, so replica 3 gets the \
-                       request of replica 1 first, and replica 4 that of replica 2.",
+                text: "With four replicas, a quorum is three. The timers of replicas 1 and 2 are \
+                       about to end at the same time.",
+                holds: is_new,
+                next: "two links become slow, so that replica 3 hears replica 1 first, and replica \
+                       4 hears replica 2 first.",
                 actions: |_| {
                     vec![Action::Link(1, 4, LinkState::Slow), Action::Link(2, 3, LinkState::Slow)]
-                },
-                until: |world| {
-                    let is_candidate = |id| {
-                        raft(world, id).is_some_and(|raft| {
-                            matches!(raft.role, Role::Candidate { pre_vote: false, .. })
-                        })
-                    };
-                    is_candidate(1) && is_candidate(2)
                 },
             },
             Step {
                 text: "Both have won the pre-vote, started term 1, and voted for themselves. Each \
-                       needs two more votes, but only two are left.",
+                       needs two more votes.",
+                holds: |world| has_votes(world, 1, &[1]) && has_votes(world, 2, &[2]),
+                next: "the other two replicas vote.",
                 actions: nothing,
-                until: |world| {
-                    let votes = |id| match raft(world, id).map(|raft| &raft.role) {
-                        Some(Role::Candidate { pre_vote: false, votes, .. }) => votes.len(),
-                        _ => 0,
-                    };
-                    votes(1) == 2 && votes(2) == 2
-                },
             },
             Step {
-                text: "Two votes for each: no replica wins term 1. They wait until a timer ends \
-                       again. The length of a timer is random, so the next candidate is probably \
-                       alone.",
-                actions: |_| vec![Action::Heal],
-                until: |world| world.leader().is_some(),
+                text: "Each has two votes, so nobody can win term 1.",
+                holds: |world| has_votes(world, 1, &[1, 3]) && has_votes(world, 2, &[2, 4]),
+                next: "the links are repaired, and all wait for a timer to end. Timers have random \
+                       lengths, so a second tie is unlikely.",
+                actions: heal,
             },
             Step {
-                text: "There is a leader, in a later term. Split votes are rarer with an odd \
-                       number of replicas. And the fourth replica does not make the cluster safer: \
-                       with three or with four, it survives one crash.",
+                text: "There is a leader, in a later term. With an odd number of voters, two \
+                       candidates cannot tie. Nor does a fourth replica make a cluster safer: with \
+                       three or with four, it survives one crash.",
+                holds: |world| world.leader().is_some_and(|leader| leader.term > 1),
+                next: "Try to crash one replica, and then another.",
                 actions: nothing,
-                until: never,
             },
         ],
     },
@@ -191,41 +229,42 @@ pub static LESSONS: &[Lesson] = &[
         first_candidates: &[1],
         limit: 100,
         steps: &[
+            introduction("What becomes of a write that a leader has accepted, but cannot pass on?"),
+            under_replica_1("it loses all its links, and A and B are written there.", |_| {
+                [cut(1, &[2, 3, 4, 5]), vec![Action::Write(1); 2]].concat()
+            }),
             Step {
-                text: "Replica 1 will lead. Then it loses its connection to all others, and two \
-                       letters are written.",
-                actions: nothing,
-                until: |world| leads_calmly(world, 1),
-            },
-            Step {
-                text: "Replica 1 is partitioned, but still leads its term. It adds A and B to its \
-                       log. It cannot commit them, because no quorum persists them. So the client \
-                       gets no answer.",
-                actions: |_| {
-                    let mut actions = cut(&[(1, 2), (1, 3), (1, 4), (1, 5)]);
-                    actions.extend([Action::Write(1), Action::Write(1)]);
-                    actions
+                text: "Replica 1 is cut off, but still leads its term. It has A and B in its log, \
+                       and cannot commit them, because no quorum can persist them. So the client has \
+                       no answer.",
+                holds: |world| {
+                    leads(world, 1) && is_cut_off(world, 1) && holders(world, "B") == [1]
                 },
-                until: |world| other_leader_is_calm(world, 1),
-            },
-            Step {
-                text: "The others got no heartbeats, and elected a new leader. C is written there, \
-                       and a quorum persists it: C is committed.",
-                actions: |world| other_leader(world, 1).map(Action::Write).into_iter().collect(),
-                until: |world| other_leader_is_calm(world, 1),
-            },
-            Step {
-                text: "The links work again. Replica 1 learns of the newer term, and follows the \
-                       new leader. The new leader finds the index where the logs differ, and \
-                       replaces A and B there.",
-                actions: |_| vec![Action::Heal],
-                until: all_agree,
-            },
-            Step {
-                text: "All logs are the same. A and B are gone, but no client was told that they \
-                       were done. C was committed, so it cannot be lost.",
+                next: "the others miss its heartbeats.",
                 actions: nothing,
-                until: never,
+            },
+            Step {
+                text: "The others have elected a new leader, and replica 1 has not heard of it.",
+                holds: |world| successor(world).is_some() && is(world, 1, |raft| raft.term == 1),
+                next: "C is written at the new leader.",
+                actions: write_at_successor,
+            },
+            Step {
+                text: "A quorum has persisted C, so C is committed. Replica 1 still has A and B.",
+                holds: |world| {
+                    successor(world).is_some_and(|id| has_state(world, id, "C"))
+                        && holders(world, "B") == [1]
+                },
+                next: "the links are repaired. The new leader finds the index at which the logs \
+                       differ, and replaces what replica 1 has from there on.",
+                actions: heal,
+            },
+            Step {
+                text: "All logs are the same. A and B are gone, but no client was told that they were \
+                       done. C was committed, so it cannot be lost.",
+                holds: |world| all_agree(world) && has_state(world, 1, "C"),
+                next: "Try to lose C, with any crashes and cuts that you like.",
+                actions: nothing,
             },
         ],
     },
@@ -238,149 +277,110 @@ pub static LESSONS: &[Lesson] = &[
         // The old entry must arrive before the new one.
         limit: 1,
         steps: &[
+            introduction(
+                "Figure 8 of the Raft paper shows why a leader must not commit every entry that a \
+                 quorum has persisted.",
+            ),
+            under_replica_1(
+                "it loses all links except the one to replica 2, and A is written there.",
+                |_| [cut(1, &[3, 4, 5]), vec![Action::Write(1)]].concat(),
+            ),
             Step {
-                text: "Figure 8 of the Raft paper shows why a leader must not commit every entry \
-                       that a quorum has persisted. Replica 1 leads first.",
-                actions: nothing,
-                until: |world| leads_calmly(world, 1),
+                text: "(a) Two of five replicas have persisted A.",
+                holds: |world| holders(world, "A") == [1, 2],
+                next: "replica 1 crashes, and the others campaign.",
+                actions: |_| make_way_for_5(),
             },
             Step {
-                text: "(a) A is written at replica 1. Only its link to replica 2 works, so two of \
-                       five replicas have A.",
-                actions: |_| {
-                    let mut actions = cut(&[(1, 3), (1, 4), (1, 5)]);
-                    actions.push(Action::Write(1));
-                    actions
-                },
-                until: |world| {
-                    let has_a = |id| raft(world, id).is_some_and(|raft| raft.log.durable >= 2);
-                    has_a(1) && has_a(2)
-                },
-            },
-            Step {
-                text: "(b) Replica 1 crashes. Replicas 3 and 4 do not have A, so they vote for \
-                       replica 5, and it leads the next term.",
-                actions: |_| {
-                    let mut actions = vec![crash(1)];
-                    actions.extend(cut(&[(2, 3), (2, 4), (2, 5), (3, 4)]));
-                    actions.extend([3, 4, 5].map(Action::Timeout));
-                    actions
-                },
-                until: |world| leads(world, 5),
-            },
-            Step {
-                text: "Replica 5 persists its first entry, at the same index in the log as A. Then \
-                       it crashes, before it sends the entry.",
+                text: "(b) Replicas 3 and 4 don't have A, so they have voted for replica 5, which \
+                       leads term 2.",
+                holds: |world| leads(world, 5) && is(world, 5, |raft| raft.term == 2),
+                next: "it crashes right after its next fsync.",
                 actions: |_| vec![Action::Crash(5, CrashPoint::AfterFsync)],
-                until: |world| raft(world, 5).is_none(),
             },
             Step {
-                text: "(c) Replica 1 starts again, and leads with the votes of 2 and 3. It still \
-                       has A, and sends it to replica 3.",
+                text: "Replica 5 has persisted its first entry, at the same index as A, and has \
+                       crashed without having sent it.",
+                holds: |world| world.node(5).is_some_and(|node| node.raft.is_none()),
+                next: "replica 1 starts again, and wins the votes of replicas 2 and 3.",
                 actions: |_| {
-                    let mut actions = vec![Action::Heal];
-                    actions.extend(cut(&[(1, 4), (2, 4), (3, 4), (2, 3)]));
-                    actions.push(Action::Restart(1));
-                    actions.extend([2, 3, 1].map(Action::Timeout));
-                    actions
-                },
-                until: |world| {
-                    let Some(Role::Leader { peers, .. }) = raft(world, 1).map(|raft| &raft.role)
-                    else {
-                        return false;
-                    };
-                    peers.get(&3).is_some_and(|peer| peer.matched == 2)
+                    let (start, timeouts) = ([Action::Heal, Action::Restart(1)], [2, 3, 1]);
+                    let timeouts = timeouts.map(Action::Timeout);
+                    [start.into(), cut(4, &[1, 2, 3]), cut(2, &[3]), timeouts.into()].concat()
                 },
             },
             Step {
-                text: "Three of five replicas have persisted A: a quorum. Then the link to replica \
-                       3 fails. Replica 1 does not commit A, because A is of an older term. A \
-                       leader counts only entries of its own term.",
-                actions: |_| cut(&[(1, 3)]),
-                until: |world| {
-                    world.progress.is_some_and(|progress| world.now > progress.since + 100_000)
+                text: "(c) Replica 1 leads again, and knows that a quorum has persisted A. Yet it has \
+                       not committed A, which is of an older term. A leader only counts the copies of \
+                       its own entries.",
+                holds: |world| {
+                    is(world, 1, |raft| match &raft.role {
+                        Role::Leader { peers, .. } => {
+                            raft.commit < 2 && peers[&2].matched >= 2 && peers[&3].matched >= 2
+                        }
+                        _ => false,
+                    })
                 },
-            },
-            Step {
-                text: "(d) The reason: replica 1 crashes, and replica 5 starts again. Its last \
-                       entry is of a later term than A, so 3 and 4 vote for it.",
+                next: "to show why, replica 1 crashes, and replica 5 starts again.",
                 actions: |_| {
-                    let mut actions = vec![crash(1), Action::Heal, Action::Restart(5)];
-                    actions.extend(cut(&[(2, 3), (2, 4), (2, 5), (3, 4)]));
-                    actions.extend([3, 4, 5].map(Action::Timeout));
-                    actions
+                    let start = vec![Action::Heal, Action::Restart(5)];
+                    [start, cut(1, &[2, 3]), make_way_for_5()].concat()
                 },
-                until: |world| leads(world, 5),
             },
             Step {
-                text: "Replica 5 leads, and replaces A everywhere, although a quorum had persisted \
-                       it. If replica 1 had committed A, a client would have been told that A is \
-                       done. Now it would be lost.",
+                text: "(d) Replica 5 leads, although it lacks A. Its last entry had a later term than \
+                       A, so replicas 3 and 4 have voted for it.",
+                holds: |world| leads(world, 5) && holders(world, "A") == [1, 2, 3],
+                next: "the links are repaired, and replica 1 starts again.",
                 actions: |_| vec![Action::Heal, Action::Restart(1)],
-                until: all_agree,
             },
             Step {
-                text: "So a leader commits older entries only together with an entry of its own \
-                       term. Each new leader adds an empty entry at once. Then the older entries \
-                       do not have to wait for the next write.",
+                text: "Replica 5 has replaced A everywhere, although a quorum had persisted it. If \
+                       replica 1 had committed A, a client would have lost a write.",
+                holds: |world| leads_calmly(world, 5) && holders(world, "A").is_empty(),
+                next: "So a leader only commits older entries along with one of its own. That is why \
+                       each new leader adds an empty entry at once.",
                 actions: nothing,
-                until: never,
             },
         ],
     },
     Lesson {
         name: "pre-vote",
-        title: "Pre-vote and a flapping link",
+        title: "Pre-vote and a bad link",
         section: "thesis §9.6",
         replicas: 3,
         first_candidates: &[1],
         limit: 100,
         steps: &[
+            introduction("Can a replica with bad links depose a healthy leader?"),
+            under_replica_1("replica 3 loses its links.", |_| cut(3, &[1, 2])),
             Step {
-                text: "Replica 1 will lead. The links of replica 3 are bad: they fail and work \
-                       again, several times.",
+                text: "Replica 3 is cut off, so its timer has ended, and it asks for pre-votes. It is \
+                       still in term 1.",
+                holds: |world| is_cut_off(world, 3) && asks_for_pre_votes(world, 3, 1),
+                next: "its links work in one direction, and it asks again.",
+                actions: |_| {
+                    let links = [1, 2].map(|to| Action::Link(3, to, LinkState::Works));
+                    [&links[..], &[Action::Timeout(3)]].concat()
+                },
+            },
+            Step {
+                text: "The others have got its request. They have a leader, so they have refused.",
+                holds: |world| {
+                    has_noted(world, "Replica 1 refuses") && has_noted(world, "Replica 2 refuses")
+                },
+                next: "the links are repaired.",
+                actions: heal,
+            },
+            Step {
+                text: "Replica 3 follows replica 1 again, which has led term 1 all along. Without the \
+                       pre-vote, replica 3 would have started a new term at each timeout, and the \
+                       leader would have had to step down.",
+                holds: |world| {
+                    leads(world, 1) && is(world, 3, |it| (it.leader, it.term) == (Some(1), 1))
+                },
+                next: "Try to cut only the link between a leader and one follower.",
                 actions: nothing,
-                until: |world| leads_calmly(world, 1),
-            },
-            Step {
-                text: "Replica 3 is partitioned. When its timer ends, it asks for pre-votes. There \
-                       is no answer, so it stays in its term.",
-                actions: |_| cut(&[(1, 3), (2, 3)]),
-                until: |world| {
-                    raft(world, 3).is_some_and(|raft| matches!(raft.role, Role::Candidate { .. }))
-                },
-            },
-            Step {
-                text: "The links work for a moment. Replica 3 asks again. The others hear their \
-                       leader, so they refuse.",
-                actions: |_| vec![Action::Heal, Action::Timeout(3)],
-                until: |world| {
-                    let refuses =
-                        |id| world.node(id).is_some_and(|node| node.refusals.contains_key(&3));
-                    refuses(1) && refuses(2)
-                },
-            },
-            Step {
-                text: "The links fail again. Replica 3 asks for pre-votes whenever its timer ends.",
-                actions: |_| cut(&[(1, 3), (2, 3)]),
-                until: |world| {
-                    raft(world, 3).is_some_and(|raft| raft.leader.is_none())
-                        && world
-                            .progress
-                            .is_some_and(|progress| world.now > progress.since + 600_000)
-                },
-            },
-            Step {
-                text: "The links are repaired. Replica 3 hears the leader, and follows it.",
-                actions: |_| vec![Action::Heal],
-                until: |world| raft(world, 3).is_some_and(|raft| raft.leader == Some(1)),
-            },
-            Step {
-                text: "It is still term 1, and replica 1 has led all the time. Without the \
-                       pre-vote, replica 3 would have started a new term each time, and the leader \
-                       would have had to step down.",
-                actions: nothing,
-                until: never,
             },
         ],
     },
@@ -392,48 +392,50 @@ pub static LESSONS: &[Lesson] = &[
         first_candidates: &[1],
         limit: 100,
         steps: &[
+            introduction(
+                "Replicas 1, 2 and 3 are the voters. A new one is going to replace replica 3.",
+            ),
+            under_replica_1("A is written, and replica 4 is added as a learner.", |_| {
+                vec![Action::Write(1), Action::AddMachine]
+            }),
             Step {
-                text: "The cluster consists of replicas 1, 2 and 3. Replica 4 will replace replica \
-                       3.",
-                actions: nothing,
-                until: |world| leads_calmly(world, 1),
-            },
-            Step {
-                text: "Replica 4 starts as a learner: it receives the log, but does not vote. So \
-                       the cluster does not depend on it before it has the log.",
-                actions: |_| vec![Action::Write(1), Action::AddMachine],
-                until: |world| {
-                    let has_joined = committed_members(world).is_some_and(|members| {
-                        members.learners.contains(&4) && members.outgoing.is_empty()
-                    });
-                    has_joined && leads_calmly(world, 1)
+                text: "Replica 4 is a learner, and has the whole log. A learner has no vote, so the \
+                       cluster did not depend on it while it caught up.",
+                holds: |world| {
+                    leads_calmly(world, 1)
+                        && members(world, |it, _| {
+                            it.learners.contains(&4) && it.outgoing.is_empty()
+                        })
                 },
-            },
-            Step {
-                text: "Replica 4 has the whole log. Now the leader is asked to make 1, 2 and 4 the \
-                       voters. During the change both groups count: each decision needs a majority \
-                       of the old voters and a majority of the new ones.",
+                next: "the leader is asked to make 1, 2 and 4 the voters.",
                 actions: |_| {
-                    let voters = BTreeSet::from([1, 2, 4]);
-                    vec![Action::Members { voters, learners: BTreeSet::new() }]
-                },
-                until: |world| {
-                    committed_members(world).is_some_and(|members| !members.outgoing.is_empty())
+                    vec![Action::Members { voters: [1, 2, 4].into(), learners: BTreeSet::new() }]
                 },
             },
             Step {
-                text: "The joint configuration is committed. The leader completes the change with \
-                       a second entry: from there on, only the new voters count.",
+                text: "The leader has appended the joint configuration. Now each decision needs a \
+                       majority of the old voters, and a majority of the new ones.",
+                holds: |world| members(world, |it, _| changes_voters(it)),
+                next: "both groups persist that entry.",
                 actions: nothing,
-                until: |world| {
-                    committed_members(world).is_some_and(|members| members.outgoing.is_empty())
-                },
             },
             Step {
-                text: "The change is complete. At no time could two quorums decide different \
-                       things. Replica 3 can be switched off.",
+                text: "The joint configuration is committed.",
+                holds: |world| {
+                    members(world, |it, is_committed| changes_voters(it) && is_committed)
+                },
+                next: "the leader completes the change with a second entry, from which on only the \
+                       new voters count.",
                 actions: nothing,
-                until: never,
+            },
+            Step {
+                text: "The change is complete, and replica 3 can be switched off. At no time could \
+                       two quorums decide different things.",
+                holds: |world| {
+                    members(world, |it, is_committed| it.outgoing.is_empty() && is_committed)
+                },
+                next: "Click a replica to add it or to remove it.",
+                actions: nothing,
             },
         ],
     },
@@ -445,54 +447,52 @@ pub static LESSONS: &[Lesson] = &[
         first_candidates: &[1],
         limit: 100,
         steps: &[
+            introduction(
+                "A log cannot grow for ever. So how does a replica catch up that is far behind?",
+            ),
+            under_replica_1("replica 3 loses its links, and six letters are written.", |_| {
+                [cut(3, &[1, 2]), vec![Action::Write(1); 6]].concat()
+            }),
             Step {
-                text: "Replica 1 will lead. Then replica 3 will miss many letters.",
+                text: "Replica 3 has missed six letters. The leader has taken a snapshot of its state, \
+                       but still has its whole log.",
+                holds: |world| {
+                    has_state(world, 1, "ABCDEF")
+                        && is(world, 1, |it| it.log.snapshot.is_some() && it.log.base.index == 0)
+                },
+                next: "six more letters are written. At each snapshot, a replica drops the entries \
+                       that its previous snapshot covers.",
+                actions: |_| vec![Action::Write(1); 6],
+            },
+            Step {
+                text: "The leader has compacted its log. The hatched entries are only in its snapshot, \
+                       and replica 3 needs them.",
+                holds: |world| {
+                    has_state(world, 3, "") && is(world, 1, |raft| raft.log.base.index > 1)
+                },
+                next: "the links are repaired.",
+                actions: heal,
+            },
+            Step {
+                text: "Replica 3 has rejected a message, because it lacks the entries before it. So \
+                       the leader is sending its snapshot, which is the large square.",
+                holds: |world| {
+                    let mut bodies = world.packets.iter().map(|packet| &packet.message.body);
+                    bodies.any(|body| matches!(body, Body::InstallSnapshot { .. }))
+                },
+                next: "replica 3 replaces its state and its log with the snapshot.",
                 actions: nothing,
-                until: |world| leads_calmly(world, 1),
             },
             Step {
-                text: "Replica 3 is partitioned, and eight letters are written. After some \
-                       entries, each replica persists a snapshot of its state, and compacts old \
-                       entries out of its log.",
-                actions: |_| {
-                    let mut actions = cut(&[(1, 3), (2, 3)]);
-                    actions.extend(vec![Action::Write(1); 8]);
-                    actions
+                text: "Replica 3 has the same twelve letters as the others, although it never got \
+                       their entries.",
+                holds: |world| {
+                    all_agree(world)
+                        && has_state(world, 3, "ABCDEFGHIJKL")
+                        && is(world, 3, |raft| raft.log.base == raft.log.last())
                 },
-                until: |world| {
-                    raft(world, 1).is_some_and(|raft| raft.commit == 9 && raft.applied == 9)
-                },
-            },
-            Step {
-                text: "Eight more letters. The leader no longer has all the entries that replica 3 \
-                       needs.",
-                actions: |_| vec![Action::Write(1); 8],
-                until: |world| {
-                    raft(world, 1).is_some_and(|raft| raft.commit == 17 && raft.log.base.index > 1)
-                },
-            },
-            Step {
-                text: "The links work again. Replica 3 rejects the new entries, because it lacks \
-                       those before them. So the leader sends its snapshot.",
-                actions: |_| vec![Action::Heal],
-                until: |world| {
-                    world
-                        .packets
-                        .iter()
-                        .any(|packet| matches!(packet.message.body, Body::InstallSnapshot { .. }))
-                },
-            },
-            Step {
-                text: "The snapshot is the large square: it contains the whole state. After it \
-                       come the entries that are newer.",
+                next: "Write a letter, and see that entries follow the snapshot.",
                 actions: nothing,
-                until: all_agree,
-            },
-            Step {
-                text: "Replica 3 has the same state as the others, although some letters reached \
-                       it only in the snapshot.",
-                actions: nothing,
-                until: never,
             },
         ],
     },
@@ -504,58 +504,50 @@ pub static LESSONS: &[Lesson] = &[
         first_candidates: &[1],
         limit: 100,
         steps: &[
+            introduction("How can a leader be sure that its state is the latest?"),
+            under_replica_1("A is written.", |_| vec![Action::Write(1)]),
             Step {
-                text: "Replica 1 will lead. Then A is written, and the state is read.",
+                text: "All replicas have applied A.",
+                holds: |world| all_agree(world) && has_state(world, 1, "A"),
+                next: "a client reads at the leader.",
+                actions: |_| vec![Action::Read(1)],
+            },
+            Step {
+                text: "The read has added nothing to the log. But before the leader answers, it asks \
+                       the others whether they still follow it.",
+                holds: |world| has_waiting_read(world, 1),
+                next: "it waits for a quorum to say so.",
                 actions: nothing,
-                until: |world| leads_calmly(world, 1),
             },
             Step {
-                text: "A read adds nothing to the log. But before the leader answers, it asks the \
-                       others whether they still follow it.",
-                actions: |_| vec![Action::Write(1), Action::Read(1)],
-                until: |world| {
-                    leads_calmly(world, 1)
-                        && world.notes.iter().any(|note| note.text.contains("answers the read"))
+                text: "A quorum has confirmed the leader, so it has answered the read with A.",
+                holds: |world| has_noted(world, "answers the read: A"),
+                next: "replica 1 loses its links.",
+                actions: |_| cut(1, &[2, 3, 4, 5]),
+            },
+            Step {
+                text: "The others have a new leader, but replica 1 believes that it still leads.",
+                holds: |world| successor(world).is_some() && leads(world, 1),
+                next: "B is written at the new leader, and a client reads at replica 1.",
+                actions: |world| [write_at_successor(world), vec![Action::Read(1)]].concat(),
+            },
+            Step {
+                text: "B is committed, so the state of replica 1 is stale. But no quorum confirms \
+                       replica 1, so it does not answer the read.",
+                holds: |world| {
+                    successor(world).is_some_and(|id| has_state(world, id, "AB"))
+                        && has_state(world, 1, "A")
+                        && has_waiting_read(world, 1)
                 },
+                next: "the links are repaired.",
+                actions: heal,
             },
             Step {
-                text: "A quorum has answered, so the read was answered too. Now replica 1 is \
-                       partitioned, and the others will elect a new leader.",
-                actions: |_| cut(&[(1, 2), (1, 3), (1, 4), (1, 5)]),
-                until: |world| other_leader_is_calm(world, 1),
-            },
-            Step {
-                text: "There is a new leader, and B is written there. Then replica 1 is asked for \
-                       a read. It does not know of the new leader, and its state is stale: it has \
-                       only A.",
-                actions: |world| {
-                    let mut actions: Vec<Action> =
-                        other_leader(world, 1).map(Action::Write).into_iter().collect();
-                    actions.push(Action::Read(1));
-                    actions
-                },
-                until: |world| {
-                    other_leader_is_calm(world, 1)
-                        && world
-                            .progress
-                            .is_some_and(|progress| world.now > progress.since + 250_000)
-                },
-            },
-            Step {
-                text: "No quorum answers replica 1, so it does not answer the read. When the \
-                       links work again, it learns of the new leader and gives up. The client can \
-                       ask the new leader instead.",
-                actions: |_| vec![Action::Heal],
-                until: |world| {
-                    all_agree(world)
-                        && world.notes.iter().any(|note| note.text.contains("gives up the read"))
-                },
-            },
-            Step {
-                text: "No client has read a stale state: reads are linearizable. Try a read at the \
-                       new leader.",
+                text: "Replica 1 has learned of the new term, and has given up the read. No client has \
+                       seen a stale state: reads are linearizable.",
+                holds: |world| all_agree(world) && has_noted(world, "gives up the read"),
+                next: "The client can ask the leader instead. Try it.",
                 actions: nothing,
-                until: never,
             },
         ],
     },

@@ -3,7 +3,8 @@
 //! visitor may crash it in the middle of one.
 
 use super::action::{CrashPoint, Time};
-use super::{warnings, why};
+use super::warnings;
+use super::words::{changes_voters, configuration};
 use little_raft::raft::{Raft, ReadIndex};
 use little_raft::{
     Body, Index, LogId, LogUpdate, Message, ReadState, RejectionReason, ReplicaID, Request, Role,
@@ -11,6 +12,7 @@ use little_raft::{
 };
 use little_raft_simulator::invariants::Monitor;
 use little_raft_simulator::{Ready, append, ready};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
@@ -19,6 +21,8 @@ use std::time::Duration;
 /// The replicated state is a string, and each transition appends one letter. The no-op is empty.
 pub type Letter = String;
 pub(crate) type Text = String;
+/// The library's protocol, with those types.
+pub type Replica = Raft<Letter, Text>;
 
 /// The time between two heartbeats.
 pub const HEARTBEAT: Time = 100_000;
@@ -36,20 +40,6 @@ pub(crate) enum Input {
     Write(Letter),
     Read,
     Request(Request),
-}
-
-/// A vote that a replica refused to give. Raft has no message for that, so we record it in order to
-/// explain it.
-#[derive(Clone, Debug)]
-pub struct Refusal {
-    /// The term for which the candidate asked.
-    pub term: Term,
-    /// When the replica refused.
-    pub at: Time,
-    /// Whether it was a pre-vote.
-    pub pre_vote: bool,
-    /// The reason, phrased to fit into a sentence.
-    pub reason: String,
 }
 
 /// An fsync in progress.
@@ -97,7 +87,7 @@ pub struct Node {
     /// The id of its replica.
     pub id: ReplicaID,
     /// The protocol, unless the replica is down.
-    pub raft: Option<Raft<Letter, Text>>,
+    pub raft: Option<Replica>,
     /// Everything that the replica has persisted.
     pub disk: Option<LogUpdate<Letter, Text>>,
     /// The state of the state machine.
@@ -106,8 +96,6 @@ pub struct Node {
     pub is_paused: bool,
     /// If a crash is scheduled, at which point of the next fsync it happens.
     pub crash: Option<CrashPoint>,
-    /// The latest vote that this replica refused to each candidate.
-    pub refusals: BTreeMap<ReplicaID, Refusal>,
     pub(crate) persisting: Option<Persisting>,
     pub(crate) inbox: Vec<Input>,
     /// The voters of a new cluster. Empty if this machine is waiting to be added to a cluster.
@@ -136,7 +124,6 @@ impl Node {
             state: String::new(),
             is_paused: false,
             crash: None,
-            refusals: BTreeMap::new(),
             persisting: None,
             inbox: Vec::new(),
             first_voters,
@@ -145,7 +132,6 @@ impl Node {
             starts: 0,
             started_at: 0,
             ahead: 0,
-
             proposals: BTreeMap::new(),
             reads: Vec::new(),
             last_snapshot: 0,
@@ -157,6 +143,16 @@ impl Node {
         self.starts += 1;
         self.started_at = now;
         self.ahead = 0;
+        let raft = self.load();
+        monitor.invariants.starts(&raft);
+        self.raft = Some(raft);
+        self.state = String::new();
+        self.last_snapshot = 0;
+        // This loads the snapshot, if one was persisted. We discard the notes about it.
+        self.update_state_machine(&mut Effects::new(monitor));
+    }
+
+    fn load(&self) -> Replica {
         let (least, greatest) = ELECTION;
         let mut raft = Raft::new(
             self.id,
@@ -169,17 +165,18 @@ impl Node {
         raft.max_batch = self.limit;
         raft.max_inflight = self.limit;
         // The state was only in memory, so nothing has been applied yet.
-        if let Err(error) = raft.load(self.disk.clone(), 0) {
-            // Only this file writes to the disk, so this would be a bug in this file.
-            log::warn!("cannot start: {error}");
-            return;
-        }
-        monitor.invariants.starts(&raft);
-        self.raft = Some(raft);
-        self.state = String::new();
-        self.last_snapshot = 0;
-        // This loads the snapshot, if one was persisted. We discard the notes about it.
-        self.update_state_machine(&mut Effects::new(monitor));
+        raft.load(self.disk.clone(), 0).expect("the disk has what the replica has written");
+        raft
+    }
+
+    /// The running replica, or else the one that would start from the disk.
+    pub fn known(&self) -> Cow<'_, Replica> {
+        self.raft.as_ref().map_or_else(|| Cow::Owned(self.load()), Cow::Borrowed)
+    }
+
+    /// Whether the replica is neither down nor paused.
+    pub fn is_working(&self) -> bool {
+        self.raft.is_some() && !self.is_paused
     }
 
     /// Makes the replicas in `first_candidates` campaign first. `limit` is used for both
@@ -201,8 +198,6 @@ impl Node {
         self.crash = None;
         self.persisting = None;
         self.inbox.clear();
-        self.refusals.clear();
-
         self.proposals.clear();
         self.reads.clear();
     }
@@ -232,28 +227,45 @@ impl Node {
         }
     }
 
-    /// For each read that is waiting here, the replicas that have confirmed our leadership since it
-    /// began.
-    pub fn waiting_reads(&self) -> Vec<BTreeSet<ReplicaID>> {
-        let Some(Role::Leader { peers, .. }) = self.raft.as_ref().map(|raft| &raft.role) else {
-            return Vec::new();
-        };
-        let mut waiting = Vec::new();
-        for PendingRead { asked_at, .. } in &self.reads {
-            let mut confirmed = BTreeSet::from([self.id]);
-            for (id, peer) in peers {
-                if peer.acked_at > *asked_at {
-                    confirmed.insert(*id);
-                }
-            }
-            waiting.push(confirmed);
+    /// If a read is waiting here, the replicas that have confirmed our leadership since it began.
+    pub fn confirmers_of_read(&self) -> Option<BTreeSet<ReplicaID>> {
+        let Role::Leader { peers, .. } = &self.raft.as_ref()?.role else { return None };
+        let asked_at = self.reads.first()?.asked_at;
+        let confirmers = peers.iter().filter(|(_, peer)| peer.acked_at > asked_at);
+        Some(confirmers.map(|(id, _)| *id).chain([self.id]).collect())
+    }
+
+    /// If this replica would refuse a request for its vote, returns why. A copy of the replica makes
+    /// the decision, and we only put it into words.
+    pub fn refusal(&self, request: &Message<Letter, Text>, now: Time) -> Option<String> {
+        let Body::RequestVote { last, early, .. } = request.body else { return None };
+        let raft = self.raft.as_ref()?;
+        let mut copy = raft.clone();
+        copy.now = copy.now.max(self.clock(now));
+        copy.after_persist.clear();
+        copy.step(request.clone());
+        if copy.after_persist.iter().any(|answer| matches!(answer.body, Body::Vote { .. })) {
+            return None;
         }
-        waiting
+        let own = raft.log.last();
+        Some(match raft.voted_for {
+            _ if request.term < raft.term => format!("term {} is over", request.term),
+            _ if !early && raft.leader == Some(raft.id) => "it is the leader".into(),
+            _ if !early && copy.now < raft.lease_until => "it has just heard from a leader".into(),
+            Some(other) if last >= own => {
+                format!("it has given its vote of term {} to replica {other}", raft.term)
+            }
+            _ => format!(
+                "its log is more up to date. It ends with entry {} of term {}, and the candidate's \
+                 with entry {} of term {}",
+                own.index, own.term, last.index, last.term
+            ),
+        })
     }
 
     /// When the replica next has something to do without further input.
     pub(crate) fn due(&self) -> Option<Time> {
-        if self.is_paused || self.raft.is_none() {
+        if !self.is_working() {
             return None;
         }
         match &self.persisting {
@@ -266,7 +278,7 @@ impl Node {
     /// Runs an iteration, or completes the fsync of the current one.
     pub(crate) fn iterate<'a>(&mut self, now: Time, monitor: &'a mut Monitor) -> Effects<'a> {
         let mut effects = Effects::new(monitor);
-        if self.is_paused || self.raft.is_none() {
+        if !self.is_working() {
             return effects;
         }
         match self.persisting.take() {
@@ -301,9 +313,10 @@ impl Node {
 
     fn take_in(&mut self, input: Input, now: Time, clock: Duration, effects: &mut Effects) {
         let Some(raft) = &mut self.raft else { return };
+        raft.now = raft.now.max(clock);
         let before = Observed::of(raft);
         match input {
-            Input::Message(message) => self.take_message(message, now, clock, effects),
+            Input::Message(message) => self.take_message(message, now, effects),
             Input::Write(letter) => self.write(letter, effects),
             Input::Read => {
                 let read = raft.read_index();
@@ -337,33 +350,18 @@ impl Node {
         self.proposals.insert(entry, letter);
     }
 
-    fn take_message(
-        &mut self, message: Message<Letter, Text>, now: Time, clock: Duration,
-        effects: &mut Effects,
-    ) {
+    fn take_message(&mut self, message: Message<Letter, Text>, now: Time, effects: &mut Effects) {
+        // Raft has no message for a refusal, so we make a note of it.
+        if let Some(reason) = self.refusal(&message, now) {
+            let is_pre_vote = matches!(message.body, Body::RequestVote { pre_vote: true, .. });
+            let kind = if is_pre_vote { "pre-vote" } else { "vote" };
+            let Message { from_id: from, to_id: id, .. } = message;
+            effects
+                .notes
+                .push(format!("Replica {id} refuses replica {from} its {kind}: {reason}."));
+        }
         let Some(raft) = &mut self.raft else { return };
-        raft.now = raft.now.max(clock);
-        let from = message.from_id;
-        let term = message.term;
-        let Body::RequestVote { pre_vote, .. } = message.body else {
-            return raft.step(message);
-        };
-        // `step` may change the state, so work out the reason first.
-        let reason = why_refused(raft, &message, clock);
         raft.step(message);
-        let answer = raft.after_persist.last();
-        let is_granted = answer
-            .is_some_and(|answer| answer.to_id == from && answer.body == Body::Vote { pre_vote });
-        if is_granted {
-            self.refusals.remove(&from);
-
-            return;
-        }
-        if !pre_vote {
-            let id = self.id;
-            effects.notes.push(format!("Replica {id} refuses replica {from} its vote: {reason}."));
-        }
-        self.refusals.insert(from, Refusal { term, at: now, pre_vote, reason });
     }
 
     fn end_fsync(&mut self, ready: Ready<Letter, Text>, effects: &mut Effects) {
@@ -466,51 +464,15 @@ fn why_rejected(reason: RejectionReason) -> &'static str {
     }
 }
 
-/// Explains why a replica in this state would refuse a candidate its vote. This only produces the
-/// text; the library makes the actual decision.
-fn why_refused(
-    raft: &Raft<Letter, Text>, message: &Message<Letter, Text>, clock: Duration,
-) -> String {
-    let Body::RequestVote { last, pre_vote, early } = &message.body else {
-        return String::new();
-    };
-    let own_last = raft.log.last();
-    if message.term < raft.term {
-        return format!("term {} is over, it is in term {}", message.term, raft.term);
-    }
-    if let Some(leader) = raft.leader
-        && !early
-    {
-        if leader == raft.id {
-            return "it leads itself".into();
-        }
-        if clock < raft.lease_until {
-            return format!("it hears a leader, replica {leader}");
-        }
-    }
-    if *last < own_last {
-        return format!(
-            "its own log is more up-to-date. It ends with entry {} of term {}, and that of the \
-             candidate with entry {} of term {}",
-            own_last.index, own_last.term, last.index, last.term
-        );
-    }
-    match raft.voted_for {
-        Some(other) if !pre_vote && message.term == raft.term => {
-            format!("it has given its vote of term {} to replica {other}", raft.term)
-        }
-        _ => "it cannot take this request".into(),
-    }
-}
-
 /// The parts of a replica's state whose changes we tell the visitor about.
 struct Observed {
     term: Term,
     role: &'static str,
     commit: usize,
+    transferee: Option<ReplicaID>,
 }
 
-fn role_of(raft: &Raft<Letter, Text>) -> &'static str {
+fn role_of(raft: &Replica) -> &'static str {
     match &raft.role {
         Role::Candidate { pre_vote: true, .. } => "pre-candidate",
         Role::Candidate { .. } => "candidate",
@@ -520,12 +482,14 @@ fn role_of(raft: &Raft<Letter, Text>) -> &'static str {
 }
 
 impl Observed {
-    fn of(raft: &Raft<Letter, Text>) -> Observed {
-        Observed { term: raft.term, role: role_of(raft), commit: raft.commit }
+    fn of(raft: &Replica) -> Observed {
+        let transferee =
+            if let Role::Leader { transferee, .. } = raft.role { transferee } else { None };
+        Observed { term: raft.term, role: role_of(raft), commit: raft.commit, transferee }
     }
 
     /// Adds a note for everything that has changed since `self` was observed.
-    fn compare(&self, raft: &Raft<Letter, Text>, effects: &mut Effects) {
+    fn compare(&self, raft: &Replica, effects: &mut Effects) {
         let id = &raft.id;
         let term = &raft.term;
         let role = role_of(raft);
@@ -545,6 +509,15 @@ impl Observed {
                 _ => {}
             }
         }
+        match (self.transferee, Observed::of(raft).transferee) {
+            (None, Some(to)) => {
+                effects.notes.push(format!("Replica {id} hands over to replica {to}."))
+            }
+            (Some(to), None) if role == "leader" => effects.notes.push(format!(
+                "Replica {id} keeps leading, since replica {to} has not taken over."
+            )),
+            _ => {}
+        }
         if role == "leader" && raft.commit > self.commit {
             for index in self.commit + 1..=raft.commit {
                 let Some(entry) = raft.log.entry(index) else { continue };
@@ -553,12 +526,10 @@ impl Observed {
                 }
                 if let Some(members) = &entry.membership
                     && entry.transitions.is_empty()
+                    && (members.outgoing.is_empty() || changes_voters(members))
                 {
-                    let kind = if members.outgoing.is_empty() { "new" } else { "joint" };
-                    let voters = why::list(&members.voters);
-                    effects.notes.push(format!(
-                        "The {kind} configuration is committed, with the voters {voters}."
-                    ));
+                    let members = configuration(members);
+                    effects.notes.push(format!("A configuration is committed: {members}."));
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! A run is a world together with everything that was done to it, which is what lets it go back in
 //! time.
 
-use super::action::{Action, Moment, Setup, Time, TimedAction};
+use super::action::{Action, MAX_RUN, Moment, Setup, Time, TimedAction};
 use super::lessons;
 use super::world::World;
 
@@ -45,34 +45,31 @@ impl Run {
         Moment { setup: self.setup.clone(), actions, at: self.world.now }
     }
 
-    /// When the next event or action happens.
-    pub fn next_event(&self) -> Time {
+    /// When the next event or action happens, if there is one before the run ends.
+    pub fn next_event(&self) -> Option<Time> {
         let action = self.actions.get(self.done).map_or(Time::MAX, |action| action.at);
-        self.world.next_event().min(action)
+        Some(self.world.next_event().min(action)).filter(|at| *at <= MAX_RUN)
     }
 
     /// Lets time pass.
     pub fn advance(&mut self, to: Time) {
-        while self.next_event() <= to {
-            self.take_event();
-        }
-        self.world.now = self.world.now.max(to);
-        self.end = self.end.max(self.world.now);
+        while !self.advance_in_lesson(to) {}
     }
 
-    /// Like [`advance`](Self::advance), but stops when the next step of a lesson begins, so that
-    /// the visitor can read its text.
-    pub fn advance_in_lesson(&mut self, to: Time) {
-        let step = |run: &Run| run.world.progress.map(|progress| progress.step);
+    /// Like [`advance`](Self::advance), but stops when the next step of a lesson begins, so that the
+    /// visitor can read its text. Returns whether it has got all the way.
+    pub fn advance_in_lesson(&mut self, to: Time) -> bool {
+        let step = |run: &Run| run.world.progress.as_ref().map(|progress| progress.step);
         let before = step(self);
-        while self.next_event() <= to {
+        while step(self) == before && self.next_event().is_some_and(|at| at <= to) {
             self.take_event();
-            if step(self) != before {
-                self.end = self.end.max(self.world.now);
-                return;
-            }
         }
-        self.advance(to);
+        let is_complete = step(self) == before;
+        if is_complete {
+            self.world.now = self.world.now.max(to.min(MAX_RUN));
+        }
+        self.end = self.end.max(self.world.now);
+        is_complete
     }
 
     fn take_event(&mut self) {
@@ -92,8 +89,7 @@ impl Run {
 
     /// Performs an action now. If the run has gone back in time, this discards all later actions.
     pub fn act(&mut self, action: Action) {
-        self.actions.truncate(self.done);
-        self.copies.retain(|(_, copy)| copy.now <= self.world.now);
+        self.forget_future();
         self.world.act(&action);
         self.actions.push(TimedAction { at: self.world.now, action });
         self.done += 1;
@@ -111,8 +107,21 @@ impl Run {
         self.advance(to);
     }
 
-    /// Undoes the last thing that happened.
+    /// Goes to the moment of the event before the last one, as stepping forward has shown it.
     pub fn back(&mut self) {
         self.go(self.world.changed.saturating_sub(1));
+        self.go(self.world.changed);
+    }
+
+    /// Goes back to the beginning of the lesson's step, and discards what the visitor has done since.
+    pub fn repeat_step(&mut self) {
+        self.go(self.world.progress.as_ref().map_or(0, |progress| progress.since));
+        self.forget_future();
+    }
+
+    fn forget_future(&mut self) {
+        self.actions.truncate(self.done);
+        self.copies.retain(|(_, copy)| copy.now <= self.world.now);
+        self.end = self.world.now;
     }
 }

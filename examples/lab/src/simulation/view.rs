@@ -1,7 +1,7 @@
 //! The state of a replica, as the page gets it.
 
 use little_raft::raft::Raft;
-use little_raft::{Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Role, Term};
+use little_raft::{Entry, Index, LogId, Membership, ReplicaID, Role, Term};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -15,27 +15,15 @@ pub struct EntryView {
     pub term: Term,
     /// Its transitions.
     pub text: String,
-    /// The configuration from here on, if the entry names it.
-    pub members: Option<Membership>,
     /// Whether it changes the configuration. The first entry of each leader only repeats it.
     pub is_change: bool,
 }
 
 impl EntryView {
     fn of(entry: &Entry<String>) -> EntryView {
-        let members = entry.membership.as_deref().cloned();
-        let is_change = members.is_some() && entry.transitions.is_empty();
-        EntryView { term: entry.term, text: entry.transitions.join(" "), members, is_change }
+        let is_change = entry.membership.is_some() && entry.transitions.is_empty();
+        EntryView { term: entry.term, text: entry.transitions.join(" "), is_change }
     }
-}
-
-/// What a leader knows about another replica.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct PeerView {
-    /// The other replica.
-    pub id: ReplicaID,
-    /// The peer's durable log matches the leader's up to this index.
-    pub matched: Index,
 }
 
 /// The role of a replica.
@@ -71,8 +59,6 @@ pub struct ReplicaView {
     pub votes: BTreeSet<ReplicaID>,
     /// The replica to which it transfers its leadership.
     pub transferee: Option<ReplicaID>,
-    /// The other members, if it leads.
-    pub peers: Vec<PeerView>,
     /// The index of the first entry of its leadership.
     pub term_start: Option<Index>,
     /// The last entry that was compacted.
@@ -81,8 +67,6 @@ pub struct ReplicaView {
     pub first: Index,
     /// The last entries of the log.
     pub entries: Vec<EntryView>,
-    /// The last entry of the latest snapshot.
-    pub snapshot: Index,
     /// The log is durable up to here.
     pub durable: Index,
     /// The log is committed up to here, as far as this replica knows.
@@ -105,12 +89,10 @@ impl ReplicaView {
             leader: raft.leader,
             votes: BTreeSet::new(),
             transferee: None,
-            peers: Vec::new(),
             term_start: None,
             base: log.base,
             first: log.base.index + 1,
             entries: Vec::new(),
-            snapshot: log.snapshot_last().index,
             durable: log.durable,
             commit: raft.commit,
             applied: raft.applied,
@@ -125,70 +107,14 @@ impl ReplicaView {
                 view.role = if *pre_vote { RoleView::PreCandidate } else { RoleView::Candidate };
                 view.votes = votes.clone();
             }
-            Role::Leader { peers, transferee, since, .. } => {
+            Role::Leader { transferee, since, .. } => {
                 view.role = RoleView::Leader;
                 view.transferee = *transferee;
                 view.term_start = Some(*since);
-                for (id, peer) in peers {
-                    view.peers.push(PeerView { id: *id, matched: peer.matched });
-                }
             }
             // The view defaults to a follower.
             _ => {}
         }
         view
-    }
-
-    /// The persisted state of a replica that is down.
-    pub fn of_persisted<D>(id: ReplicaID, persisted: Option<&LogUpdate<String, D>>) -> ReplicaView {
-        let mut view = ReplicaView {
-            id,
-            role: RoleView::Down,
-            term: 0,
-            voted_for: None,
-            leader: None,
-            votes: BTreeSet::new(),
-            transferee: None,
-            peers: Vec::new(),
-            term_start: None,
-            base: LogId::default(),
-            first: 1,
-            entries: Vec::new(),
-            snapshot: 0,
-            durable: 0,
-            commit: 0,
-            applied: 0,
-            members: Membership::default(),
-        };
-        let Some(persisted) = persisted else { return view };
-        view.term = persisted.term;
-        view.voted_for = persisted.voted_for;
-        view.base = persisted.base;
-        view.members = Membership::clone(&persisted.membership);
-        for entry in &persisted.entries {
-            if let Some(members) = &entry.membership {
-                view.members = Membership::clone(members);
-            }
-        }
-        let removed = persisted.entries.len().saturating_sub(MAX_ENTRIES);
-        view.first = persisted.base.index + 1 + removed;
-        for entry in &persisted.entries[removed..] {
-            view.entries.push(EntryView::of(entry));
-        }
-        view.durable = view.last().index;
-        view.snapshot =
-            persisted.snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
-        view
-    }
-
-    /// The last entry of the log.
-    pub fn last(&self) -> LogId {
-        let term = self.entries.last().map_or(self.base.term, |entry| entry.term);
-        LogId { term, index: (self.first + self.entries.len()).saturating_sub(1) }
-    }
-
-    /// The entry at an index.
-    pub fn entry(&self, index: Index) -> Option<&EntryView> {
-        self.entries.get(index.checked_sub(self.first)?)
     }
 }

@@ -1,308 +1,242 @@
-//! Answers questions about the current state, such as why there is no leader, using only what the
-//! library reports about itself.
+//! Answers the questions that a moment raises, such as why there is no leader.
+//!
+//! Each answer is computed from the present state of the world, so none can be stale. Unlike a
+//! replica, we see all of that state, and know which entries are committed.
 
+use super::action::LinkState;
 use super::explain::Explanation;
-use super::view::{ReplicaView, RoleView};
-use little_raft::{Index, Membership, ReplicaID};
-use std::collections::{BTreeMap, BTreeSet};
+use super::node::{Node, Replica};
+use super::words::{content, majorities, named};
+use super::world::World;
+use little_raft::{Body, LogId, Message, ReplicaID, Role};
+use std::collections::BTreeSet;
 
-/// A vote that was refused.
-pub struct RefusedVote<'a> {
-    /// The replica that refused.
-    pub voter: ReplicaID,
-    /// The replica that asked.
-    pub candidate: ReplicaID,
-    /// Whether it was a pre-vote.
-    pub pre_vote: bool,
-    /// The reason, phrased to fit into a sentence.
-    pub reason: &'a str,
-}
-
-/// A read that is waiting on a leader.
-pub struct WaitingRead {
-    /// The leader.
-    pub replica: ReplicaID,
-    /// The replicas that have confirmed its leadership since the read began.
-    pub confirmed: BTreeSet<ReplicaID>,
+/// The questions that this moment raises, with their answers.
+pub fn answers(world: &World) -> Vec<Explanation> {
+    let leader = world.leader();
+    let mut answers = Vec::from_iter(leader.is_none().then(|| why_no_leader(world)));
+    for other in world.leaders() {
+        answers.extend(leader.filter(|it| it.id != other.id).map(|it| why_two_leaders(it, other)));
+    }
+    for node in &world.nodes {
+        answers.extend(why_not_committed(world, node));
+        answers.extend(why_read_waits(world, node));
+        answers.extend(why_not_elected(world, node));
+    }
+    answers.extend(leader.map(|leader| why_this_leader(world, leader)));
+    // Several logs may have the same entry.
+    let mut titles = BTreeSet::new();
+    answers.retain(|answer| titles.insert(answer.title.clone()));
+    answers
 }
 
 fn answer(question: String, text: Vec<String>, section: &str) -> Explanation {
     Explanation { title: question, text, section: section.into() }
 }
 
-/// Writes ids like "1, 2 and 4".
-pub(crate) fn list(ids: &BTreeSet<ReplicaID>) -> String {
-    let mut words: Vec<String> = ids.iter().map(ReplicaID::to_string).collect();
-    let Some(last) = words.pop() else { return "none".into() };
-    if words.is_empty() { last } else { format!("{} and {last}", words.join(", ")) }
+/// Names those of these replicas that are down or paused.
+fn stopped(world: &World, ids: &BTreeSet<ReplicaID>) -> Vec<String> {
+    let nodes = world.nodes.iter().filter(|node| ids.contains(&node.id) && !node.is_working());
+    let state = |node: &Node| if node.is_paused { "paused" } else { "down" };
+    nodes.map(|node| format!("Replica {} is {}.", node.id, state(node))).collect()
 }
 
-/// "replica 1" or "replicas 1 and 2".
-fn replicas(ids: &BTreeSet<ReplicaID>) -> String {
-    format!("{} {}", if ids.len() == 1 { "replica" } else { "replicas" }, list(ids))
-}
-
-/// For each group of voters, says whether these replicas make up a majority of it.
-fn majorities(members: &Membership, have: &BTreeSet<ReplicaID>) -> Vec<String> {
-    let mut texts = Vec::new();
-    let is_joint = !members.outgoing.is_empty();
-    for (group, name) in [(&members.voters, "new voters"), (&members.outgoing, "old voters")] {
-        if group.is_empty() {
-            continue;
-        }
-        let name = if is_joint { name } else { "voters" };
-        let needed = group.len() / 2 + 1;
-        let count = group.intersection(have).count();
-        texts.push(format!("{count} of the {} {name}; {needed} are needed", group.len()));
-    }
-    texts
-}
-
-/// The questions that the current state raises, with their answers.
-pub fn answers(
-    views: &[ReplicaView], refused: &[RefusedVote], reads: &[WaitingRead],
-) -> Vec<Explanation> {
-    let mut answers = Vec::new();
-    let leaders: Vec<&ReplicaView> =
-        views.iter().filter(|view| view.role == RoleView::Leader).collect();
-    let latest = leaders.iter().max_by_key(|view| view.term).copied();
-    match latest {
-        None => answers.push(why_no_leader(views)),
-        Some(leader) => {
-            for other in leaders.iter().filter(|other| other.id != leader.id) {
-                answers.push(why_two_leaders(leader, other));
-            }
-            if let Some(uncommitted) = why_not_committed(views, leader) {
-                answers.push(uncommitted);
-            }
-        }
-    }
-    for read in reads {
-        answers.extend(why_read_waits(views, read));
-    }
-    answers.extend(why_refused(refused));
-    if let Some(leader) = latest {
-        answers.push(why_this_leader(views, leader));
-    }
-    answers
-}
-
-fn why_read_waits(views: &[ReplicaView], read: &WaitingRead) -> Option<Explanation> {
-    let leader = views.iter().find(|view| view.id == read.replica)?;
-    let question = format!("Why does replica {} not answer the read?", read.replica);
-    let text = format!(
-        "There may be a newer leader that it does not know of, and then its state is stale. So it \
-         waits until a quorum has answered a message that it sent after the read began \
-         (ReadIndex). So far: {}.",
-        majorities(&leader.members, &read.confirmed).join(", and ")
-    );
-    Some(answer(question, vec![text], "thesis §6.4"))
-}
-
-/// Explains the refused votes, one answer for each candidate.
-fn why_refused(refused: &[RefusedVote]) -> Vec<Explanation> {
-    let mut texts: BTreeMap<(ReplicaID, bool), Vec<String>> = BTreeMap::new();
-    for RefusedVote { voter, candidate, pre_vote, reason } in refused {
-        let text = format!("Replica {voter} refuses, because {reason}.");
-        texts.entry((*candidate, *pre_vote)).or_default().push(text);
-    }
-    let mut answers = Vec::new();
-    for ((candidate, pre_vote), mut text) in texts {
-        text.push(
-            "Little Raft refuses a vote by not answering, unless the term of the request is over."
-                .into(),
-        );
-        let kind = if pre_vote { "pre-votes" } else { "votes" };
-        let question = format!("Why does replica {candidate} not get all {kind}?");
-        let section = if pre_vote { "thesis §9.6" } else { "§5.2, §5.4.1" };
-        answers.push(answer(question, text, section));
-    }
-    answers
-}
-
-fn why_no_leader(views: &[ReplicaView]) -> Explanation {
-    let question = "Why is there no leader?".to_string();
-    // The most up-to-date log has the latest configuration.
-    let Some(known) = views.iter().max_by_key(|view| (view.last(), view.term)) else {
-        return answer(question, Vec::new(), "§5.2");
+/// Names the links between a replica and these others that are cut.
+fn cut_links(world: &World, id: ReplicaID, others: &BTreeSet<ReplicaID>) -> Vec<String> {
+    let is_cut = |from, to| world.link(from, to) == LinkState::Cut;
+    let directions = [
+        ((true, true), "is cut off from"),
+        ((true, false), "cannot send to"),
+        ((false, true), "cannot hear"),
+    ];
+    let describe = |(wanted, words)| {
+        let has_it = |other: &ReplicaID| (is_cut(id, *other), is_cut(*other, id)) == wanted;
+        let ids = BTreeSet::from_iter(others.iter().copied().filter(has_it));
+        (!ids.is_empty()).then(|| format!("Replica {id} {words} {}.", named("replica", &ids)))
     };
-    let mut running = BTreeSet::new();
-    for view in views.iter().filter(|view| view.role != RoleView::Down) {
-        running.insert(view.id);
-    }
-    let members = &known.members;
-    let can_elect = members.reached_by_quorum(|id| running.contains(&id));
-    if !can_elect {
-        let text = format!(
-            "Too few replicas run: {}. Restart one.",
-            majorities(members, &running).join(", and ")
-        );
-        return answer(question, vec![text], "§5.2");
-    }
-    let mut text = Vec::new();
-    for view in views {
-        let kind = match view.role {
-            RoleView::PreCandidate if members.all_voters().contains(&view.id) => "pre-votes",
-            RoleView::Candidate => "votes",
-            _ => continue,
-        };
-        text.push(format!(
-            "Replica {} asks for {kind}, and has those of {}: {}.",
-            view.id,
-            replicas(&view.votes),
-            majorities(members, &view.votes).join(", and ")
-        ));
-    }
-    if text.is_empty() {
-        text.push(
-            "All wait. When the timer of a replica ends, and it has heard no leader, it campaigns."
-                .into(),
-        );
-    }
-    answer(question, text, "§5.2")
+    directions.into_iter().filter_map(describe).collect()
 }
 
-fn why_two_leaders(leader: &ReplicaView, old: &ReplicaView) -> Explanation {
-    let question = "Why do two replicas lead?".to_string();
-    if leader.term == old.term {
-        let text = format!(
-            "Replicas {} and {} both lead term {}. That must never happen, because they could \
-             commit different things. In this run, Election Safety is violated.",
-            old.id, leader.id, leader.term
-        );
-        return answer(question, vec![text], "§5.2");
+/// What stands between a replica and the voters from which it has yet to hear.
+fn obstacles(world: &World, raft: &Replica, have: &BTreeSet<ReplicaID>) -> Vec<String> {
+    let mut missing = &raft.log.membership().all_voters() - have;
+    let mut text = cut_links(world, raft.id, &missing);
+    for other in world.running().filter(|it| missing.contains(&it.id) && it.term > raft.term) {
+        text.push(format!("Replica {} is in the later term {}.", other.id, other.term));
     }
-    let text = format!(
-        "Replica {} leads term {}, and a quorum elected it. Replica {} led term {} before, and has \
-         not heard of the newer term yet. It can still append to its own log, but it gets no \
-         quorum, so it commits nothing and answers no reads.",
-        leader.id, leader.term, old.id, old.term
-    );
-    answer(question, vec![text], "§5.1, §5.2")
-}
-
-fn entry_title(view: &ReplicaView, index: Index) -> String {
-    match view.entry(index) {
-        Some(entry) if !entry.text.is_empty() => entry.text.clone(),
-        _ => format!("entry {index}"),
-    }
-}
-
-/// Explains the leader's first uncommitted entry, preferring one that contains letters.
-fn why_not_committed(views: &[ReplicaView], leader: &ReplicaView) -> Option<Explanation> {
-    let waiting = leader.commit + 1..=leader.last().index;
-    let has_text = |index: &Index| leader.entry(*index).is_some_and(|entry| !entry.text.is_empty());
-    let index = waiting.clone().find(has_text).or(waiting.min())?;
-    let title = format!("Why is {} not committed?", entry_title(leader, index));
-    Some(answer(title, why_waits(views, leader, index), "§5.3, §5.4.2"))
-}
-
-/// Explains what still has to happen before the leader can commit an entry.
-fn why_waits(views: &[ReplicaView], leader: &ReplicaView, index: Index) -> Vec<String> {
-    let mut have = BTreeSet::new();
-    if leader.durable >= index {
-        have.insert(leader.id);
-    }
-    for peer in &leader.peers {
-        if peer.matched >= index {
-            have.insert(peer.id);
-        }
-    }
-    let mut text = Vec::new();
-    let known = match have.len() {
-        0 => "no replica has persisted it yet".to_string(),
-        1 => format!("only replica {} has persisted it", list(&have)),
-        _ => format!("replicas {} have persisted it", list(&have)),
-    };
-    text.push(format!(
-        "As far as the leader knows, {known}. That is {}.",
-        majorities(&leader.members, &have).join(", and ")
-    ));
-    if let Some(start) = leader.term_start
-        && index < start
-    {
-        text.push(format!(
-            "It is also of an older term. A leader counts only entries of its own term, here from \
-             entry {start} on. It commits the older ones together with them."
-        ));
-    }
-    let mut down = BTreeSet::new();
-    for view in views.iter().filter(|view| view.role == RoleView::Down) {
-        if leader.members.all_voters().contains(&view.id) {
-            down.insert(view.id);
-        }
-    }
-    if !down.is_empty() {
-        let verb = if down.len() == 1 { "is" } else { "are" };
-        let text_down = replicas(&down);
-        text.push(format!("{}{} {verb} down.", text_down[..1].to_uppercase(), &text_down[1..]));
-    }
+    missing.insert(raft.id);
+    text.extend(stopped(world, &missing));
     text
 }
 
-/// Explains an entry in the log of a replica: what it is, how safe it is, and what is missing.
-pub fn why_entry(views: &[ReplicaView], replica: ReplicaID, index: Index) -> Option<Explanation> {
-    let view = views.iter().find(|view| view.id == replica)?;
-    let entry = view.entry(index)?;
-    let content = match &entry.members {
-        _ if !entry.text.is_empty() => entry.text.clone(),
-        Some(members) if entry.is_change && !members.outgoing.is_empty() => format!(
-            "the voters {}, together with the former ones {}",
-            list(&members.voters),
-            list(&members.outgoing)
-        ),
-        Some(members) if entry.is_change => format!("the voters {}", list(&members.voters)),
-        _ => "the empty first entry of a leader".into(),
+fn why_no_leader(world: &World) -> Explanation {
+    let works = |id| world.node(id).is_some_and(Node::is_working);
+    let reaches_quorum = |raft: &Replica| {
+        let is_linked = |id| [(raft.id, id), (id, raft.id)].map(|(from, to)| world.link(from, to));
+        let is_reached = |id| works(id) && !is_linked(id).contains(&LinkState::Cut);
+        raft.log.membership().reached_by_quorum(is_reached)
     };
-    let title = format!("Entry {index} of term {}: {content}", entry.term);
-    let progress = if index <= view.applied {
-        "has applied it. It can never be lost"
-    } else if index <= view.commit {
-        "knows that it is committed, and applies it next"
-    } else if index <= view.durable {
-        "has persisted it, but does not know yet whether it is committed"
+    let mut voters = world.running().filter(|raft| works(raft.id) && may_campaign(raft));
+    let summary = if !voters.any(reaches_quorum) {
+        "No voter can reach a quorum, so none can be elected."
+    } else if world.running().any(|raft| works(raft.id) && campaign_of(raft).is_some()) {
+        "An election is under way."
     } else {
-        "is still persisting it. A crash now would lose it there"
+        "All wait. When a voter's timer ends, and it has heard no leader, it campaigns."
     };
-    let mut text = vec![format!("Replica {replica} {progress}.")];
-    let leader =
-        views.iter().filter(|other| other.role == RoleView::Leader).max_by_key(|other| other.term);
-    if let Some(leader) = leader
-        && index > view.commit
-    {
-        match leader.entry(index) {
-            Some(same) if same.term == entry.term && index <= leader.commit => text.push(format!(
-                "The leader, replica {}, has committed it, and says so with its next message.",
-                leader.id
-            )),
-            Some(same) if same.term == entry.term => text.extend(why_waits(views, leader, index)),
-            None if index < leader.first => text.push(format!(
-                "The leader, replica {}, may have another entry here. This part of its log is not \
-                 shown.",
-                leader.id
-            )),
-            _ => text.push(format!(
-                "The leader of the latest term, replica {}, does not have this entry, and will \
-                 replace it.",
-                leader.id
-            )),
-        }
+    let mut ids = BTreeSet::from_iter(world.nodes.iter().map(|node| node.id));
+    let mut text = [vec![summary.into()], stopped(world, &ids)].concat();
+    while let Some(id) = ids.pop_first() {
+        text.extend(cut_links(world, id, &ids));
     }
-    Some(answer(title, text, "§5.3, §5.4"))
+    answer("Why is there no leader?".into(), text, "§5.2")
 }
 
-fn why_this_leader(views: &[ReplicaView], leader: &ReplicaView) -> Explanation {
-    let mut voters = BTreeSet::new();
-    for view in views {
-        if view.term == leader.term && view.voted_for == Some(leader.id) {
-            voters.insert(view.id);
-        }
+/// A voter that is being removed still campaigns until it knows that this is committed (thesis §4.2.2).
+pub(crate) fn may_campaign(raft: &Replica) -> bool {
+    raft.log.memberships_from(raft.commit).any(|members| members.all_voters().contains(&raft.id))
+}
+
+/// If a replica is asking for votes, returns whether they are pre-votes, and those that it has.
+fn campaign_of(raft: &Replica) -> Option<(bool, &BTreeSet<ReplicaID>)> {
+    let Role::Candidate { pre_vote, votes, .. } = &raft.role else { return None };
+    may_campaign(raft).then_some((*pre_vote, votes))
+}
+
+fn why_not_elected(world: &World, node: &Node) -> Option<Explanation> {
+    let (id, raft) = (node.id, node.raft.as_ref()?);
+    let (pre_vote, votes) = campaign_of(raft)?;
+    let kind = if pre_vote { "pre-vote" } else { "vote" };
+    let share = majorities(raft.log.membership(), votes);
+    let mut text =
+        vec![format!("It has the {kind} of {}. That is {share}.", named("replica", votes))];
+    if !votes.contains(&id) {
+        text.push("Its own vote only counts once it has persisted it.".into());
     }
-    let text = format!(
+    text.extend(obstacles(world, raft, votes));
+    let missing = &raft.log.membership().all_voters() - votes;
+    for voter in world.nodes.iter().filter(|it| it.id != id && missing.contains(&it.id)) {
+        // A real vote may follow a handover, for which a leader is no reason to refuse.
+        let body = Body::RequestVote { last: raft.log.last(), pre_vote, early: !pre_vote };
+        let reason = voter.refusal(&Message::new(id, voter.id, raft.term, body), world.now);
+        text.extend(reason.map(|it| format!("Replica {} would refuse, because {it}.", voter.id)));
+    }
+    let section = if pre_vote { "thesis §9.6" } else { "§5.2, §5.4.1" };
+    Some(answer(format!("Why has replica {id} not won the {kind}?"), text, section))
+}
+
+fn why_this_leader(world: &World, leader: &Replica) -> Explanation {
+    let ballots = world.ballots.iter().filter(|((term, _), _)| *term == leader.term);
+    let voters = ballots.filter(|(_, candidate)| **candidate == leader.id).map(|((_, id), _)| *id);
+    let mut text = vec![format!(
         "In term {}, {} voted for it. Each replica has one vote in a term, so no other replica can \
-         have a quorum too.",
+         have a quorum in that term.",
         leader.term,
-        replicas(&voters)
+        named("replica", &voters.chain([leader.id]).collect())
+    )];
+    text.extend(obstacles(world, leader, &BTreeSet::new()));
+    answer(format!("Why does replica {} lead?", leader.id), text, "§5.2")
+}
+
+fn why_two_leaders(leader: &Replica, old: &Replica) -> Explanation {
+    let text = format!(
+        "A quorum has elected replica {} for term {}. Replica {} has not heard of that, and still \
+         leads term {}. It can append to its own log, but no quorum follows it any more, so it \
+         commits no new write, and answers no new read.",
+        leader.id, leader.term, old.id, old.term
     );
-    answer(format!("Why does replica {} lead?", leader.id), vec![text], "§5.2")
+    answer(format!("Why does replica {} lead too?", old.id), vec![text], "§5.1, §5.2")
+}
+
+fn why_read_waits(world: &World, node: &Node) -> Option<Explanation> {
+    let (raft, confirmed) = (node.raft.as_ref()?, node.confirmers_of_read()?);
+    let mut text = vec![format!(
+        "There may be a newer leader that it does not know of, and then its state is stale. So it \
+         waits until a quorum has answered a message that it sent after the read began \
+         (ReadIndex). So far, it has {}.",
+        majorities(raft.log.membership(), &confirmed)
+    )];
+    if matches!(raft.role, Role::Leader { since, .. } if raft.applied < since) {
+        text.push(
+            "It also has to apply its own first entry, or it might lack older writes.".into(),
+        );
+    }
+    text.extend(obstacles(world, raft, &confirmed));
+    Some(answer(format!("Why does replica {} not answer the read?", node.id), text, "thesis §6.4"))
+}
+
+/// Explains the first entry in a log that is not committed, preferring one that has a letter.
+fn why_not_committed(world: &World, node: &Node) -> Option<Explanation> {
+    let raft = node.known();
+    let ids = (raft.commit + 1..=raft.log.last().index).filter_map(|index| raft.log.id(index));
+    let letter = |id: &LogId| Some(raft.log.entry(id.index)?.transitions.concat());
+    let is_empty = |id: &LogId| letter(id).is_none_or(|it| it.is_empty());
+    let id = ids.filter(|id| !world.is_committed(*id)).min_by_key(is_empty)?;
+    let name = if is_empty(&id) { name_of(id).to_lowercase() } else { letter(&id)? };
+    Some(answer(format!("Why is {name} not committed?"), why_waits(world, id), "§5.3, §5.4.2"))
+}
+
+fn name_of(id: LogId) -> String {
+    format!("Entry {} of term {}", id.index, id.term)
+}
+
+/// Explains what has to happen before an entry can be committed.
+fn why_waits(world: &World, id: LogId) -> Vec<String> {
+    let last = world.monitor.invariants.last_committed().id;
+    if id.index <= last.index || id.term < last.term {
+        return vec![format!(
+            "The log is committed up to {}, without this entry. So it can never be committed.",
+            name_of(last).to_lowercase()
+        )];
+    }
+    let leader = world.leaders().filter(|it| it.log.contains(id)).max_by_key(|it| it.term);
+    let Some((leader, Role::Leader { since, peers, .. })) = leader.map(|it| (it, &it.role)) else {
+        let text = "Only a leader commits entries, and no leader has this one. If a replica that has \
+                    it is elected, it may still be committed.";
+        return vec![text.into()];
+    };
+    let matched = peers.iter().map(|(id, peer)| (*id, peer.matched));
+    let matched = matched.chain([(leader.id, leader.log.durable)]);
+    let have = matched.filter(|(_, index)| *index >= id.index).map(|(id, _)| id).collect();
+    let mut text = vec![format!(
+        "As far as replica {} knows, it is on the disk of {}. That is {}.",
+        leader.id,
+        named("replica", &have),
+        majorities(leader.log.membership(), &have)
+    )];
+    if id.index < *since {
+        text.push(format!(
+            "It is of an older term. A leader only counts the copies of its own entries, here from \
+             entry {since} on, and commits the older ones along with them."
+        ));
+    }
+    text.extend(obstacles(world, leader, &have));
+    text
+}
+
+/// Explains an entry that is or was in a replica's log: what it is, and how safe it is.
+pub fn why_entry(world: &World, node: &Node, id: LogId) -> Explanation {
+    let raft = node.known();
+    let entry = raft.log.entry(id.index).filter(|entry| entry.term == id.term);
+    let is_committed = world.is_committed(id);
+    let progress = match entry {
+        None if is_committed && id.index <= raft.log.base.index => "only has it in its snapshot",
+        None => "does not have it",
+        Some(_) if node.raft.is_none() => "is down, and has it on its disk",
+        Some(_) if id.index > raft.log.durable => {
+            "has yet to persist it, and would lose it in a crash"
+        }
+        Some(_) if id.index <= raft.applied => "has applied it",
+        Some(_) if id.index <= raft.commit => "knows that it is committed, and applies it next",
+        Some(_) => "has persisted it, but has not heard that it is committed",
+    };
+    let mut text = vec![format!("Replica {} {progress}.", node.id)];
+    if is_committed {
+        text.push("It is committed, so it can never be lost.".into());
+    } else if world.nodes.iter().any(|other| other.known().log.contains(id)) {
+        text.push("It is not committed.".into());
+        text.extend(why_waits(world, id));
+    }
+    let content = entry.map(|entry| format!(": {}", content(entry))).unwrap_or_default();
+    answer(name_of(id) + &content, text, "§5.3, §5.4")
 }

@@ -4,13 +4,15 @@
 //! world, and everything that happens follows from the [`Setup`] and the times of the actions.
 
 use super::action::{Action, CrashPoint, LinkState, Setup, Time};
-use super::node::{Effects, Input, Letter, Node, Text};
-use super::{warnings, why};
-use little_raft::{LogId, Membership, Message, ReplicaID, Request, Role};
+use super::course::{Lesson, Progress};
+use super::node::{Effects, Input, Letter, Node, Replica, Text};
+use super::{warnings, words};
+use little_raft::{Body, LogId, Membership, Message, ReplicaID, Request, Role, Term};
 use little_raft_simulator::initial_membership;
 use little_raft_simulator::invariants::{Invariants, Monitor};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::take;
 
 /// The shortest and the longest time that a message takes.
 const LATENCY: (Time, Time) = (28_000, 34_000);
@@ -26,10 +28,8 @@ const NOTES: usize = 60;
 pub struct Packet {
     /// Messages are numbered from 1, in the order in which they were sent.
     pub number: u64,
-
     /// The message itself.
     pub message: Message<Letter, Text>,
-
     /// When it was sent.
     pub sent: Time,
     /// When it arrives, or is lost.
@@ -47,47 +47,6 @@ pub struct Note {
     pub text: String,
 }
 
-/// One step of a lesson.
-#[derive(Debug)]
-pub struct Step {
-    /// The text that the visitor reads when the step begins.
-    pub text: &'static str,
-    /// What we do to the cluster when the step begins.
-    pub actions: fn(&World) -> Vec<Action>,
-    /// The condition for moving on to the next step. The last step never ends.
-    pub until: fn(&World) -> bool,
-}
-
-/// A lesson.
-#[derive(Debug)]
-pub struct Lesson {
-    /// Its name in links.
-    pub name: &'static str,
-    /// Its title.
-    pub title: &'static str,
-    /// The sections of the paper or the thesis that it shows.
-    pub section: &'static str,
-    /// The number of replicas at the beginning.
-    pub replicas: usize,
-    /// The replicas whose timers expire first.
-    pub first_candidates: &'static [ReplicaID],
-    /// The `max_batch` and the `max_inflight` of every replica.
-    pub limit: usize,
-    /// Its steps.
-    pub steps: &'static [Step],
-}
-
-/// The progress of a lesson.
-#[derive(Clone, Copy, Debug)]
-pub struct Progress {
-    /// The lesson.
-    pub lesson: &'static Lesson,
-    /// The step whose text is shown.
-    pub step: usize,
-    /// When that step began.
-    pub since: Time,
-}
-
 /// The whole cluster at one moment.
 #[derive(Clone, Debug)]
 pub struct World {
@@ -99,6 +58,8 @@ pub struct World {
     pub packets: Vec<Packet>,
     /// The links that are slow or cut, by sender and receiver.
     pub links: BTreeMap<(ReplicaID, ReplicaID), LinkState>,
+    /// To whom each replica has sent its vote, by the term and the voter.
+    pub ballots: BTreeMap<(Term, ReplicaID), ReplicaID>,
     /// The most recent notes.
     pub notes: VecDeque<Note>,
     /// The lesson, if there is one.
@@ -125,6 +86,7 @@ impl World {
             nodes: Vec::new(),
             packets: Vec::new(),
             links: BTreeMap::new(),
+            ballots: BTreeMap::new(),
             notes: VecDeque::new(),
             progress: None,
             changed: 0,
@@ -146,8 +108,7 @@ impl World {
             return world;
         };
         world.prepare(lesson.first_candidates, lesson.limit);
-        world.progress = Some(Progress { lesson, step: 0, since: 0 });
-        world.begin_step();
+        world.progress = Some(Progress::begin(lesson, 0, &world));
         world
     }
 
@@ -166,26 +127,32 @@ impl World {
         self.nodes.get_mut(id.checked_sub(1)?)
     }
 
-    /// The replica that leads the latest term, if one does.
-    pub fn leader(&self) -> Option<&Node> {
-        let mut leader: Option<(usize, &Node)> = None;
-        for node in &self.nodes {
-            if let Some(raft) = &node.raft
-                && let Role::Leader { .. } = raft.role
-                && leader.is_none_or(|(term, _)| raft.term > term)
-            {
-                leader = Some((raft.term, node));
-            }
-        }
-        leader.map(|(_, node)| node)
+    /// The replicas that are not down. They may be paused.
+    pub fn running(&self) -> impl Iterator<Item = &Replica> {
+        self.nodes.iter().filter_map(|node| node.raft.as_ref())
     }
 
-    /// When the next event happens, if the visitor does nothing.
+    /// The replicas that believe that they lead.
+    pub fn leaders(&self) -> impl Iterator<Item = &Replica> {
+        self.running().filter(|raft| matches!(raft.role, Role::Leader { .. }))
+    }
+
+    /// Of those, the one with the latest term.
+    pub fn leader(&self) -> Option<&Replica> {
+        self.leaders().max_by_key(|raft| raft.term)
+    }
+
+    /// Whether any leader has committed this entry.
+    pub fn is_committed(&self, id: LogId) -> bool {
+        self.monitor.invariants.committed().any(|committed| committed.id == id)
+    }
+
+    /// When the next event happens, if the visitor does nothing. `Time::MAX` stands for never.
     pub fn next_event(&self) -> Time {
-        let arrival = self.packets.iter().map(|packet| packet.arrives).min();
-        let iteration = self.nodes.iter().filter_map(Node::due).min();
-        let next = arrival.into_iter().chain(iteration).min().unwrap_or(Time::MAX);
-        next.max(self.now + 1)
+        let lesson = self.progress.iter().filter(|it| !it.due.is_empty()).map(|it| it.since);
+        let arrivals = self.packets.iter().map(|packet| packet.arrives);
+        let next = lesson.chain(arrivals).chain(self.nodes.iter().filter_map(Node::due)).min();
+        next.unwrap_or(Time::MAX).max(self.now + 1)
     }
 
     /// Runs the next event.
@@ -193,12 +160,15 @@ impl World {
         let at = self.next_event();
         let is_due = |time: Time| time <= at;
         self.begin_change(at);
-        if let Some(index) = self.packets.iter().position(|packet| is_due(packet.arrives)) {
+        let of_lesson = self.progress.as_mut().map(|it| take(&mut it.due)).unwrap_or_default();
+        if !of_lesson.is_empty() {
+            of_lesson.iter().for_each(|action| self.perform(action));
+        } else if let Some(index) = self.packets.iter().position(|packet| is_due(packet.arrives)) {
             self.arrive(index);
         } else if let Some(node) = self.nodes.iter().find(|node| node.due().is_some_and(is_due)) {
             self.iterate(node.id);
         }
-        self.follow_lesson();
+        self.progress = self.progress.take().map(|progress| progress.follow(self));
     }
 
     fn begin_change(&mut self, at: Time) {
@@ -209,8 +179,8 @@ impl World {
     /// Performs a visitor's action, one microsecond from now.
     pub fn act(&mut self, action: &Action) {
         self.begin_change(self.now + 1);
+        self.progress.iter_mut().for_each(Progress::disturb);
         self.perform(action);
-        self.follow_lesson();
     }
 
     fn arrive(&mut self, index: usize) {
@@ -247,6 +217,9 @@ impl World {
     }
 
     fn send(&mut self, message: Message<Letter, Text>) {
+        if let Body::Vote { pre_vote: false } = message.body {
+            self.ballots.insert((message.term, message.from_id), message.to_id);
+        }
         let state = self.link(message.from_id, message.to_id);
         let (least, greatest) = if state == LinkState::Slow { SLOW_LATENCY } else { LATENCY };
         let latency = self.random.random_range(least..=greatest);
@@ -264,7 +237,7 @@ impl World {
         self.links.get(&(from, to)).copied().unwrap_or(LinkState::Works)
     }
 
-    pub(crate) fn note(&mut self, text: String) {
+    fn note(&mut self, text: String) {
         if self.notes.len() == NOTES {
             self.notes.pop_front();
         }
@@ -272,7 +245,7 @@ impl World {
     }
 
     /// Performs an action. If that is impossible, adds a note that says why.
-    pub(crate) fn perform(&mut self, action: &Action) {
+    fn perform(&mut self, action: &Action) {
         match action {
             Action::Write(id) => {
                 let letter = self.next_letter();
@@ -286,7 +259,8 @@ impl World {
                 let mut ids = voters | learners;
                 ids.retain(|id| self.node(*id).is_none());
                 if !ids.is_empty() {
-                    return self.note(format!("These replicas do not exist: {}.", why::list(&ids)));
+                    return self
+                        .note(format!("These replicas do not exist: {}.", words::list(&ids)));
                 }
                 let voters = voters.clone();
                 let learners = learners - &voters;
@@ -299,7 +273,12 @@ impl World {
                 self.note("All links work again.".into());
             }
             Action::Lose(number) => {
-                self.packets.retain(|packet| packet.number != *number);
+                let index = self.packets.iter().position(|packet| packet.number == *number);
+                let Some(Packet { message, .. }) = index.map(|it| self.packets.remove(it)) else {
+                    return;
+                };
+                let Message { from_id: from, to_id: to, .. } = message;
+                self.note(format!("A message from replica {from} to replica {to} is lost."));
             }
             Action::Deliver(number) => {
                 let index = self.packets.iter().position(|packet| packet.number == *number);
@@ -322,18 +301,18 @@ impl World {
     }
 
     fn ask(&mut self, id: ReplicaID, input: Input) {
-        match self.node(id) {
-            Some(node) if node.raft.is_some() => self.give(id, input),
-            _ => self.note(format!("Replica {id} is down, so it cannot be asked.")),
+        if self.node(id).is_none_or(|node| node.raft.is_none()) {
+            return self.note(format!("Replica {id} is down, so it cannot be asked."));
         }
+        if self.node(id).is_some_and(|node| node.is_paused) {
+            self.note(format!("Replica {id} is paused, so the request waits until it resumes."));
+        }
+        self.give(id, input);
     }
 
     fn ask_leader(&mut self, request: Request) {
         match self.leader() {
-            Some(leader) => {
-                let id = leader.id;
-                self.give(id, Input::Request(request));
-            }
+            Some(leader) => self.ask(leader.id, Input::Request(request)),
             None => self.note("There is no leader to ask.".into()),
         }
     }
@@ -348,7 +327,7 @@ impl World {
         self.nodes.push(node);
         self.note(format!("Replica {id} starts. It is empty, and waits to be added."));
         // A new replica starts as a learner, so that it can catch up before its vote counts.
-        let Some(raft) = self.leader().and_then(|node| node.raft.as_ref()) else { return };
+        let Some(raft) = self.leader() else { return };
         let Membership { voters, learners, .. } = &**raft.log.membership();
         let mut learners = learners.clone();
         learners.insert(id);
@@ -414,23 +393,5 @@ impl World {
             _ => return,
         };
         self.note(format!("Replica {id} {text}."));
-    }
-
-    /// Moves on to the lesson's next step if the current one is complete.
-    fn follow_lesson(&mut self) {
-        let Some(Progress { lesson, step, since }) = self.progress else { return };
-        let is_last = step + 1 == lesson.steps.len();
-        if !is_last && self.now > since && (lesson.steps[step].until)(self) {
-            self.progress = Some(Progress { lesson, step: step + 1, since: self.now });
-            self.begin_step();
-        }
-    }
-
-    fn begin_step(&mut self) {
-        let Some(Progress { lesson, step, .. }) = self.progress else { return };
-        for action in (lesson.steps[step].actions)(self) {
-            self.now += 1;
-            self.perform(&action);
-        }
     }
 }

@@ -1,6 +1,6 @@
 //! Each lesson ends where it should, whatever the random numbers are.
 
-use lab::simulation::action::{Setup, Time};
+use lab::simulation::action::{Action, Setup, Time};
 use lab::simulation::lessons::{LESSONS, find};
 use lab::simulation::run::Run;
 use lab::simulation::world::World;
@@ -19,15 +19,18 @@ fn run_lesson(name: &str, mut check: impl FnMut(&World, usize)) {
         let setup = Setup { replicas: lesson.replicas, seed, lesson: Some(name.into()) };
         let mut run = Run::new(setup);
         loop {
-            let step = run.world.progress.expect("a lesson is running").step;
+            let step = run.world.progress.as_ref().expect("a lesson is running").step;
             assert_eq!(run.world.monitor.violation, None, "{name} with seed {seed}");
             check(&run.world, step);
+            crate::claims::check(&run.world, &run.moment().to_string());
+            let is_shown = run.world.progress.as_ref().is_some_and(|progress| progress.holds);
+            assert!(!is_shown || (lesson.steps[step].holds)(&run.world), "{}", run.moment());
             if step == last_step {
                 break;
             }
             let now = run.world.now;
             assert!(now < MAX_LESSON, "{name} with seed {seed} stays at step {step}");
-            run.advance(run.next_event());
+            run.advance(run.next_event().expect("a timer is running"));
         }
     }
 }
@@ -65,6 +68,24 @@ fn every_lesson_is_tested_here() {
 }
 
 #[test]
+fn a_disturbed_step_claims_nothing_and_can_be_repeated() {
+    for lesson in LESSONS {
+        let setup = Setup { replicas: lesson.replicas, seed: 1, lesson: Some(lesson.name.into()) };
+        let mut run = Run::new(setup);
+        for step in 0..lesson.steps.len() {
+            let before = format!("{:?}", run.world);
+            run.act(Action::Heal);
+            run.advance(run.world.now + 1_000_000);
+            let progress = run.world.progress.as_ref().unwrap();
+            assert_eq!((progress.step, progress.holds, progress.is_disturbed), (step, false, true));
+            run.repeat_step();
+            assert_eq!(format!("{:?}", run.world), before, "{} at step {step}", lesson.name);
+            run.advance_in_lesson(MAX_LESSON);
+        }
+    }
+}
+
+#[test]
 fn an_election() {
     end_of("election", |world| assert!(leads(world, 3, 1)));
 }
@@ -95,7 +116,7 @@ fn figure_8() {
         if step == 5 {
             assert!(world.nodes.iter().filter(has_a).count() >= 3, "A must be on a quorum");
         }
-        if step == 8 {
+        if step == 7 {
             assert_eq!(world.nodes.iter().filter(has_a).count(), 0, "A must be gone");
         }
         // No replica may ever have applied A.
@@ -117,7 +138,7 @@ fn a_joint_change() {
     run_lesson("joint-change", |world, step| {
         let members = raft(world, 1).log.membership();
         was_joint |= !members.outgoing.is_empty();
-        if step == 4 {
+        if step == 5 {
             assert!(was_joint);
             assert_eq!(members.voters, BTreeSet::from([1, 2, 4]));
             assert!(members.outgoing.is_empty());
@@ -128,7 +149,7 @@ fn a_joint_change() {
 #[test]
 fn a_snapshot() {
     end_of("snapshot", |world| {
-        assert_eq!(states(world), ["ABCDEFGHIJKLMNOP"; 3]);
+        assert_eq!(states(world), ["ABCDEFGHIJKL"; 3]);
         assert!(raft(world, 3).log.base.index > 0, "the log must begin with a snapshot");
     });
 }
@@ -138,10 +159,10 @@ fn a_read() {
     run_lesson("read", |world, step| {
         let notes: Vec<&str> = world.notes.iter().map(|note| note.text.as_str()).collect();
         let answers = notes.iter().filter(|note| note.contains("answers the read")).count();
-        if step >= 2 {
+        if step >= 4 {
             assert_eq!(answers, 1, "only the first read may be answered: {notes:#?}");
         }
-        if step == 5 {
+        if step == 7 {
             assert_eq!(states(world), ["AB"; 5]);
         }
     });

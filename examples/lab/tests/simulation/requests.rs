@@ -45,7 +45,7 @@ fn why_is_there_no_leader() {
     ask(&mut lab, json!({"do": "act", "action": "crash.1"}));
     let (_, view) = ask(&mut lab, json!({"do": "act", "action": "crash.2"}));
     let answer = answer_to(&view, "Why is there no leader?");
-    assert!(answer.contains("1 of the 3 voters; 2 are needed"), "{answer}");
+    assert!(answer.contains("No voter can reach a quorum") && answer.contains("Replica 2 is down"));
 }
 
 #[test]
@@ -60,8 +60,9 @@ fn why_is_an_entry_not_committed() {
     let now = view["now"].as_u64().expect("it is a number");
     let (_, view) = ask(&mut lab, json!({"do": "go", "to": now + 50_000}));
     let answer = answer_to(&view, "Why is A not committed?");
-    assert!(answer.contains("1 of the 5 voters; 3 are needed"), "{answer}");
-    let (kind, entry) = ask(&mut lab, json!({"do": "entry", "replica": leader, "index": 2}));
+    assert!(answer.contains("1 of the 5 voters, of which a quorum is 3"), "{answer}");
+    let (kind, entry) =
+        ask(&mut lab, json!({"do": "entry", "replica": leader, "id": {"index": 2, "term": 1}}));
     assert_eq!(kind, "explanation");
     assert_eq!(entry["title"], "Entry 2 of term 1: A");
 }
@@ -71,18 +72,17 @@ fn why_was_a_vote_refused() {
     let mut lab = Lab::new();
     ask(&mut lab, json!({"do": "lesson", "name": "pre-vote"}));
     let view = advance_until(&mut lab, |view| view["lesson"]["step"] == 3);
-    let answer = answer_to(&view, "Why does replica 3 not get all pre-votes?");
-    assert!(answer.contains("Replica 2 refuses, because it hears a leader, replica 1"), "{answer}");
+    let answer = answer_to(&view, "Why has replica 3 not won the pre-vote?");
+    assert!(answer.contains("Replica 1 would refuse, because it is the leader"), "{answer}");
 }
 
 #[test]
 fn why_does_a_read_wait() {
     let mut lab = Lab::new();
     ask(&mut lab, json!({"do": "lesson", "name": "read"}));
-    advance_until(&mut lab, |view| view["lesson"]["step"] == 3);
-    let (_, view) = ask(&mut lab, json!({"do": "act", "action": "write.1"}));
+    let view = advance_until(&mut lab, |view| view["lesson"]["step"] == 6);
     let answer = answer_to(&view, "Why does replica 1 not answer the read?");
-    assert!(answer.contains("1 of the 5 voters; 3 are needed"), "{answer}");
+    assert!(answer.contains("1 of the 5 voters, of which a quorum is 3"), "{answer}");
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn wrong_requests_get_a_sentence() {
         json!({"do": "open", "moment": "nothing"}),
         json!({"do": "act", "action": "fly"}),
         json!({"do": "message", "number": 4711}),
-        json!({"do": "entry", "replica": 1, "index": 4711}),
+        json!({"do": "entry", "replica": 9, "id": {"index": 1, "term": 1}}),
     ] {
         let (kind, _) = ask(&mut lab, request.clone());
         assert_eq!(kind, "error", "{request}");

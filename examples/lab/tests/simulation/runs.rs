@@ -60,13 +60,16 @@ fn run_with_faults(seed: u64) -> (Run, Vec<(Time, String)>) {
 }
 
 #[test]
-fn no_action_violates_an_invariant() {
+fn no_action_violates_an_invariant_or_makes_an_answer_false() {
     for seed in 0..200 {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut run = new_run(random.random_range(3..=7), seed);
         for _ in 0..150 {
             run.advance(run.world.now + random.random_range(0..60_000));
             run.act(draw_action(&mut random));
+            if seed < 60 {
+                crate::claims::check(&run.world, &run.moment().to_string());
+            }
         }
         assert_eq!(run.world.monitor.violation, None, "{}", run.moment());
     }
@@ -90,17 +93,25 @@ fn going_back_gives_the_same_state() {
 fn a_step_back_undoes_one_thing() {
     let mut run = new_run(5, 3);
     run.advance(400_000);
+    run.advance(run.next_event().unwrap());
     for _ in 0..300 {
-        // Nothing but the time changes between two events.
-        let next = run.next_event();
-        run.advance(next - 1);
         let before = describe(&run.world);
+        let next = run.next_event().unwrap();
         run.advance(next);
         assert_ne!(describe(&run.world), before);
         run.back();
         assert_eq!(describe(&run.world), before);
         run.advance(next);
     }
+}
+
+#[test]
+fn time_has_an_end_and_a_dead_cluster_has_no_next_event() {
+    let mut run = new_run(3, 1);
+    (1..=3).for_each(|id| run.act(Action::Crash(id, CrashPoint::Now)));
+    assert_eq!(run.next_event(), None);
+    run.advance(Time::MAX);
+    assert_eq!(run.moment().to_string().parse(), Ok(run.moment()));
 }
 
 #[test]
