@@ -165,8 +165,10 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
         row.push(member.client_ur_ls.first().cloned().unwrap_or_default());
         rows.push(row);
     }
-    let headings = ["node", ">id", "role", ">term", ">applied", ">behind", ">revision", "address"];
-    output.print(&json!({ "nodes": report }), || table(&headings, &rows) + &notices)?;
+    let headings = ["node", "id", "role", "term", "applied", "behind", "revision", "address"];
+    output.print(&json!({ "nodes": report }), || {
+        table(&headings, &rows, &[1, 3, 4, 5, 6]) + &notices
+    })?;
     if !has_leader {
         let message = "there is no leader; a majority of the nodes must be running and able to \
                        reach each other";
@@ -389,8 +391,8 @@ pub(crate) async fn members(
         );
         rows.push(vec![name, id.to_string(), part.to_string(), raft, address]);
     }
-    let headings = ["node", ">id", "part", "raft", "address"];
-    Ok(output.print(&json!({ "members": report }), || table(&headings, &rows))?)
+    let headings = ["node", "id", "part", "raft", "address"];
+    Ok(output.print(&json!({ "members": report }), || table(&headings, &rows, &[1]))?)
 }
 
 #[derive(Args)]

@@ -32,24 +32,11 @@ impl Output {
     }
 }
 
-/// Formats a table. A heading that starts with `>` makes its column right-aligned.
-pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
-    let mut lines = vec![String::new(); 1 + rows.len()];
-    for (column, heading) in headings.iter().enumerate() {
-        let mut cells = vec![heading.trim_start_matches('>').to_string()];
-        cells.extend(rows.iter().map(|row| kv::printable(&row[column])));
-        let width = cells.iter().map(|cell| cell.chars().count()).max().unwrap_or(0);
-        for (line, cell) in lines.iter_mut().zip(cells) {
-            let padded = match heading.starts_with('>') {
-                true => format!("{cell:>width$}"),
-                false => format!("{cell:<width$}"),
-            };
-            line.push_str(&padded);
-            line.push_str("  ");
-        }
-    }
-    let lines: Vec<&str> = lines.iter().map(|line| line.trim_end()).collect();
-    lines.join("\n")
+/// Formats a table, and aligns the columns in `numbers` to the right.
+pub(crate) fn table(headings: &[&str], rows: &[Vec<String>], numbers: &[usize]) -> String {
+    let mut all = vec![Vec::from_iter(headings.iter().map(ToString::to_string))];
+    all.extend(rows.iter().map(|row| row.iter().map(|cell| kv::printable(cell)).collect()));
+    little_raft_admin::table(&all, numbers).join("\n")
 }
 
 /// A key-value pair as JSON. A key or value that is not valid UTF-8 goes into `key_base64` or

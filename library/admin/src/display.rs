@@ -1,5 +1,6 @@
 //! What a command prints.
 
+use crate::table::table;
 use crate::text::{escape, escape_lines};
 use humantime::format_rfc3339_seconds;
 use indicatif::{DecimalBytes, ProgressBar, ProgressStyle};
@@ -84,16 +85,10 @@ pub(crate) fn describe_health(group: &str, health: &Health) -> String {
     if !health.members.is_empty() {
         let verdict = if health.can_spare_a_voter { "one voter may" } else { "no voter may" };
         lines.push(format!("  term {}, commit {}; {verdict} go down", health.term, health.commit));
-        let width = health.members.iter().map(|member| member.address.len()).max().unwrap_or(0);
-        let row = |[address, role, phase, stored, applied, progress]: [&str; 6]| {
-            let row =
-                format!("  {address:width$}  {role:7}  {phase:11}  {stored:>9}  {applied:>9}");
-            format!("{row}  {progress}").trim_end().to_string()
-        };
-        lines.push(row(["ADDRESS", "ROLE", "PHASE", "STORED", "APPLIED", ""]));
-        for member in &health.members {
-            lines.push(row(cells(member, health).each_ref().map(String::as_str)));
-        }
+        let headings = ["ADDRESS", "ROLE", "PHASE", "STORED", "APPLIED", ""].map(String::from);
+        let members = health.members.iter().map(|member| cells(member, health));
+        let rows = Vec::from_iter([headings].into_iter().chain(members).map(Vec::from));
+        lines.extend(table(&rows, &[3, 4]).iter().map(|line| format!("  {line}")));
     }
     lines.extend(health.members.iter().filter_map(describe_promotion));
     lines.extend(health.members.iter().filter_map(describe_check));

@@ -9,6 +9,8 @@ mod admin_dir;
 mod cli;
 mod display;
 #[cfg(feature = "prometheus")]
+mod metric_help;
+#[cfg(feature = "prometheus")]
 mod metrics;
 #[cfg(feature = "prometheus")]
 mod metrics_port;
@@ -17,6 +19,7 @@ mod online;
 mod protocol;
 mod server;
 mod signals;
+mod table;
 mod text;
 
 pub use cli::{command, run, run_to};
@@ -28,6 +31,6 @@ pub use server::Admin;
 // Not part of the public API. The commands of kv and `little_raft_methods` use these.
 #[doc(hidden)]
 pub use {
-    signals::delete_scratch_on_signal, signals::exit_on_signal_as_pid_1, text::escape,
-    text::escape_lines,
+    signals::delete_scratch_on_signal, signals::exit_on_signal_as_pid_1, table::table,
+    text::escape, text::escape_lines,
 };

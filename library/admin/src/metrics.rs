@@ -2,6 +2,7 @@
 //!
 //! We compute them for each scrape and keep no copy, so an erased group has no metrics.
 
+use crate::metric_help::help_for;
 use little_raft_cluster::health::{CallStatistics, Health, Histogram, Phase, Statistics};
 use prometheus::TextEncoder;
 use prometheus::proto::{self, LabelPair, Metric, MetricFamily, MetricType};
@@ -39,14 +40,6 @@ pub fn metrics_of(healths: &BTreeMap<String, Health>) -> String {
     let families = Vec::from_iter(families.into_inner().into_values());
     // This only fails for a family without a name or without any series.
     TextEncoder::new().encode_to_string(&families).unwrap_or_default()
-}
-
-/// Takes a metric's help text from the table in the README.
-fn help_for(name: &str) -> &'static str {
-    let start = format!("| `{name}` |");
-    let row = include_str!("../README.md").lines().find_map(|line| line.strip_prefix(&start));
-    let help = row.and_then(|row| row.split('|').nth(1));
-    help.map_or("A gauge that the program has added to its health", str::trim)
 }
 
 /// Whether Prometheus accepts this name. An invalid name would cost us the whole scrape.

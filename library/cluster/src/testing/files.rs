@@ -1,11 +1,11 @@
-//! Directories for the stores of a test, and copies of them.
+//! Copies of the directory of a test's store.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::{Duration, Instant, SystemTime};
-use std::{env, thread};
 
 /// We leave out blocks of zeros, so that a sparse file stays sparse. Their size is arbitrary.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -16,25 +16,6 @@ const MAX_FILE_BYTES: u64 = 256 << 20;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Changes that are less than this far apart may get the same time of modification.
 const CLOCK_TICK: Duration = Duration::from_millis(16);
-
-/// A directory that is removed when this value is dropped.
-pub(super) struct TempDir {
-    pub(super) path: PathBuf,
-}
-
-impl TempDir {
-    pub(super) fn new() -> io::Result<TempDir> {
-        let path = env::temp_dir().join(format!("little-raft-{:016x}", rand::random::<u64>()));
-        fs::create_dir(&path)?;
-        Ok(TempDir { path })
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.path);
-    }
-}
 
 /// What a directory held at one moment, which is what a kill at that moment would have left.
 #[derive(Default, PartialEq)]

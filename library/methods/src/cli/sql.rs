@@ -4,9 +4,6 @@ use crate::console::{Table, Value};
 use little_raft_admin::escape;
 use serde_json::json;
 
-/// We pad a column to at most this many characters, so that one long value does not widen all rows.
-const MAX_WIDTH: usize = 40;
-
 pub(super) fn to_json(table: &Table) -> String {
     let convert = |value: &Value| match value {
         Value::Null => json!(null),
@@ -23,17 +20,8 @@ pub(super) fn to_json(table: &Table) -> String {
 pub(super) fn to_text(table: &Table, is_write: bool) -> String {
     let mut rows = vec![Vec::from_iter(table.columns.iter().map(|name| escape(name)))];
     rows.extend(table.rows.iter().map(|row| row.iter().map(cell).collect()));
-    let mut widths = vec![0; table.columns.len()];
-    for row in &rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = cell.chars().count().clamp(*width, MAX_WIDTH);
-        }
-    }
-    let mut lines = Vec::new();
-    for row in rows.iter().filter(|row| !row.is_empty()) {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}  "));
-        lines.push(String::from_iter(cells).trim_end().to_string());
-    }
+    rows.retain(|row| !row.is_empty());
+    let mut lines = little_raft_admin::table(&rows, &[]);
     if is_write {
         lines.push(format!("rows changed: {}", table.changed));
     }

@@ -199,7 +199,7 @@ fn check(history: &Path, picture: &Path) -> Result<ExitCode, Box<dyn Error>> {
     let mut undecided = 0;
     for (key, calls) in &keys {
         // The variant that also explains its verdict reports a timeout as a violation: see
-        // findings/porcupine-timeout-is-illegal.sh.
+        // testing/findings/porcupine-timeout-is-illegal.sh.
         match check_operations_timeout(&operations(calls), TIMEOUT) {
             CheckResult::Ok => {}
             CheckResult::Illegal => illegal.push(key),

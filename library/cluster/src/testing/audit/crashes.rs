@@ -42,7 +42,8 @@ impl Audit<'_> {
 
         // A store may ignore the directory that it is given.
         let has_files = |dir: &PathBuf| dir.read_dir().is_ok_and(|mut it| it.next().is_some());
-        let Some(dir) = victim.dir.as_ref().map(|dir| dir.path.clone()).filter(has_files) else {
+        let Some(dir) = victim.dir.as_ref().map(|dir| dir.path().to_owned()).filter(has_files)
+        else {
             admit("has not tried any kills: use `TestCluster::on_disk`");
             return Ok(());
         };

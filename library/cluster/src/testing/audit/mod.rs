@@ -24,7 +24,6 @@ pub(super) use compare::{Viewer, outline};
 pub use mistake::{AuditFailure, Evidence, Mistake};
 pub(super) use spare::{Recorded, Spares, View};
 
-use super::files::TempDir;
 use crate::api::command::Encode;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::StoreResult;
@@ -145,13 +144,13 @@ pub enum Scope {
 pub fn audit_generated<S: Store<Command = usize, Outcome: PartialEq + Debug>>(
     open: &dyn Fn(&Path) -> StoreResult<S>, count: usize, known: Vec<S::Outcome>, scope: Scope,
 ) -> Result<(), AuditFailure> {
-    let root = TempDir::new()?;
-    let open = |id: ReplicaID| Ok(Box::new(open(&root.path.join(id.to_string()))?) as _);
+    let root = tempfile::tempdir()?;
+    let open = |id: ReplicaID| Ok(Box::new(open(&root.path().join(id.to_string()))?) as _);
     let stores = Spares {
         open: &open,
         view_outcome: &|outcome| Box::new(downcast::<S>(outcome)),
         next_id: &AtomicUsize::new(1),
-        root: Some(&root.path),
+        root: Some(root.path()),
         may_block_on: false,
     };
     let encode = |number: usize| (number.encode().expect("a number can be encoded"), 1);

@@ -8,7 +8,7 @@ use crate::api::progress::Meters;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::store::{AnyOutcome, Owner, Position};
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
-use crate::testing::files::{Image, TempDir};
+use crate::testing::files::Image;
 use crate::util::stack::with_large_stack;
 use bytes::Bytes;
 use little_raft::{LogId, ReplicaID, Term};
@@ -17,6 +17,7 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use tempfile::TempDir;
 
 /// A command from the test's log.
 pub(crate) type Recorded = (Bytes, Term);
@@ -51,9 +52,11 @@ impl Spares<'_> {
 
     pub(super) fn open_copy(&self, image: &Image) -> StoreResult<Spare> {
         let id = self.next_id.fetch_add(1, Relaxed);
-        let dir = self.root.map(|root| TempDir { path: root.join(id.to_string()) });
+        let create =
+            |root| tempfile::Builder::new().prefix(&id.to_string()).rand_bytes(0).tempdir_in(root);
+        let dir = self.root.map(create).transpose()?;
         if let Some(dir) = &dir {
-            image.write_to(&dir.path)?;
+            image.write_to(dir.path())?;
         }
         let owner = Owner { group: 1, replica: id };
         let position = Position::after(owner, LogId { term: 1, index: 0 });
