@@ -1,7 +1,7 @@
 //! The code of `docs/growing.md`, and tests of what that page says.
 
 // Only public methods are replicated.
-#![allow(unreachable_pub)]
+#![allow(missing_docs, unreachable_pub)]
 
 use little_raft_cluster::{Config, Host, State, backup};
 use little_raft_methods::testing::TestCluster;
