@@ -132,7 +132,7 @@ fn methods_refuse_the_backup_of_another_struct() -> StoreResult<()> {
     let file = dir.path().join("show.backup");
     backup::write(&file, &OldShow { seats: vec![String::from("A1")], sold: BTreeMap::new() })?;
     let error = backup::restore(&file, &mut ServiceStore::<Show>::open(&dir)?).unwrap_err();
-    assert!(error.to_string().contains("invalid type"), "{error}");
+    assert!(error.to_string().contains("cannot read"), "{error}");
     Ok(())
 }
 

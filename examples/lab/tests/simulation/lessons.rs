@@ -110,8 +110,7 @@ fn a_lost_leader() {
 fn figure_8() {
     run_lesson("figure-8", |world, step| {
         let has_a = |node: &&lab::simulation::node::Node| {
-            let second = node.raft.as_ref().and_then(|raft| raft.log.entry(2));
-            second.is_some_and(|entry| *entry.transitions == ["A"])
+            node.known().log.entry(2).is_some_and(|entry| *entry.transitions == ["A"])
         };
         if step == 5 {
             assert!(world.nodes.iter().filter(has_a).count() >= 3, "A must be on a quorum");
