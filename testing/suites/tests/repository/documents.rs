@@ -35,7 +35,7 @@ fn the_readme_shows_how_the_counter_implements_the_traits() {
 
 #[test]
 fn the_readme_stays_short() {
-    assert!(read("README.md").lines().count() <= 200);
+    assert!(read("README.md").lines().count() <= 150);
 }
 
 fn has_anchor(page: &Path, anchor: &str) -> bool {
@@ -94,22 +94,32 @@ fn links_lead_somewhere() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
+/// The list items and the table rows of a text, without the tables' headers.
+fn items_and_rows(text: &str) -> impl Iterator<Item = &str> {
+    text.split("\n\n").flat_map(|block| {
+        let header_lines = if block.starts_with('|') { 2 } else { 0 };
+        block.lines().skip(header_lines).filter(|line| line.starts_with(['-', '|']))
+    })
+}
+
+/// A guarantee is a list item or a table row. Its line has an HTML comment that names tests and,
+/// in quotes, invariants of the simulator, separated by commas.
 #[test]
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
     let sources = ["little_raft", "library", "testing", "examples/box_office", "examples/tally"];
     let sources = sources.iter().flat_map(|dir| files(&root().join(dir), ".rs"));
     let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
     let page = read("docs/guarantees.md");
-    let tables = page.split("\n\n").filter(|table| table.contains("| Checked by |"));
-    let rows: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
-    assert!(rows.len() > 20);
-    for row in rows {
-        for name in row.rsplit('|').nth(1).unwrap().trim().split(", ") {
-            let definition = match name.strip_prefix('`') {
-                Some(test) => format!("fn {}(", test.trim_end_matches('`')),
-                None => name.to_string(),
-            };
-            assert!(code.contains(&definition), "{name} does not exist");
+    let (promises, _) = page.split_once("\n## Faults that are not detected").unwrap();
+    let guarantees: Vec<&str> = items_and_rows(promises).collect();
+    assert!(guarantees.len() > 20);
+    for guarantee in guarantees {
+        let comment = guarantee.split_once("<!-- ").and_then(|(_, rest)| rest.split_once(" -->"));
+        let (names, _) = comment.unwrap_or_else(|| panic!("no test is named in: {guarantee}"));
+        for name in names.split(", ") {
+            let is_invariant = name.starts_with('"');
+            let definition = if is_invariant { name.to_string() } else { format!("fn {name}(") };
+            assert!(!name.is_empty() && code.contains(&definition), "{name:?} does not exist");
         }
     }
 }
@@ -139,10 +149,11 @@ fn the_index_of_the_examples_has_them_all() {
 
 #[test]
 fn the_index_of_the_manual_has_all_pages() {
-    let index = read("docs/README.md");
+    let index = read("README.md");
     for page in files(&root().join("docs"), ".md") {
         let name = page.file_name().unwrap().to_str().unwrap();
-        assert!(index.contains(&format!("]({name})")) || name == "README.md", "{name} is missing");
+        let links = [format!("](docs/{name})"), format!("](docs/{name}#")];
+        assert!(links.iter().any(|link| index.contains(link)), "add docs/{name} to README.md");
     }
 }
 
