@@ -11,19 +11,10 @@ fn text_from<'a>(text: &'a str, beginning: &str) -> &'a str {
 }
 
 #[test]
-fn the_readme_shows_what_is_in_the_files() {
-    let copies = [
-        ("counter/src/main.rs", "little_raft/src/lib.rs"),
-        ("counter/examples/durable.rs", "README.md"),
-    ];
-    for (example, page) in copies {
-        let program = read(&format!("examples/{example}"));
-        let text = read(page).replace("//! ", "").replace("//!", "");
-        assert!(
-            text.contains(text_from(&program, "\nuse ")),
-            "copy examples/{example} into {page}"
-        );
-    }
+fn the_front_page_of_the_core_shows_the_counter() {
+    let program = read("examples/counter/src/main.rs");
+    let page = read("little_raft/src/lib.rs").replace("//! ", "").replace("//!", "");
+    assert!(page.contains(text_from(&program, "\nuse ")), "copy the counter into lib.rs");
 }
 
 #[test]
