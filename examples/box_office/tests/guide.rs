@@ -6,7 +6,7 @@ use test_support::{code_blocks, follow};
 const GUIDE: &str = include_str!("../../../docs/guide.md");
 const RUNBOOK: &str = include_str!("../../../docs/runbook.md");
 const UPGRADES: &str = include_str!("../../../docs/upgrades.md");
-const SCALING: &str = include_str!("../../../docs/scaling.md");
+const SIZING: &str = include_str!("../../../docs/sizing.md");
 
 #[test]
 fn the_guide_has_the_whole_program_and_no_other_code() {
@@ -18,7 +18,7 @@ fn the_guide_has_the_whole_program_and_no_other_code() {
     .concat();
     let words = |code: &str| Vec::from_iter(code.split_whitespace()).join(" ");
     let mut rest = words(&program);
-    for block in code_blocks(&[GUIDE, UPGRADES, SCALING].concat(), "rust").map(words) {
+    for block in code_blocks(&[GUIDE, UPGRADES, SIZING].concat(), "rust").map(words) {
         assert!(
             rest.contains(&block) || words(include_str!("../src/tests.rs")).contains(&block),
             "{block}"
