@@ -12,6 +12,7 @@ each event exactly once. Exits with 0 if nothing differs, 1 if something does, a
 
 Left out on purpose: the order of ties in a sort, a limit with a sort target but no order (etcd cuts before it sorts),
 which of two errors of a write is reported, and what docs/compatibility.md lists as different.
+`testing/findings/etcd-sort-limit.sh` shows what etcd does with such a limit.
 """
 import collections, itertools, sys, threading
 sys.dont_write_bytecode = True

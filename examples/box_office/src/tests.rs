@@ -159,7 +159,7 @@ fn a_persistent_map_can_take_the_place_of_a_plain_one() -> Result<()> {
     Ok(())
 }
 
-/// `docs/scaling.md` warns of this difference.
+/// `docs/sizing.md` warns of this difference.
 #[test]
 fn imbl_replaces_an_equal_key_where_std_keeps_it() {
     let [old, new] = ["ann", "ann"].map(std::sync::Arc::<str>::from);

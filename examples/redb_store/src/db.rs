@@ -39,6 +39,7 @@ impl Store for Db {
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         // Without two durable commits before it, an open view keeps redb from reusing any page.
+        // See `testing/findings/redb-reader-blocks-page-reuse.sh`.
         self.database.begin_write()?.commit()?;
         self.database.begin_write()?.commit()?;
         let frozen = self.database.begin_read()?.open_table(TEXTS)?;

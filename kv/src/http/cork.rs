@@ -3,7 +3,8 @@
 //! The `h2` crate flushes after every data frame, which usually has 16 KB, and writes the frame's
 //! header separately. So a page of a list would take hundreds of system calls, each of which wakes
 //! the client. We ignore its flushes, and instead send what has piled up whenever the connection's
-//! future has run out of work. That adds no delay, and works like `TCP_CORK`.
+//! future has run out of work. That adds no delay, and works like `TCP_CORK`. It also saves the
+//! second write of a small answer, which `testing/findings/h2-second-write.sh` shows.
 
 use crate::http::authority::AuthorityFilter;
 use crate::lock;

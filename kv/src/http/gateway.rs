@@ -192,7 +192,7 @@ fn read_messages(method: &MethodDescriptor, json: &[u8]) -> serde_json::Result<B
 
 /// Removes what etcd ignores: unknown fields, and line breaks in base64. `prost_reflect` has an
 /// option to skip unknown fields, but it skips unknown enum values too, and would silently read a
-/// misspelled `NOT_EQUAL` as `EQUAL`.
+/// misspelled `NOT_EQUAL` as `EQUAL`. See `testing/findings/prost-reflect-unknown-enum.sh`.
 fn remove_ignored(value: &mut Value, kind: &Kind) {
     match (value, kind) {
         (Value::Array(list), _) => list.iter_mut().for_each(|entry| remove_ignored(entry, kind)),

@@ -107,7 +107,8 @@ impl Contender {
     }
 
     /// Whether we hold the lock. `latest` has to come from a linearizable read, because the lease may
-    /// have expired without this node knowing.
+    /// have expired without this node knowing. etcd 3.4's `Campaign` can miss that, and elect two
+    /// leaders: see `testing/findings/etcd-campaign-without-lease.sh`.
     pub(crate) fn confirm(&mut self, latest: &Store) -> bool {
         self.is_confirmed = exists(latest, &self.key, self.created);
         self.is_confirmed

@@ -16,9 +16,10 @@
 //!
 //! Only checkpoints are guaranteed to be durable, and after a restart we need exactly the state of
 //! the last one. The commits in between may survive too, for example because redb persists them
-//! when it closes the file. That is harmless because of this invariant: such a commit only adds
-//! changes that come after the last checkpoint, and only collects changes that were compacted
-//! before it. So [`Disk::roll_back`] can always return to the checkpoint.
+//! when it closes the file (see `testing/findings/redb-close-persists.sh`). That is harmless because
+//! of this invariant: such a commit only adds changes that come after the last checkpoint, and only
+//! collects changes that were compacted before it. So [`Disk::roll_back`] can always return to the
+//! checkpoint.
 //!
 //! # Damage
 //!

@@ -154,6 +154,7 @@ impl<'a> Context<'a> {
     }
 
     /// The name of a type may be all that tells two variants of an `untagged` enum apart.
+    /// See `testing/findings/ron-untagged-newtype.sh`.
     #[inline]
     fn add_type(self, name: &str) {
         if self.walk.measure == Measure::Shape {

@@ -4,6 +4,7 @@
 //! they were, so the footer has no objection, and a replica that loads a backup has no peer who
 //! could have one. So the writer of a snapshot reads it back, and appends the sum of each field of
 //! that copy. The reader computes the same sums, and refuses a field that has changed.
+//! `testing/findings/fixedbitset-patch-release.sh` shows a real dependency that misreads its data.
 //!
 //! Order needs more care, because a `HashSet` may be written as a list or as a string. So if only
 //! the order of a field differs, the reader loads the snapshot again. A set gives itself away by

@@ -1,4 +1,5 @@
-//! Refuses the indexes that SQLite 3.55 gets wrong, as `testing/findings/sqlite-json-index-mismatch.sh` shows.
+//! Refuses the indexes that SQLite 3.55 gets wrong, as
+//! `testing/findings/sqlite-json-index-mismatch.sh` shows.
 //!
 //! `json_array(a)` embeds `a` as JSON if that value has just come from a JSON function, and as a string
 //! otherwise. A write computes the index's key from its fresh value, whereas everything else computes

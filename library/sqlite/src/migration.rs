@@ -288,6 +288,7 @@ fn is_rename(tokens: &[Token]) -> bool {
 
 /// In `ALTER TABLE … ADD`, SQLite takes an unknown name in double quotes for a string, whatever its
 /// settings say. So we compile the expressions of such a statement once more, as a query.
+/// See `testing/findings/sqlite-add-column-quoted-string.sh`.
 fn compile_added_expressions(
     connection: &Connection, sql: &str, tokens: &[Token],
 ) -> rusqlite::Result<()> {

@@ -7,6 +7,7 @@
 //! make their checkpoints at different times. No list of such errors stays complete from one
 //! version of SQLite to the next, so we do not try to prevent them. We check whether the
 //! transaction is still there, and if it is not, we run its steps again.
+//! See `testing/findings/sqlite-too-big-rollback.sh`.
 //!
 //! A replay repeats at most the work since the last checkpoint, which is about a second's worth.
 
@@ -139,7 +140,7 @@ pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
     debug_assert!(sandbox.connection.is_autocommit());
     sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
     // The rollback has undone migrations and settings in the file, but not in the connection's
-    // caches.
+    // caches. See `testing/findings/sqlite-reset-survives-rollback.sh`.
     sandbox.reload_schema()?;
     steps.iter().try_for_each(|step| step.run(sandbox))
 }

@@ -17,6 +17,7 @@ const TEMPORARY: &str = "temporary tables, views and triggers are only allowed i
 pub(crate) const TIME_ZONE: &str = "the modifiers 'localtime' and 'utc' are not allowed, because the \
     nodes may be in different time zones. Times are in UTC: add an offset such as '+2 hours'";
 
+/// See `testing/findings/sqlite-snippet-reports-out-of-memory.sh`.
 pub(crate) const SNIPPET: &str = "snippet() needs a method with `&self`, because it can falsely \
     report that the machine is out of memory, which in a write would stop every node";
 

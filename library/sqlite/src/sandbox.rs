@@ -119,6 +119,8 @@ impl Sandbox {
     /// Sets SQLite's count of deferred violations to 0, as a commit would. The count can become
     /// negative. It would then hide the violation of a later call, but only on the nodes that have
     /// made no checkpoint in between, or it would fail that checkpoint.
+    ///
+    /// We rely on the side effect that `testing/findings/sqlite-defer-off-forgets-violations.sh` shows.
     pub(crate) fn reset_deferred_keys(&self) -> rusqlite::Result<()> {
         // This pragma acts when it is compiled. Running it would also expire all cached statements.
         self.connection.prepare("PRAGMA defer_foreign_keys = OFF").map(drop)
@@ -224,6 +226,7 @@ impl Sandbox {
     /// SQLite expects a virtual table to undo its own work if it fails in the middle of a row. Not
     /// every extension does, so we give the statement a savepoint. A violated constraint is left to
     /// its conflict rule, because `OR FAIL` has to keep the earlier rows.
+    /// `testing/findings/sqlite-vec-half-written-row.sh` shows an extension that needs the savepoint.
     pub(crate) fn run_write(
         &self, author: Author, run: impl FnOnce() -> rusqlite::Result<()>,
     ) -> rusqlite::Result<u64> {

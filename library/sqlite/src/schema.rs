@@ -99,7 +99,7 @@ pub(crate) fn is_of_extension(module: &str) -> bool {
 /// Every `UPDATE` computes such a column again, but only updates its indexes if one of its inputs
 /// was set. If the result differs from the stored one, as it may with another version of SQLite,
 /// the index is then corrupt on every node. `REINDEX` cannot prevent that, because it keeps the old
-/// values.
+/// values. See `testing/findings/sqlite-stored-column-upgrade.sh`.
 pub(crate) fn check_stored_columns(connection: &Connection) -> StoreResult<()> {
     // `hidden` is 3 for a stored column.
     let query = "SELECT format('%s.%s', tables.name, columns.name)

@@ -4,6 +4,7 @@
 //! `auto_vacuum = FULL`, SQLite would do that as a part of the deletion. But to move one page into a
 //! gap, it then writes almost every freed page to its log. So a large deletion would fill the disks
 //! of all nodes at once, just when somebody is trying to free them.
+//! See `testing/findings/sqlite-auto-vacuum-logs-freed-pages.sh`.
 
 use crate::database::Database;
 use crate::sandbox::{Sandbox, run_to_end};

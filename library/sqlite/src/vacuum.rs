@@ -4,7 +4,7 @@
 //! `VACUUM INTO` does the work, and unlike a plain `VACUUM`, it keeps the row IDs. But it changes two
 //! things that SQL can see, and a node that loads the snapshot must not differ from the others. It
 //! sorts `sqlite_schema` by type, and it drops `sqlite_sequence` unless some table still has
-//! `AUTOINCREMENT`. We undo both.
+//! `AUTOINCREMENT`. We undo both. See `testing/findings/sqlite-vacuum-into-changes-schema.sh`.
 
 use crate::sandbox::Sandbox;
 use crate::{native, schema};

@@ -86,7 +86,7 @@ pub(crate) fn trim(connection: &Connection, path: &Path) -> StoreResult<()> {
 /// Backfills if the log has grown long enough. No transaction may be open.
 ///
 /// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have
-/// to stop the node.
+/// to stop the node. See `testing/findings/sqlite-auto-checkpoint-hides-errors.sh`.
 pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
     if committed_pages(&sandbox.connection)? >= MAX_PAGES {
         backfill(sandbox)?;

@@ -185,6 +185,7 @@ impl FileSystem for RealFiles {
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
         // If we asked for a file's times, Linux would update them at the next write, which can cost
         // that write's fsync another request to the disk.
+        // See `testing/findings/linux-stat-dirties-inode.sh`.
         #[cfg(target_os = "linux")]
         {
             use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};

@@ -154,6 +154,7 @@ pub trait Store: Send + Sync + 'static {
     /// make no fsync.** With SQLite in WAL mode, set `synchronous = FULL`, increase a counter in a
     /// table, and go back to `NORMAL`. `PRAGMA wal_checkpoint` is no substitute: while a view is
     /// open, it can succeed without having synced the latest commits.
+    /// `testing/findings/sqlite-unchanged-row-skips-fsync.sh` shows why the counter has to change.
     fn sync(&mut self) -> StoreResult<()> {
         match self.committed()? {
             Some(_) => Err("a store that keeps its position has to implement `Store::sync`".into()),

@@ -147,7 +147,8 @@ impl Drop for Lock {
     }
 }
 
-/// We lock the directory itself, because then systemd-tmpfiles leaves everything in it alone.
+/// We lock the directory itself, because then systemd-tmpfiles leaves everything in it alone,
+/// unless a rule names it (see `testing/findings/tmpfiles-ignores-lock-on-own-directory.sh`).
 /// Windows can only lock a file.
 fn lock_path(dir: &Path) -> PathBuf {
     if cfg!(unix) { dir.into() } else { dir.join("lock") }

@@ -13,7 +13,7 @@
 //! was interrupted by a crash, and so was never acknowledged. A corrupt record is an error, unless
 //! the later segments have all that we need. We
 //! cannot detect that a log has lost its latest records, since it just looks like a shorter log.
-//! `docs/wal.md` in the repository has the details, and `docs/formats.md` describes every byte.
+//! `docs/guarantees.md` in the repository lists the faults, and `docs/formats.md` every byte.
 //!
 //! # Modules
 //!
