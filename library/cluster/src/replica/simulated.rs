@@ -1,7 +1,6 @@
 //! Lets a simulator run the core's iterations, in place of the loop in `Replica::start`.
 //!
-//! This is the only file of the package that uses the core's hidden items. It never runs outside a
-//! simulator, and only lives here because the type of our core is private.
+//! This code never runs outside a simulator, and only lives here because the type of our core is private.
 
 use super::driver::Driver;
 use super::shared::Shared;
