@@ -93,6 +93,6 @@ pub mod macros {
     pub use crate::timers::{DueTime, TimerResult};
     pub use little_raft_cluster::feed::Excerpt;
     pub use little_raft_cluster::store::check_room;
-    pub use little_raft_system::files::open_patiently;
+    pub use little_raft_system::descriptors::open_patiently;
     pub use serde_bytes::ByteBuf;
 }

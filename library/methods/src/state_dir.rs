@@ -12,7 +12,7 @@ use crate::service::Service;
 use crate::state::{Kind, Records};
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::store::{create_dir, sync_dir};
-use little_raft_system::files::open_patiently;
+use little_raft_system::descriptors::open_patiently;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf, absolute};

@@ -110,23 +110,3 @@ impl<E> Feed<E> {
 fn saturate(number: u64) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
-
-/// The statements that create a feed's table. Nodes compare their text, so **it must never change.**
-///
-/// `AUTOINCREMENT` keeps a number from being used again once its row is gone. While SQLite has yet to
-/// choose a number, a trigger sees -1.
-pub(crate) fn schema(name: &str) -> [String; 3] {
-    let [table, on_insert, on_update] =
-        ["", "_on_insert", "_on_update"].map(|suffix| quote(&format!("{name}{suffix}")));
-    [
-        format!("CREATE TABLE {table} (number INTEGER PRIMARY KEY AUTOINCREMENT, event)"),
-        format!(
-            "CREATE TRIGGER {on_insert} BEFORE INSERT ON {table} WHEN new.number != -1 \
-             BEGIN SELECT raise(ABORT, 'a feed numbers its events itself'); END"
-        ),
-        format!(
-            "CREATE TRIGGER {on_update} BEFORE UPDATE ON {table} \
-             BEGIN SELECT raise(ABORT, 'the events of a feed cannot be changed'); END"
-        ),
-    ]
-}

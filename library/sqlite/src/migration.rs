@@ -8,7 +8,6 @@
 use crate::acceptance;
 use crate::digest;
 use crate::error::{Error, Result};
-use crate::feed;
 use crate::lexer::{self, Kind, Token};
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end};
@@ -223,7 +222,7 @@ impl Migration<'_> {
                     .set_db_config(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, boolean(value)?)?;
             }
             ("little_raft_feed", Some(name)) => {
-                for statement in feed::schema(name) {
+                for statement in schema::of_feed(name) {
                     self.run_statement(&statement, run_to_end)?;
                 }
             }

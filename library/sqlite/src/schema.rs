@@ -1,4 +1,4 @@
-//! Questions about the schema and the rows as a whole.
+//! Questions about the schema and the rows as a whole, and the part of a schema that we write.
 
 use crate::error::Error;
 use crate::lexer;
@@ -189,4 +189,24 @@ pub(crate) fn first_missing(
         connection.prepare(query)?.query_map([OWN_PREFIX], |row| row.get(0))?.collect()
     };
     Ok(parts(expected)?.difference(&parts(actual)?).last().cloned())
+}
+
+/// The statements that create a feed's table. Nodes compare their text, so **it must never change.**
+///
+/// `AUTOINCREMENT` keeps a number from being used again once its row is gone. While SQLite has yet to
+/// choose a number, a trigger sees -1.
+pub(crate) fn of_feed(name: &str) -> [String; 3] {
+    let [table, on_insert, on_update] =
+        ["", "_on_insert", "_on_update"].map(|suffix| lexer::quote(&format!("{name}{suffix}")));
+    [
+        format!("CREATE TABLE {table} (number INTEGER PRIMARY KEY AUTOINCREMENT, event)"),
+        format!(
+            "CREATE TRIGGER {on_insert} BEFORE INSERT ON {table} WHEN new.number != -1 \
+             BEGIN SELECT raise(ABORT, 'a feed numbers its events itself'); END"
+        ),
+        format!(
+            "CREATE TRIGGER {on_update} BEFORE UPDATE ON {table} \
+             BEGIN SELECT raise(ABORT, 'the events of a feed cannot be changed'); END"
+        ),
+    ]
 }

@@ -1,5 +1,6 @@
 #![doc = include_str!("../README.md")]
 
+pub mod descriptors;
 pub mod files;
 pub mod scratch;
 pub mod simulator;

@@ -1,7 +1,6 @@
 //! The page's requests, and our responses to them.
 
 use super::action::{LinkState, Moment, Setup, Time};
-use super::course::{Lesson, Progress};
 use super::explain::{Explanation, explain, kind};
 use super::lessons::{self, LESSONS};
 use super::node::{ELECTION, Node};
@@ -9,7 +8,7 @@ use super::run::Run;
 use super::view::{ReplicaView, RoleView};
 use super::why::{answers, may_campaign, why_entry};
 use super::words::configuration;
-use super::world::{Packet, World};
+use super::world::{Lesson, Packet, Progress, World};
 use little_raft::{Body, LogId, ReplicaID};
 use serde::{Deserialize, Serialize};
 

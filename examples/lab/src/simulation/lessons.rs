@@ -5,10 +5,9 @@
 //! text exactly while that is true.
 
 use super::action::{Action, CrashPoint, LinkState};
-use super::course::{Lesson, Step};
 use super::node::Replica;
 use super::words::changes_voters;
-use super::world::World;
+use super::world::{Lesson, Step, World};
 use little_raft::{Body, Membership, ReplicaID, Role, Term};
 use std::collections::BTreeSet;
 

@@ -7,12 +7,11 @@
 //! * [`world`] is the clock and the network, and [`node`] is a machine with a replica and a disk.
 //! * [`action`] defines what a visitor can do and how a link encodes it, and [`run`] goes back in
 //!   time.
-//! * [`lessons`] has the guided runs, and [`course`] follows one.
+//! * [`lessons`] has the guided runs.
 //! * [`explain`] and [`why`] write the explanations.
 //! * [`lab`] handles the page's requests, and [`view`] is what it says about a replica.
 
 pub mod action;
-pub mod course;
 pub mod explain;
 // On other targets, symbols with such short names could clash with those of other libraries.
 #[cfg(target_arch = "wasm32")]

@@ -3,8 +3,9 @@
 use super::header::{Header, MAGIC};
 use crate::storage::files::{rename_open, sync_dir};
 use crate::storage::format::read_header;
+use little_raft_system::descriptors::open_patiently;
 use little_raft_system::files;
-use little_raft_system::files::{Access, File, Metadata, RealFile, open_patiently};
+use little_raft_system::files::{Access, File, Metadata, RealFile};
 use little_raft_system::scratch::Listed;
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind, Seek, Write};

@@ -1,7 +1,8 @@
 //! Helpers for creating, syncing and locking files, and for errors that name the file at fault.
 
+use little_raft_system::descriptors::open_patiently;
 use little_raft_system::files;
-use little_raft_system::files::{Access, File, open_patiently};
+use little_raft_system::files::{Access, File};
 use std::fmt::Display;
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind};

@@ -2,8 +2,8 @@
 
 use super::files::{explain, write_atomically};
 use crate::protocol::packet::encode_sized;
+use little_raft_system::descriptors::open_patiently;
 use little_raft_system::files;
-use little_raft_system::files::open_patiently;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind, Read, Write};

@@ -78,8 +78,8 @@ fn the_local_state_and_its_parts_know_nothing_of_messages() {
 #[test]
 fn only_the_public_api_knows_the_type_of_the_store() {
     let src = root().join("library/cluster/src");
-    let public =
-        ["api", "backup", "endpoint", "handle.rs", "host.rs", "testing"].map(|it| src.join(it));
+    let public = ["api", "backup", "endpoint", "handle", "handle.rs", "host.rs", "testing"]
+        .map(|it| src.join(it));
     for file in files(&src, ".rs").iter().filter(|it| !public.iter().any(|dir| it.starts_with(dir)))
     {
         let text = std::fs::read_to_string(file).unwrap();

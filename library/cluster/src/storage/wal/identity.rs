@@ -14,8 +14,8 @@ use super::segment::Segment;
 use crate::protocol::identity::Identity;
 use crate::storage::files::{Lock, create_dir, explain, list_dir, lock_dir};
 use crate::storage::files::{other_version, write_atomically};
+use little_raft_system::descriptors::open_patiently;
 use little_raft_system::files;
-use little_raft_system::files::open_patiently;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 

@@ -6,8 +6,9 @@ use super::record::{Record, RecordOwner, SECTOR, latest_record, read_record, rec
 use crate::storage::files::{corrupt, explain};
 use crate::util::subjects::STORAGE;
 use little_raft::Index;
+use little_raft_system::descriptors::open_patiently;
 use little_raft_system::files;
-use little_raft_system::files::{Access, File, Metadata, open_patiently};
+use little_raft_system::files::{Access, File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
