@@ -12,7 +12,7 @@ const SIGNS = {
 };
 const NAMES = {
   "pre-vote-request": "asks whether it would get the vote", "vote-request": "asks for the vote",
-  vote: "a vote", heartbeat: "a heartbeat", append: "new entries", snapshot: "a snapshot",
+  vote: "says yes", heartbeat: "a heartbeat", append: "new entries", snapshot: "a snapshot",
   accept: "has the entries", refuse: "lacks entries", "timeout-now": "take over",
   "newer-term": "a newer term",
 };

@@ -39,7 +39,7 @@ export function fill(node, key, make) {
   keys.set(node, text);
   const focused = controlsIn(node).indexOf(document.activeElement);
   node.replaceChildren(...make());
-  if (focused >= 0) (controlsIn(node)[focused] ?? controlsIn(node)[0])?.focus({ preventScroll: true });
+  if (focused >= 0) (controlsIn(node)[focused] ?? controlsIn(node.closest("section"))[0])?.focus({ preventScroll: true });
 }
 
 /** The colour of a term, for the style sheet. Before the first term there is none. */

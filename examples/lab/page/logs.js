@@ -40,25 +40,28 @@ function makeEntry(machine, index, onSelect) {
   }, text.length > 3 ? `${text.slice(0, 2)}…` : text));
 }
 
+/** As in `view.rs`. */
+const MAX_ENTRIES = 24;
 let columns = 12;
+let shownLast = 0;
 
 /**
  * Finds out how many entries fit beside each other. This costs a layout, so it is not done for each
  * state.
  */
 export function measureLogs(root) {
-  columns = Math.max(6, Math.min(16, Math.floor((root.clientWidth - 110) / 28)));
+  columns = Math.max(6, Math.min(16, Math.floor((root.clientWidth - 116) / 28)));
 }
 
 export function drawLogs(root, view, onSelect) {
   const last = Math.max(1, ...view.machines.map(lastIndex));
-  const first = Math.max(1, last - columns + 1);
+  const first = Math.max(1, last - MAX_ENTRIES + 1);
   const key = [first, columns, view.machines.map((machine) => [
     machine.id, machine.role, machine.term, machine.voted_for, machine.base, machine.entries, machine.durable,
     machine.commit, machine.applied, machine.state, machine.is_paused, machine.leader,
   ])];
   fill(root, key, () => {
-    const indices = Array.from({ length: columns }, (_, column) => first + column);
+    const indices = Array.from({ length: Math.max(columns, last - first + 1) }, (_, column) => first + column);
     const rows = view.machines.map((machine) => html(
       "tr", { class: machine.role },
       html("th", { scope: "row" }, html("button", {
@@ -76,4 +79,6 @@ export function drawLogs(root, view, onSelect) {
     );
     return [html("table", {}, html("thead", {}, head), html("tbody", {}, ...rows))];
   });
+  if (last !== shownLast) root.scrollLeft = root.scrollWidth;
+  shownLast = last;
 }

@@ -8,6 +8,8 @@ import { request } from "./simulation.js";
 
 const element = (id) => document.getElementById(id);
 const MAX_REPLICAS = 7;
+/** The name and the title of each lesson. */
+const lessons = request({ do: "lessons" });
 const PLAY = "M8 5v14l11-7z";
 const PAUSE = "M8 5v14M16 5v14";
 
@@ -89,10 +91,6 @@ function drawControls() {
   element("transport").dataset.state = isPlaying ? "playing" : stopAt === null ? "paused" : "stepping";
   element("play-icon").setAttribute("d", isPlaying ? PAUSE : PLAY);
   element("play").ariaLabel = isPlaying ? "Pause" : "Go on";
-  // Setting a value would undo what the visitor is choosing in an open list.
-  for (const [id, value] of [["lessons", view.lesson?.name ?? ""], ["replicas", view.machines.length]]) {
-    if (element(id).dataset.shown !== String(value)) element(id).dataset.shown = element(id).value = value;
-  }
   setText(element("clock"), seconds(view.now));
   element("timeline").max = view.end;
   element("timeline").value = view.now;
@@ -113,6 +111,7 @@ function say(text) {
 const lab = {
   act(...actions) {
     lettersToWrite = 0;
+    keepFuture();
     for (const action of actions) ask({ do: "act", action });
   },
   explain: send,
@@ -142,20 +141,21 @@ const lab = {
     stopAt = view.next;
     draw();
   },
-  begin() {
+  begin(replicas) {
     leaveRun();
     isPlaying = true;
     lettersToWrite = 3;
-    ask({ do: "begin", replicas: Number(element("replicas").value), seed: Math.floor(Math.random() * 1e6) });
+    ask({ do: "begin", replicas, seed: Math.floor(Math.random() * 1e6) });
   },
   lesson(name) {
     leaveRun();
     lab.pause({ do: "lesson", name });
     history.replaceState(null, "", `#${view.moment}`);
+    element("lesson").querySelector("button").focus();
   },
   nextLesson() {
-    const names = [...element("lessons").options].map((option) => option.value);
-    lab.lesson(names[names.indexOf(view.lesson.name) + 1] || names[1]);
+    const names = lessons.map(([name]) => name);
+    lab.lesson(names[names.indexOf(view.lesson.name) + 1] ?? names[0]);
   },
   ask(name) {
     const leader = leading();
@@ -184,12 +184,25 @@ const lab = {
 
 const cluster = new Cluster(element("cluster"), lab.select);
 
-/** Keeps the present moment in the browser's history, so that its Back button returns here. */
+/** Keeps a moment in the browser's history, so that its Back button returns there. */
+function keep(moment) {
+  history.replaceState(null, "", `#${moment}`);
+  history.pushState(null, "", location.pathname);
+}
+
 function leaveRun() {
   selection = null;
   stopAt = null;
-  if (view) history.replaceState(null, "", `#${view.moment}`);
-  history[view ? "pushState" : "replaceState"](null, "", location.pathname);
+  if (view) keep(view.moment);
+}
+
+/** An action in the past takes the place of all later ones. */
+function keepFuture() {
+  const { moment } = send({ do: "go", to: view.end });
+  send({ do: "go", to: view.now });
+  if (moment.split("~").length === view.moment.split("~").length) return;
+  keep(moment);
+  say("The run goes on from here, without what you did later. The browser's Back button restores that.");
 }
 
 function frame(time) {
@@ -203,6 +216,7 @@ function frame(time) {
     ask({ do: "advance", to });
     // Each step of a lesson begins with a pause, so that its text can be read.
     if (view.now === stopAt || view.now < to || view.lesson?.step !== step) lab.pause();
+    if (view.lesson?.step !== step) element("lesson").scrollIntoView({ block: "nearest" });
     writeFirstLetters();
   }
   requestAnimationFrame(frame);
@@ -223,12 +237,9 @@ for (let replica = 1; replica <= MAX_REPLICAS; replica++) KEYS[replica] = () => 
 function onKey(event) {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
   const action = KEYS[event.key.toLowerCase()];
-  // Almost any key would choose from a closed list, and so begin another run. We open the list instead.
-  const isInList = event.target.matches("select") && !["Tab", "Shift"].includes(event.key) && !/^F\d/.test(event.key);
-  if (action || isInList) event.preventDefault();
-  if (event.type === "keyup") return;
-  if (action) action();
-  else if (isInList) event.target.showPicker();
+  // Esc also closes a menu.
+  if (action && event.key !== "Escape") event.preventDefault();
+  if (event.type === "keydown") action?.();
 }
 
 function connect() {
@@ -237,15 +248,17 @@ function connect() {
   on("heal", "click", lab.repair);
   on("add", "click", () => lab.act("add"));
   on("close", "click", () => lab.select(null));
-  on("first-lesson", "click", () => lab.lesson(element("lessons").options[1].value));
+  on("first-lesson", "click", () => lab.lesson(lessons[0][0]));
   on("play", "click", lab.toggle);
   on("back", "click", lab.back);
   on("step", "click", lab.step);
   on("share", "click", lab.share);
   on("speed", "input", drawSpeed);
   on("timeline", "input", (event) => lab.go(Number(event.target.value)));
-  on("replicas", "change", lab.begin);
-  on("lessons", "change", (event) => (event.target.value ? lab.lesson(event.target.value) : lab.begin()));
+  const offer = (id, text, onclick) =>
+    element(id).append(html("button", { type: "button", popovertarget: id, popovertargetaction: "hide", onclick }, text));
+  for (const [name, title] of lessons) offer("lessons", title, () => lab.lesson(name));
+  for (let count = 3; count <= MAX_REPLICAS; count++) offer("replicas", `${count} replicas`, () => lab.begin(count));
   addEventListener("keydown", onKey);
   addEventListener("keyup", onKey);
   addEventListener("resize", () => {
@@ -263,10 +276,9 @@ function openLink() {
   return moment && lab.pause({ do: "open", moment });
 }
 
-for (const [value, title] of request({ do: "lessons" })) element("lessons").append(html("option", { value }, title));
 element("loading").remove();
 connect();
 measureLogs(element("logs"));
 drawSpeed();
-if (!openLink()) lab.begin();
+if (!openLink()) lab.begin(5);
 requestAnimationFrame(frame);

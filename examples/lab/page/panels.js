@@ -173,7 +173,7 @@ export function drawLesson(root, view, isPlaying, lab) {
     return [
       html("p", { class: "heading" }, `${lesson.title} `, html("span", {}, `${lesson.step + 1} of ${lesson.steps}`)),
       html("p", { class: "text" }, lesson.text ?? "", " ", html("span", {}, lesson.next)),
-      html("p", { class: "buttons" }, ...buttons, button("Leave", lab.begin), sectionName(lesson.section)),
+      html("p", { class: "buttons" }, ...buttons, button("Leave", () => lab.begin(5)), sectionName(lesson.section)),
     ];
   });
 }

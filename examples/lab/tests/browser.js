@@ -74,11 +74,11 @@ const tests = {
 
   async "each lesson ends"() {
     const lab = await open();
-    const names = [...lab.find("#lessons").options].map((option) => option.value).filter((name) => name);
+    const names = [...lab.find("#lessons").children].map((button) => button.textContent);
     same(names.length, 8, "the number of lessons");
     lab.choose("#speed", 100);
     for (const name of names) {
-      lab.choose("#lessons", name);
+      lab.button(name).click();
       await until(() => {
         lab.button("Go on")?.click();
         return lab.button("Next lesson");
@@ -91,7 +91,7 @@ const tests = {
   async "in a lesson, only the lesson writes"() {
     const lab = await open();
     lab.choose("#speed", 65);
-    lab.choose("#lessons", "snapshot");
+    lab.button("A snapshot for a slow follower").click();
     await until(() => {
       lab.button("Go on")?.click();
       return lab.button("Next lesson");
@@ -105,12 +105,11 @@ const tests = {
     await until(() => lab.text(".replica.leader .state") === "ABC", "three letters are applied");
     lab.find("#play").click();
     const step = async () => {
-      const before = lab.find("#timeline").value;
       lab.find("#step").click();
       await until(lab.isPaused, "a step is complete");
-      holds(lab.find("#timeline").value !== before, "a step must take time");
     };
     await step();
+    const first = lab.text("#clock");
     for (let count = 0; count < 30; count++) {
       const before = describe(lab);
       await step();
@@ -120,6 +119,7 @@ const tests = {
       await step();
       same(describe(lab), after, "the state after the same step");
     }
+    holds(lab.text("#clock") !== first, "steps must take time");
   },
 
   async "a link leads to the same moment"() {
@@ -147,7 +147,7 @@ const tests = {
   async "a replica can be added, and another one removed"() {
     const lab = await open();
     lab.choose("#speed", 90);
-    lab.choose("#replicas", 3);
+    lab.button("3 replicas").click();
     await until(() => lab.find(".replica.leader"), "a leader is elected");
     const isAt = (id, role) => lab.find(`.replica[aria-label^="Replica ${id}, ${role}"]`);
     await until(() => lab.find("#add").ariaDisabled === "false", "a replica can be added");
@@ -198,14 +198,13 @@ const tests = {
 
   async "a lesson's last step opens paused, and a disturbed step can be repeated"() {
     const lab = await open("#5~1~election~@900000");
-    same(lab.find("#lessons").value, "election", "the menu");
     holds(lab.isPaused() && lab.text("#clock") === "0.900 s" && lab.button("Next lesson"), "it must open paused");
     lab.choose("#timeline", 170000);
     const step = lab.text("#lesson .heading");
     lab.find("#crash").click();
-    holds(!lab.text("#lesson").includes("leads") && lab.text("#lesson").includes("You have changed"), lab.text("#lesson"));
+    holds(!lab.text("#lesson").includes("the leader") && lab.text("#lesson").includes("You have changed"), lab.text("#lesson"));
     lab.button("Start this step again").click();
-    holds(lab.text("#lesson").includes("replica 3 leads") && lab.text("#lesson .heading") === step, lab.text("#lesson"));
+    holds(lab.text("#lesson").includes("has become the leader") && lab.text("#lesson .heading") === step, lab.text("#lesson"));
   },
 
   async "a step with nothing left to do does nothing"() {
@@ -216,7 +215,7 @@ const tests = {
 
   async "the keys work wherever the focus is"() {
     const lab = await open("#5~1~~@500000");
-    for (const selector of ["#write", "#lessons", "#replicas", "#speed", "#timeline", ".replica"]) {
+    for (const selector of ["#write", "#lessons-menu", "#speed", "#timeline", ".replica"]) {
       const control = lab.find(selector);
       control.focus();
       holds(!lab.press(" ", control) && !lab.isPaused(), `space must go on at ${selector}`);
@@ -224,9 +223,13 @@ const tests = {
       holds(!lab.press("3", control) && !lab.find("#details").hidden, `3 must select at ${selector}`);
       lab.press("Escape", control);
     }
-    holds(!lab.press("End", lab.find("#replicas")), "a key must not choose from a closed list");
     lab.press("W");
     holds(lab.text("#latest").includes("appends A"), lab.text("#latest"));
+    const before = describe(lab);
+    lab.choose("#timeline", 300000);
+    lab.press("r");
+    lab.frame.contentWindow.history.back();
+    await until(() => describe(lab) === before, "the Back button restores what a key has replaced");
   },
 
   async "open panels follow their subjects"() {

@@ -63,6 +63,8 @@ struct Server {
     bootstrap_check: Mutex<Option<BootstrapCheck>>,
     /// Held while a signal stops the replicas, so that `main` does not return before they have saved.
     stopping: Mutex<()>,
+    /// Set by a signal. A replica whose start ends after that is stopped at once.
+    must_stop: AtomicBool,
     is_closing: AtomicBool,
 }
 
@@ -105,6 +107,7 @@ impl Admin {
             handler: Mutex::default(),
             bootstrap_check: Mutex::default(),
             stopping: Mutex::default(),
+            must_stop: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
         });
         server.look_at_disk();
@@ -135,8 +138,11 @@ impl Admin {
         let server = Arc::downgrade(&self.server);
         let stop = move || {
             signals.forever().next();
-            let have_stopped = server.upgrade().is_none_or(|server| server.stop_replicas());
+            let stop_replicas = || server.upgrade().is_none_or(|server| server.stop_replicas());
+            let mut have_stopped = stop_replicas();
             thread::sleep(EXIT_DELAY);
+            // A replica that was starting may still be saving its state.
+            have_stopped &= stop_replicas();
             // `process::exit` flushes standard output, which may be a full pipe.
             backup::scratch::delete_all(|| signal_hook::low_level::exit((!have_stopped).into()));
         };
@@ -236,6 +242,9 @@ impl Admin {
         let weak = replica.downgrade();
         let get = move || Some(Box::new(weak.get()?) as Box<dyn DynHandle>);
         lock(&self.server.groups).insert(group.into(), Arc::new(get));
+        if self.server.must_stop.load(SeqCst) {
+            self.server.stop_replicas();
+        }
         self.server.look_at_disk();
         if is_restoring {
             lock(&self.server.restoring).insert(group.into());
@@ -291,6 +300,7 @@ impl Server {
     /// Stops all replicas at once, so that they share one deadline. Returns false if any has failed.
     fn stop_replicas(&self) -> bool {
         let _stopping = lock(&self.stopping);
+        self.must_stop.store(true, SeqCst);
         let replicas = Vec::from_iter(lock(&self.groups).values().filter_map(|get| get()));
         thread::scope(|scope| {
             for replica in &replicas {
@@ -575,5 +585,30 @@ impl<S: Store> DynHandle for Handle<S> {
             Err(error @ Error::OutcomeUnknown) => AdminResponse::Unfinished(error.to_string()),
             Err(error) => AdminResponse::Failed(error.to_string()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use little_raft_cluster::{Error, State};
+
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Nothing;
+
+    impl State for Nothing {
+        type Command = ();
+        type Outcome = ();
+        fn apply(&mut self, (): ()) {}
+    }
+
+    #[test]
+    fn a_replica_whose_start_ends_after_the_signal_serves_no_call() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let admin = Admin::open(Host::open(&dir, "test", "127.0.0.1:0")?)?;
+        assert!(admin.server.stop_replicas());
+        let config = Config::new([admin.host().address()]).bootstrapping();
+        assert_eq!(admin.start("main", config, Nothing)?.submit(()).wait(), Err(Error::Stopped));
+        Ok(())
     }
 }

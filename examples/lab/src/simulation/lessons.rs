@@ -63,12 +63,13 @@ fn has_state(world: &World, id: ReplicaID, letters: &str) -> bool {
     world.node(id).is_some_and(|node| node.state == letters)
 }
 
-/// The replicas that have this letter in the log on their disks.
+/// The replicas that have persisted this letter, and still have it in their logs.
 fn holders(world: &World, letter: &str) -> Vec<ReplicaID> {
-    let disks = world.nodes.iter().filter_map(|node| Some((node.id, node.disk.as_ref()?)));
-    let with_it =
-        disks.filter(|(_, disk)| disk.entries.iter().any(|it| *it.transitions == [letter]));
-    with_it.map(|(id, _)| id).collect()
+    let has_it = |raft: &Replica| {
+        let mut entries = (1..=raft.log.durable).filter_map(|index| raft.log.entry(index));
+        entries.any(|entry| *entry.transitions == [letter])
+    };
+    world.nodes.iter().filter(|node| has_it(&node.known())).map(|node| node.id).collect()
 }
 
 fn has_noted(world: &World, words: &str) -> bool {
@@ -162,8 +163,8 @@ pub static LESSONS: &[Lesson] = &[
                 actions: nothing,
             },
             Step {
-                text: "Three of five votes are a quorum, so replica 3 leads. It has added an empty \
-                       entry to its log.",
+                text: "Replica 3 has become the leader as soon as it had three of the five votes. It \
+                       has added an empty entry to its log.",
                 holds: |world| leads(world, 3),
                 next: "it sends that entry to the others, and commits it once a quorum has \
                        persisted it.",

@@ -343,7 +343,8 @@ impl Node {
         let id = self.id;
         let Some(raft) = &mut self.raft else { return };
         let Some(entry) = raft.propose(Arc::new(vec![letter.clone()])) else {
-            let reason = "it does not lead, or is transferring its leadership";
+            let leads = matches!(raft.role, Role::Leader { .. });
+            let reason = if leads { "it is about to step down" } else { "it does not lead" };
             return effects.notes.push(format!("Replica {id} rejects {letter}: {reason}."));
         };
         effects.notes.push(format!("Replica {id} appends {letter} to its log."));

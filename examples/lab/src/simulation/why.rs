@@ -113,6 +113,11 @@ fn why_not_elected(world: &World, node: &Node) -> Option<Explanation> {
     if !votes.contains(&id) {
         text.push("Its own vote only counts once it has persisted it.".into());
     }
+    if world.leader().is_some_and(|leader| !leader.log.membership().all_voters().contains(&id)) {
+        text.push(
+            "It is no voter in the leader's configuration, but cannot be sure of that.".into(),
+        );
+    }
     text.extend(obstacles(world, raft, votes));
     let missing = &raft.log.membership().all_voters() - votes;
     for voter in world.nodes.iter().filter(|it| it.id != id && missing.contains(&it.id)) {

@@ -96,3 +96,16 @@ fn a_wait_for_a_subscription_can_time_out_and_then_goes_on() {
     replica.submit(1).wait().unwrap();
     assert!(next(Duration::MAX).is_ok());
 }
+
+#[test]
+fn the_feed_of_every_release_keeps_its_numbers() {
+    let write = |dir: &std::path::Path| {
+        let mut numbers = Numbers::default();
+        numbers.apply(103);
+        backup::write(dir.join("backup"), &numbers).unwrap();
+    };
+    for dir in test_support::fixtures("feed", write) {
+        let Numbers { feed } = backup::read_exactly(dir.path().join("backup")).unwrap();
+        assert!(feed.start() == 3 && feed.iter().copied().eq(3..103));
+    }
+}

@@ -1,9 +1,13 @@
 //! A feed in a table gives its readers each event once, or says why it cannot.
 
+use crate::support::start_for_fixtures;
 use little_raft_methods::testing::TestCluster;
 use little_raft_methods::{CallError, Cursor, Error, Replicated, replicated};
 use little_raft_sqlite::{Database, Feed, Result};
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
+use test_support::fixtures;
 
 const NUMBERS: Feed<u64> = Feed::new("Numbers");
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -76,4 +80,25 @@ fn no_statement_makes_a_reader_miss_an_event_in_silence() -> Result<(), CallErro
     let unknown = Feed::<u64>::new("other").follow(node, Cursor::default(), 1, PATIENCE).wait();
     assert!(matches!(unknown, Err(CallError::Invalid(text)) if text.contains("no such table")));
     Ok(())
+}
+
+#[test]
+fn the_feed_of_every_release_goes_on_and_has_the_table_that_we_would_create() {
+    let write = |dir: &Path| {
+        let node = start_for_fixtures::<Numbers>(&dir.join("data"), None);
+        node.client().push(4, 2).wait().unwrap().unwrap();
+        fs::write(dir.join("cursor"), node.cursor_at(3).unwrap().to_string()).unwrap();
+    };
+    let schema = |node: &Replicated<Numbers>| {
+        let query = "SELECT sql FROM sqlite_schema WHERE tbl_name = 'numbers' ORDER BY name";
+        node.query(query).wait().unwrap().rows
+    };
+    let new = TestCluster::<Numbers>::new(1);
+    for dir in fixtures("sqlite-feed", write) {
+        let node = start_for_fixtures::<Numbers>(&dir.path().join("data"), None);
+        node.client().push(1, 100).wait().unwrap().unwrap();
+        let cursor = fs::read_to_string(dir.path().join("cursor")).unwrap().parse().unwrap();
+        assert_eq!(NUMBERS.follow(&node, cursor, 3, PATIENCE).wait().unwrap().events, [3, 4]);
+        assert_eq!((schema(&node).len(), schema(&node)), (3, schema(new.node(1))));
+    }
 }
