@@ -148,6 +148,14 @@ impl<S: Service> Replicated<S> {
         Ok(self.handle().cursor_at(number)?)
     }
 
+    /// The number of the event that follows a cursor, as from [`Handle::number_of`].
+    ///
+    /// # Errors
+    /// If the cursor is from before a restore, or this node is not a member yet.
+    pub fn number_of(&self, cursor: Cursor) -> Result<u64, CallError> {
+        Ok(self.handle().number_of(cursor)?)
+    }
+
     /// Not part of the public API. Like [`follow`](Self::follow), for a feed of any kind.
     #[doc(hidden)]
     pub fn follow_with<E: Send + 'static>(

@@ -4,7 +4,7 @@
 //! The rows are numbered from 1, so each has the number of the cursor that follows it.
 
 use crate::database::Database;
-use crate::error::Result;
+use crate::error::{self, ErrorKind, Result};
 use crate::lexer::quote;
 use little_raft_methods::macros::Excerpt;
 use little_raft_methods::{Call, Cursor, Error, Page, Replicated, Service, version};
@@ -59,7 +59,7 @@ impl<E> Feed<E> {
         self.trim_before(db, self.end(db)?.saturating_sub(count))
     }
 
-    /// Drops the events in front of the cursor with this [`number`](Cursor::number).
+    /// Drops the events in front of a cursor. Get its number from [`Replicated::number_of`].
     pub fn trim_before(&self, db: &mut Database, number: u64) -> Result<()> {
         let delete = format!("DELETE FROM {} WHERE number <= ?", quote(self.table));
         db.execute(&delete, [saturate(number)]).map(drop)
@@ -93,7 +93,8 @@ impl<E> Feed<E> {
         let query =
             format!("SELECT number, event FROM {table} WHERE number > ? ORDER BY number LIMIT ?");
         let range = [from, max_events.max(1) as u64].map(saturate);
-        let rows: Vec<(u64, E)> = db.query_all(&query, range, |row| row.try_into())?;
+        let rows =
+            db.query_all(&query, range, |row| Ok((row.get::<_, u64>(0)?, row.get::<_, E>(1))))?;
         let end = self.end(db)?;
         let next = rows.first().map_or(end, |(number, _)| number - 1);
         if next > from {
@@ -101,9 +102,15 @@ impl<E> Feed<E> {
         }
         let oldest = format!("SELECT min(number) - 1 FROM {table}");
         let start = db.query_row(&oldest, [], |row| row.get::<_, Option<u64>>(0))?.unwrap_or(end);
-        let consecutive =
-            rows.into_iter().zip(from..).take_while(|((it, _), before)| it - 1 == *before);
-        Ok(Excerpt { start, events: consecutive.map(|((_, event), _)| event).collect() })
+        if let Some((number, Err(error))) = rows.first() {
+            let text =
+                format!("{error}, in row {number}. To skip it, go on from `cursor_at({number})`");
+            return Err(error::Error::new(ErrorKind::Conversion, text));
+        }
+        let events = rows.into_iter().zip(from..);
+        let events = events
+            .map_while(|((number, event), before)| event.ok().filter(|_| number - 1 == before));
+        Ok(Excerpt { start, events: events.collect() })
     }
 }
 

@@ -201,7 +201,7 @@ fn a_reader_misses_nothing_across_a_restore() {
 #[test]
 fn the_simulation_finds_a_reader_that_only_keeps_a_number() {
     let by_number = |node: &Replicated<Show>, archive: &mut Archive| {
-        archive.cursor = node.cursor_at(archive.cursor.number())?;
+        archive.cursor = node.cursor_at(archive.orders.len() as u64)?;
         catch_up(node, archive)
     };
     let failure = with_reader(by_number).with_restore().try_run().unwrap_err();

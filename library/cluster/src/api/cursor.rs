@@ -8,14 +8,14 @@ use std::{fmt, io};
 /// restored group uses the numbers after its backup again. The default is the place before the very
 /// first event, in any group. A cursor does not name its feed, so don't mix up those of two feeds.
 ///
-/// As text, a cursor fits into a file, a URL or a header:
+/// As text, a cursor fits into a file, a URL or a header. It has a checksum, because a damaged number
+/// would skip events:
 ///
 /// ```
 /// # use little_raft_cluster::feed::Cursor;
-/// let cursor: Cursor = "68c617140035d2a4.4711".parse()?;
-/// assert_eq!(cursor.to_string(), "68c617140035d2a4.4711");
-/// assert_eq!(cursor.number(), 4711);
-/// assert!("4711".parse::<Cursor>().is_err());
+/// let text = "68c617140035d2a4.4711.2374c11f";
+/// assert_eq!(text.parse::<Cursor>()?.to_string(), text);
+/// assert!(text.replace("4711", "4712").parse::<Cursor>().is_err());
 /// # Ok::<(), std::io::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -36,7 +36,9 @@ pub struct Page<E> {
 }
 
 impl Cursor {
-    /// The number of the event that follows.
+    /// Not part of the public API. The number only has a meaning in the cursor's own group, which
+    /// `Handle::number_of` checks.
+    #[doc(hidden)]
     pub fn number(self) -> u64 {
         self.number
     }
@@ -53,7 +55,8 @@ impl<E> Page<E> {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}.{}", self.group, self.number)
+        let place = format!("{:x}.{}", self.group, self.number);
+        write!(f, "{place}.{:08x}", crc32fast::hash(place.as_bytes()))
     }
 }
 
@@ -63,12 +66,18 @@ impl FromStr for Cursor {
     /// Ignores the byte order mark and the line break that a file may have.
     fn from_str(text: &str) -> io::Result<Cursor> {
         let bare = text.trim_start_matches('\u{feff}').trim();
-        let (group, number) = bare.split_once('.').unwrap_or_default();
-        let (Ok(group), Ok(number)) = (u64::from_str_radix(group, 16), number.parse()) else {
-            let error = format!("{text:?} is not a cursor: pass it on unchanged");
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, error));
+        let parse = || {
+            let (group, rest) = bare.split_once('.')?;
+            let (number, _checksum) = rest.split_once('.')?;
+            Some(Cursor {
+                group: u64::from_str_radix(group, 16).ok()?,
+                number: number.parse().ok()?,
+            })
         };
-        Ok(Cursor { group, number })
+        parse().filter(|cursor| cursor.to_string() == bare).ok_or_else(|| {
+            let error = format!("{text:?} is not a cursor, or is damaged: pass it on unchanged");
+            io::Error::new(io::ErrorKind::InvalidInput, error)
+        })
     }
 }
 

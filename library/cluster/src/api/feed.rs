@@ -73,7 +73,7 @@ impl<E> Feed<E> {
         self.end
     }
 
-    /// Whether no event was ever pushed. If you add a feed to an existing state, give the field
+    /// Whether no event was ever pushed. If a rolling upgrade adds a feed to a state, give the field
     /// `#[serde(default, skip_serializing_if = "Feed::is_unused")]`.
     pub fn is_unused(&self) -> bool {
         self.end == 0
@@ -115,7 +115,7 @@ impl<E: Clone> Feed<E> {
     }
 
     /// Drops the events with lower numbers. To drop what a reader has handled, send the
-    /// [`number`](crate::feed::Cursor::number) of its cursor in a command.
+    /// [`number_of`](crate::Handle::number_of) its cursor in a command.
     pub fn trim_before(&mut self, number: u64) {
         while self.start < number.min(self.end) {
             let chunks = Arc::make_mut(&mut self.chunks);

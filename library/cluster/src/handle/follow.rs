@@ -40,8 +40,8 @@ impl<E: Clone> Excerpt<E> {
 
 /// # Feeds
 impl<S: Store> Handle<S> {
-    /// Returns up to `max_events` of the events after `cursor`, as soon as there is one. If none comes
-    /// within `timeout`, the page is empty. `feed` points to the [`Feed`] in your state.
+    /// Returns up to `max_events` of the events after `cursor`, as soon as there is one. A `max_events` of
+    /// 0 counts as 1. If no event comes within `timeout`, the page is empty. `feed` points to the [`Feed`] in your state.
     ///
     /// Go on from [`Page::next`], at this or any other replica, and you get each event once and in order.
     /// A replica that lags, or is cut off from the others, gives you the events later.
@@ -65,6 +65,21 @@ impl<S: Store> Handle<S> {
     /// [`Error::NotCurrent`] if this replica is not a member yet.
     pub fn cursor_at(&self, number: u64) -> Result<Cursor, Error> {
         Ok(Cursor { group: self.group_id().ok_or(Error::NotCurrent)?, number })
+    }
+
+    /// The number of the event that follows a cursor, as for a command that [trims](Feed::trim_before)
+    /// what a reader has handled.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the cursor is from before a restore, so that its number now belongs to
+    /// another event. Otherwise as for [`cursor_at`](Self::cursor_at).
+    pub fn number_of(&self, cursor: Cursor) -> Result<u64, Error> {
+        if cursor != self.cursor_at(cursor.number)? && cursor != Cursor::default() {
+            return Err(Error::Invalid(
+                "this cursor is from before a restore, or from another group".into(),
+            ));
+        }
+        Ok(cursor.number)
     }
 
     /// Not part of the public API. Like [`follow`](Self::follow), for a feed of any kind. `read` returns
@@ -102,10 +117,7 @@ impl<S: Store> Handle<S> {
     fn page_of<E>(&self, excerpt: Excerpt<E>, cursor: Cursor) -> Result<Page<E>, Error> {
         let Excerpt { start, events } = excerpt;
         let oldest = self.cursor_at(start)?;
-        if cursor.group != oldest.group && cursor != Cursor::default() {
-            return Err(Error::Restored { oldest });
-        }
-        if cursor.number < start {
+        if self.number_of(cursor).map_err(|_| Error::Restored { oldest })? < start {
             return Err(Error::Trimmed { oldest });
         }
         Ok(Page { next: Cursor { number: cursor.number + events.len() as u64, ..oldest }, events })

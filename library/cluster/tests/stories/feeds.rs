@@ -83,6 +83,8 @@ fn a_cursor_from_before_a_restore_is_refused_although_its_number_exists_again() 
     restored.submit(10).wait().unwrap();
     let oldest = restored.cursor_at(0).unwrap();
     assert_eq!(page(&restored, cursor, DEADLINE), Err(Error::Restored { oldest }));
+    assert!(matches!(restored.number_of(cursor), Err(Error::Invalid(_))));
+    assert_eq!(replica.number_of(cursor), Ok(4));
 }
 
 #[test]

@@ -77,6 +77,10 @@ fn no_statement_makes_a_reader_miss_an_event_in_silence() -> Result<(), CallErro
     assert_eq!(events(node, 2), trimmed(node, 3));
     assert_eq!(events(node, 3)?, [3, 4]);
 
+    assert_eq!(run("INSERT INTO numbers (event) VALUES (NULL)"), Ok(1));
+    assert_eq!(events(node, 4)?, [4, 5]);
+    assert!(events(node, 6).unwrap_err().to_string().contains("cursor_at(7)"));
+
     let unknown = Feed::<u64>::new("other").follow(node, Cursor::default(), 1, PATIENCE).wait();
     assert!(matches!(unknown, Err(CallError::Invalid(text)) if text.contains("no such table")));
     Ok(())
