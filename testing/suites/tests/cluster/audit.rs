@@ -51,7 +51,9 @@ macro_rules! state {
                     Edit::Add($key) => {
                         let _ = $add;
                     }
-                    Edit::Remove($key) => _ = $remove,
+                    Edit::Remove($key) => {
+                        let _ = $remove;
+                    }
                 }
             }
         }
@@ -194,11 +196,7 @@ fn a_state_beyond_the_budget_is_not_reloaded_for_each_command() {
 #[test]
 #[should_panic = "not deterministic"]
 fn a_late_random_number_in_a_state_beyond_the_budget() {
-    state!(
-        Large { text: String, number: u64 },
-        |it, _key| (),
-        std::mem::replace(&mut it.number, rand::random())
-    );
+    state!(Large { text: String, number: u64 }, |it, _key| (), it.number = rand::random());
     let cluster = TestCluster::of(Large { text: "x".repeat(7_000_000), number: 0 }, 1);
     short_test(cluster, EDITS, |_| ());
 }
