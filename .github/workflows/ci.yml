@@ -5,8 +5,12 @@ on:
   pull_request:
 jobs:
   checks:
+    strategy:
+      fail-fast: false
+      matrix:
+        script: [.ci/run, scripts/check-release]
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v7
         with:
@@ -19,7 +23,7 @@ jobs:
       # Ubuntu forbids unprivileged user namespaces, which the fault test and one other test need.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - uses: mamba-org/setup-micromamba@v3
-      - run: .ci/run
+      - run: ${{ matrix.script }}
   other-systems:
     strategy:
       matrix:

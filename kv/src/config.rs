@@ -4,7 +4,9 @@
 //! node when it starts and not at some later request.
 
 use crate::store::RELEASE;
-use crate::{printable, yaml};
+use crate::yaml;
+use little_raft_admin::escape;
+use little_raft_cluster::transport::is_loopback;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::Spanned;
@@ -430,7 +432,7 @@ impl Config {
     pub fn parse(text: &str) -> Result<Config, ConfigError> {
         let unreadable = |error: serde_saphyr::Error| {
             let line = error.location().map(|location| location.line());
-            let reason = printable(&without_location(error.to_string()));
+            let reason = escape(&without_location(error.to_string()));
             ConfigError { line, file: None, reason }
         };
         let mut config: Config = yaml::parse(text).map_err(unreadable)?;
@@ -626,11 +628,6 @@ pub fn new_token() -> String {
 /// The IP address in `host:port`, or `None` if the host is a name.
 fn ip_of(address: &str) -> Option<IpAddr> {
     without_port(address).trim_matches(['[', ']']).parse().ok()
-}
-
-/// Whether `host:port` says by itself that it is on this machine.
-pub fn is_loopback(address: &str) -> bool {
-    without_port(address) == "localhost" || ip_of(address).is_some_and(|ip| ip.is_loopback())
 }
 
 /// Describes a node's `metrics` address so that two descriptions are equal if the addresses clash.

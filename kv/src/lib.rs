@@ -44,19 +44,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Escapes the control characters in somebody else's text, so that it cannot forge a line of our
-/// output, or send commands to a terminal.
-pub fn printable(text: &str) -> String {
-    let mut printable = String::new();
-    for character in text.chars() {
-        match character.is_control() {
-            true => printable.extend(character.escape_default()),
-            false => printable.push(character),
-        }
-    }
-    printable
-}
-
 /// The message of an error's root cause. The outer layers tend to say no more than "transport
 /// error".
 pub fn cause(error: &dyn std::error::Error) -> String {

@@ -1,17 +1,18 @@
-"""Builds a release's programs twice: on the release's own libraries, and on today's.
+"""Builds a release's programs on today's libraries, and on the release's own.
 
-    target/released/0.3.0/source/    the released commit
-    target/released/0.3.0/old/       the programs that it builds
-    target/released/0.3.0/ported/    its tutorials and examples, as a workspace on today's libraries
-    target/released/0.3.0/new/       the programs that this workspace builds, and today's kv
-    target/released/target/          Cargo's directory for both, so that they share other crates
+    target/released/0.4.0/ported/    its tutorials and examples, as a workspace on today's libraries
+    target/released/0.4.0/new/       the programs that this workspace builds, and today's kv
+    target/released/0.4.0/source/    the released commit
+    target/released/0.4.0/old/       the programs that it builds
 
-Cargo takes two packages for one if they have the same name, version and dependencies, and the same
-path from their workspaces' roots. So we must not share a directory with today's workspace. Our two
-builds are safe, because today's libraries lie outside `ported`, and go by their absolute paths.
+Both workspaces share Cargo's build directory with today's, so that they compile little more than
+their own code. Cargo reuses a package if it has the same version, features and profile, and the
+same path from its workspace's root. So `ported` has links to today's libraries, and both get
+today's lock file, profiles and features. A release's own packages differ in their version.
 """
 
 import filecmp
+import json
 import os
 import re
 import shutil
@@ -41,7 +42,7 @@ PAGES = [
 
 WORKSPACE = """[workspace]
 resolver = "3"
-members = ["examples/*", "library_examples", "tutorials"]
+members = {members}
 # It needs RocksDB, and only uses what `examples/redb_store` does.
 exclude = ["examples/stores"]
 
@@ -56,37 +57,39 @@ def old_programs(release: Release) -> Path:
         return programs
     source = WORK / release.version / "source"
     _extract(release, source)
+    _make_workspace(release, source, ["examples/*", "kv", "testing/suites"])
     names = [*EXAMPLES, "kv", "reminders"]
-    packages = [f"--package={name}" for name in [*EXAMPLES, "kv", "suites"]]
+    packages = [f"--package={name}" for name in [*EXAMPLES, "kv", "suites", "features"]]
     binaries = [f"--bin={name}" for name in names]
-    _cargo(f"building {release.version}", source, "build", "--locked", *packages, *binaries)
+    _cargo(f"building {release.version}", source, "build", *packages, *binaries)
     _collect([BUILT / name for name in names], programs)
     stamp.write_text(release.commit)
     return programs
 
 
-def new_programs(release: Release) -> Path:
-    """Checks the release's programs against today's libraries, and returns those that we run."""
+def directory_of_new(release: Release) -> Path:
+    return WORK / release.version / "new"
+
+
+def new_programs(release: Release) -> None:
+    """Builds the release's programs on today's libraries, and collects those that we run."""
     kv = TODAYS_PROGRAMS / "kv"
-    for program in (kv, TODAYS_PROGRAMS / "tally"):
-        if not program.exists():
-            raise Failure(f"{program} is missing: run `cargo build -p kv -p tally` first")
+    if not kv.exists():
+        raise Failure(f"{kv} is missing: see CONTRIBUTING.md")
     ported = WORK / release.version / "ported"
     _port(release, ported)
     subject = f"of {release.version} on today's libraries"
-    packages = [f"--package={name}" for name in [*EXAMPLES, "tutorials"]]
-    _cargo(f"building the tutorials {subject}", ported, "build", *packages)
-    programs = WORK / release.version / "new"
+    everything = ["--profile=test", "--workspace", "--exclude=little_raft*"]
+    targets = ["--bins", "--examples", "--tests"]
+    _cargo(f"building the programs {subject}", ported, "build", *everything, *targets)
+    programs = directory_of_new(release)
     _collect([kv, *(BUILT / name for name in [*EXAMPLES, "reminders"])], programs)
-    # The profile for tests would build the libraries again.
-    doctests = ["--doc", "--profile=dev", "--package=tutorials"]
+    doctests = ["--doc", "--package=tutorials", "--package=features"]
     _cargo(f"running the READMEs {subject}", ported, "test", *doctests)
-    _cargo(f"checking the examples {subject}", ported, "check", "--workspace", "--all-targets")
     for program in programs.iterdir():
         old = programs.with_name("old") / program.name
         if old.exists() and filecmp.cmp(old, program, shallow=False):
-            raise Failure(f"Cargo gave us the old {program.name} for the new one: delete {WORK}")
-    return programs
+            raise Failure(f"Cargo gave us the old {program.name} for the new one: delete {TARGET}")
 
 
 def _port(release: Release, tree: Path) -> None:
@@ -99,17 +102,55 @@ def _port(release: Release, tree: Path) -> None:
         (tree / edit.file).write_text(text.replace(edit.old, edit.new))
     _add_tutorials(tree)
     _add_library_examples(tree)
+    _make_workspace(release, tree, ["examples/*", "library_examples", "tutorials"])
+    for libraries in ("little_raft", "library"):
+        shutil.rmtree(tree / libraries)
+        (tree / libraries).symlink_to(ROOT / libraries)
 
-    # Without their manifests, the old libraries cannot slip into the build.
-    for manifest in [tree / "little_raft/Cargo.toml", *tree.glob("library/*/Cargo.toml")]:
-        manifest.unlink()
-    library = re.compile(r'path = "(?:\.\./)+(little_raft|library/\w+)"')
+
+def _make_workspace(release: Release, tree: Path, members: list[str]) -> None:
+    """Gives the tree today's settings, in which its own packages keep their version."""
     for manifest in tree.rglob("Cargo.toml"):
-        text = library.sub(lambda found: f'path = "{ROOT / found[1]}"', manifest.read_text())
-        manifest.write_text(text)
-    settings = (tree / "Cargo.toml").read_text()
-    (tree / "Cargo.toml").write_text(WORKSPACE + settings[settings.index("[workspace.package]") :])
+        version = f'version = "{release.version}"'
+        manifest.write_text(re.sub(r"(?m)^version.workspace = true", version, manifest.read_text()))
+    _add_features(tree)
+    today = (ROOT / "Cargo.toml").read_text()
+    workspace = WORKSPACE.format(members=json.dumps([*members, "features"]))
+    (tree / "Cargo.toml").write_text(workspace + today[today.index("[workspace.package]") :])
     shutil.copy(ROOT / "Cargo.lock", tree)
+
+
+def _add_features(tree: Path) -> None:
+    """Adds an empty package, which asks for every feature that today's packages ask for."""
+    command = ["cargo", "metadata", "--format-version=1", "--no-deps"]
+    wanted: dict[str, set[str]] = {}
+    sources: dict[str, str] = {}
+    for package in json.loads(subprocess.check_output(command, cwd=ROOT))["packages"]:
+        # A macro and a build script have features of their own, and nothing links the fuzzer.
+        if package["name"] in ("little_raft_methods_macros", "fuzz"):
+            continue
+        for dependency in package["dependencies"]:
+            name = dependency["name"]
+            if dependency["optional"] or dependency["kind"] == "build":
+                continue
+            if "path" not in dependency:
+                sources[name] = f'version = "{dependency["req"]}"'
+            elif name.startswith("little_raft"):
+                sources[name] = f'path = "../{Path(dependency["path"]).relative_to(ROOT)}"'
+            else:
+                continue
+            features = wanted.setdefault(name, set())
+            features.update(dependency["features"])
+            features.update(["default"] if dependency["uses_default_features"] else [])
+    manifest = '[package]\nname = "features"\nedition = "2024"\n\n[lib]\ntest = false\n\n'
+    manifest += "[dependencies]\n"
+    for name, features in wanted.items():
+        defaults = f"default-features = {json.dumps('default' in features)}"
+        named = f"features = {json.dumps(sorted(features - {'default'}))}"
+        manifest += f"{name} = {{ {sources[name]}, {defaults}, {named} }}\n"
+    (tree / "features/src").mkdir(parents=True)
+    (tree / "features/src/lib.rs").touch()
+    (tree / "features/Cargo.toml").write_text(manifest)
 
 
 def _add_tutorials(tree: Path) -> None:
@@ -119,7 +160,8 @@ def _add_tutorials(tree: Path) -> None:
     program = readme.read_text().split("```rust,ignore\n")[1].split("```")[0]
     doctests = ""
     for number, page in enumerate(PAGES):
-        doctests += f'#[doc = include_str!("../../{page}")]\n'
+        shutil.copy2(tree / page, package / f"{number}.md")
+        doctests += f'#[doc = include_str!("../{number}.md")]\n'
         doctests += f"pub struct Page{number};\n"
     for name, text in [("reminders.rs", program), ("lib.rs", doctests)]:
         (package / "src" / name).write_text(text)
@@ -164,10 +206,15 @@ def _make_empty(directory: Path) -> None:
 def _cargo(task: str, workspace: Path, *arguments: str) -> None:
     """Runs Cargo. We only show its output if it fails, because old programs may cause warnings."""
     began = time.monotonic()
+    settings = {
+        "CARGO_BUILD_BUILD_DIR": str(TARGET),
+        "CARGO_BUILD_WARNINGS": "allow",
+        "CARGO_TARGET_DIR": str(BUILT.parent),
+    }
     done = subprocess.run(
         ["cargo", *arguments, "--quiet"],
         cwd=workspace,
-        env=os.environ | {"CARGO_TARGET_DIR": str(BUILT.parent)},
+        env=os.environ | settings,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -94,7 +94,7 @@ class Kv(Cluster):
         raise NotYet(f"node {node} reports no applied index")
 
     def _cause_comparison(self) -> None:
-        """On a busy machine, 0.3.0 does not always compare after a write, so repeat this."""
+        """On a busy machine, kv does not always compare after a write, so repeat this."""
         index = self._applied_index(1) + 3
         self.request(1, "PUT", "/kv/marker", "compare")
         deadline = time.monotonic() + 15

@@ -14,11 +14,15 @@ from pathlib import Path
 from cluster import BACKUP, Build, Cluster
 from failure import Failure
 from releases import HERE, ROOT, minor
+from services import Bookings
 from stories import found, still_works
+from tally import Tally
 
 FIXTURES = ROOT / "testing/fixtures"
 KILLED = "killed.tar.xz"
 STOPPED = "stopped.tar.xz"
+# Two programs have one more fixture each, from 0.4 on.
+EXTRAS: dict[type[Cluster], str] = {Tally: "snapshot.tar.xz", Bookings: "times.tar.xz"}
 # Every fixture has this many writes. box_office has one seat more, for the build that opens it.
 WRITES = 2
 
@@ -27,12 +31,24 @@ def directory_for(version: str, product: type[Cluster]) -> Path:
     return FIXTURES / minor(version) / "programs" / product.program
 
 
-def names_for(product: type[Cluster]) -> list[str]:
+def _usual_names(product: type[Cluster]) -> list[str]:
     return [STOPPED, KILLED, BACKUP] if product.has_admin else [STOPPED, KILLED]
 
 
+def extra_for(version: str, product: type[Cluster]) -> Path | None:
+    if product not in EXTRAS or minor(version) == "0.3":
+        return None
+    return directory_for(version, product) / EXTRAS[product]
+
+
+def paths_for(version: str, product: type[Cluster]) -> list[Path]:
+    extra = extra_for(version, product)
+    usual = [directory_for(version, product) / name for name in _usual_names(product)]
+    return [*usual, extra] if extra else usual
+
+
 def write(cluster: Cluster, build: Build, directory: Path) -> None:
-    """Writes all fixtures of one program into a new directory."""
+    """Writes the usual fixtures of one program into a new directory."""
     # A clean stop saves the state, so the kill leaves a snapshot, and a write that is only logged.
     found(cluster, build)
     cluster.stop_all()
@@ -54,8 +70,26 @@ def write(cluster: Cluster, build: Build, directory: Path) -> None:
 
     assert cluster.written == WRITES
     directory.mkdir(parents=True)
-    for name in names_for(type(cluster)):
+    for name in _usual_names(type(cluster)):
         shutil.copyfile(cluster.directory / name, directory / name)
+
+
+def write_extra(cluster: Cluster, build: Build, fixture: Path) -> None:
+    """Writes a snapshot of tally, or the times of bookings, both in a snapshot and in the log."""
+    found(cluster, build)
+    if isinstance(cluster, Bookings):
+        cluster.add_times()
+        cluster.stop_all()
+        cluster.start_all(build)
+    cluster.write(1)
+    if isinstance(cluster, Bookings):
+        cluster.add_times()
+    if isinstance(cluster, Tally):
+        cluster.fill_log()
+    cluster.verify_all()
+    cluster.kill_all()
+    _pack(cluster, fixture.name)
+    shutil.copyfile(cluster.directory / fixture.name, fixture)
 
 
 def open_whole(cluster: Cluster, build: Build, fixture: Path) -> None:
@@ -70,6 +104,8 @@ def open_whole(cluster: Cluster, build: Build, fixture: Path) -> None:
         subprocess.run(["tar", "-xf", fixture], cwd=cluster.directory, check=True)
         cluster.start_all(build)
     still_works(cluster)
+    if isinstance(cluster, Bookings) and fixture.name == EXTRAS[Bookings]:
+        cluster.verify_times()
 
 
 def freeze(version: str) -> None:

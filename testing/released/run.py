@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Checks our promises to the users of every release in `releases.txt`.
 
-Their programs still compile, their data still opens, and their clusters can be upgraded one node at
-a time. Today's kv and tally must be in `target/debug`. The nodes listen on ports from 21000 to
-21499.
+Their programs still compile, and their data still opens. A cluster of the latest release can be
+upgraded one node at a time. Today's programs must be in `target/debug`. The nodes listen on ports
+from 21000 to 21499.
 """
 
 import argparse
@@ -20,14 +20,13 @@ from pathlib import Path
 
 import build
 import fixtures
-import stories_of_0_3
 from cluster import Build, Cluster
 from database import Kv
 from failure import Failure
 from releases import minor, releases, todays_version
 from services import Bookings, BoxOffice, Reminders
-from stories import Story, stories_for
-from tally import Tally, followers
+from stories import Story, rolling, stories_for
+from tally import Tally
 
 PRODUCTS: list[type[Cluster]] = [Tally, BoxOffice, Bookings, Reminders, Kv]
 
@@ -72,46 +71,45 @@ def _play(story: Story, old: Build, new: Build, cluster: Cluster) -> None:
 
 def _fixture_trials(version: str, product: type[Cluster], programs: Build) -> list[Trial]:
     trials = []
-    for name in fixtures.names_for(product):
-        fixture = fixtures.directory_for(version, product) / name
+    for fixture in fixtures.paths_for(version, product):
         action = partial(fixtures.open_whole, build=programs, fixture=fixture)
-        trials.append(Trial(product, f"{minor(version)} fixture {name}", action))
+        trials.append(Trial(product, f"{minor(version)} fixture {fixture.name}", action))
     return trials
 
 
-def _todays_tally_trials(version: str, old: Build) -> list[Trial]:
-    """The tutorial's program has changed since 0.3, and its readers may upgrade to the new one."""
-    today = Build(build.TODAYS_PROGRAMS)
-    stories = stories_for(Tally) + ([followers] if minor(version) == "0.3" else [])
-    trials = [
-        Trial(Tally, f"{version} story {story.__name__}", partial(_play, story, old, today))
-        for story in stories
-    ]
-    trials += _fixture_trials(version, Tally, today)
-    return [replace(trial, title=f"{trial.title}, with today's program") for trial in trials]
+def _story_trial(product: type[Cluster], story: Story, old: Build, new: Build) -> Trial:
+    return Trial(product, f"story {story.__name__}", partial(_play, story, old, new))
+
+
+def build_all() -> None:
+    """Builds the programs, which is a check in itself."""
+    build.old_programs(releases()[-1])
+    for release in releases():
+        build.new_programs(release)
 
 
 def checks() -> list[Trial]:
-    """Builds the programs, which is a check in itself, and returns what to do with them."""
+    """Returns what to do with the programs that have been built."""
+    latest = releases()[-1]
+    old = Build(build.old_programs(latest))
+    today = Build(build.TODAYS_PROGRAMS)
     trials = []
+    # Today's bookings handles its times with another library than the released programs.
+    with_todays_program = [_story_trial(Bookings, rolling, old, today)]
     for release in releases():
-        old = Build(build.old_programs(release))
-        new = Build(build.new_programs(release))
+        new = Build(build.directory_of_new(release))
         for product in PRODUCTS:
-            stories = stories_for(product)
-            if minor(release.version) == "0.3":
-                stories += stories_of_0_3.stories_for(product)
-            for story in stories:
-                title = f"{release.version} story {story.__name__}"
-                trials.append(Trial(product, title, partial(_play, story, old, new)))
             trials += _fixture_trials(release.version, product, new)
-        trials += _todays_tally_trials(release.version, old)
+            if release == latest:
+                trials += [_story_trial(product, story, old, new) for story in stories_for(product)]
+        with_todays_program += _fixture_trials(release.version, Bookings, today)
+    trials += [replace(it, title=f"{it.title}, with today's program") for it in with_todays_program]
     # The next release may have its fixtures already.
     version = todays_version()
-    if all(minor(release.version) != minor(version) for release in releases()):
+    if minor(latest.version) != minor(version):
         for product in PRODUCTS:
             if fixtures.directory_for(version, product).exists():
-                trials += _fixture_trials(version, product, Build(build.TODAYS_PROGRAMS))
+                trials += _fixture_trials(version, product, today)
     return trials
 
 
@@ -127,6 +125,10 @@ def missing_fixtures(version: str) -> list[Trial]:
         if not directory.exists():
             action = partial(fixtures.write, build=programs, directory=directory)
             trials.append(Trial(product, f"{version} writing fixtures", action))
+        extra = fixtures.extra_for(version, product)
+        if extra and not extra.exists():
+            action = partial(fixtures.write_extra, build=programs, fixture=extra)
+            trials.append(Trial(product, f"{version} writing {extra.name}", action))
     return trials
 
 
@@ -151,14 +153,20 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--only", metavar="TEXT", help="run the trials whose names contain this")
+    modes.add_argument("--build", action="store_true", help="only build the programs")
+    modes.add_argument("--built", action="store_true", help="use the programs of the last --build")
     modes.add_argument("--write-fixtures", metavar="VERSION", help="write its missing fixtures")
     modes.add_argument("--freeze", metavar="VERSION", help="record the checksums of its fixtures")
     options = parser.parse_args()
     if options.freeze:
         fixtures.freeze(options.freeze)
+    elif options.build:
+        build_all()
     elif options.write_fixtures:
         run_all(missing_fixtures(options.write_fixtures))
     else:
+        if not options.built:
+            build_all()
         trials = [trial for trial in checks() if (options.only or "") in trial.name]
         if not trials:
             raise Failure(f"no trial has {options.only!r} in its name")

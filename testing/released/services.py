@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from uuid import UUID
 
 from cluster import BACKUP, NODES, Build, Cluster, expect
 
@@ -34,20 +35,18 @@ class BoxOffice(Service):
     program = "box_office"
     first_port = 21100
     SEATS = 3
-    # The program of 0.3 creates a group unless this variable is set. Later ones don't know the
-    # variable, and wait for the command `bootstrap`.
+    # The program of 0.3 creates a group unless this variable is set. Later ones wait for the
+    # command `bootstrap`.
     NO_BOOTSTRAP = "GROUP_EXISTS"
 
     def spawn_node(self, node: int, is_founder: bool) -> None:
         seeds = [self.raft_address(seed) for seed in NODES]
         addresses = [self.client_address(node), self.raft_address(node), *seeds]
-        variables = {} if is_founder else {self.NO_BOOTSTRAP: "yes"}
-        self.spawn(node, ["run", f"data/{node}", *addresses], variables)
+        self.spawn(node, ["run", f"data/{node}", *addresses], {self.NO_BOOTSTRAP: "yes"})
 
     def start_all(self, build: Build, *, is_founder: bool = False) -> None:
         super().start_all(build, is_founder=is_founder)
-        program = (build.directory / self.program).read_bytes()
-        if is_founder and self.NO_BOOTSTRAP.encode() not in program:
+        if is_founder:
             self.eventually("the bootstrap", lambda: self.admin(1, "bootstrap"))
 
     def try_write(self, node: int, number: int) -> None:
@@ -90,6 +89,16 @@ class Bookings(Methods):
     first_port = 21200
     EVENT = "/events/00000000-0000-0000-0000-000000000001"
     PRICE = "12.50"
+    # Each length of the fraction, a leap second, and years that not every library for dates has.
+    TIMES = (
+        "2999-06-01T20:00:00.500Z",
+        "2999-06-01T20:00:00.000120Z",
+        "2999-06-01T20:00:00.000000100Z",
+        "2999-06-30T23:59:60Z",
+        "9999-12-31T23:59:59Z",
+        "+12345-01-01T00:00:00Z",
+        "-12345-01-01T00:00:00Z",
+    )
 
     def try_write(self, node: int, number: int) -> None:
         if number == 1:
@@ -98,6 +107,18 @@ class Bookings(Methods):
         order = json.dumps({"customer": f"customer {number}", "amount": self.PRICE})
         for step in ("hold", "pay"):
             self.request(node, "POST", f"{self.EVENT}/1/{number}/{step}", order, f"{step} {number}")
+
+    def add_times(self) -> None:
+        """Adds an event for each of `TIMES`, and a hold, whose end the program computes."""
+        for number, begins in enumerate(self.TIMES):
+            event = {"name": "Concert", "begins": begins, "price": "1", "rows": 1, "seats": 1}
+            self.request(1, "PUT", f"/events/{UUID(int=100 + number)}", json.dumps(event))
+        self.request(1, "POST", f"/events/{UUID(int=100)}/1/1/hold", '{"customer": "Ann"}', "Ann")
+
+    def verify_times(self) -> None:
+        events = json.loads(self.eventually("a read", lambda: self.request(1, "GET", "/events")))
+        found = [event["begins"] for _, event in sorted(events.items())]
+        expect(1, found[1:], list(self.TIMES))
 
     def try_verify(self, node: int) -> None:
         expected = [

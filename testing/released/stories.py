@@ -4,10 +4,13 @@ Each story gets a cluster without data or processes. To give the nodes environme
 them with `Build(new.directory, {"NAME": "value"})`.
 """
 
+import secrets
 import shutil
 from collections.abc import Callable
+from functools import partial
 
 from cluster import NODES, Build, Cluster
+from failure import Failure, NotYet
 
 Story = Callable[[Cluster, Build, Build], None]
 
@@ -89,8 +92,53 @@ def replaced(cluster: Cluster, old: Build, new: Build) -> None:
     still_works(cluster)
 
 
+def _with_secret(build: Build, secret: str) -> Build:
+    return Build(build.directory, {"RAFT_SECRET": secret, "RUST_LOG": "warn"})
+
+
+def _write_without_retry(cluster: Cluster, node: int) -> None:
+    try:
+        cluster.try_write(node, cluster.written + 1)
+    except NotYet as error:
+        raise Failure(f"a write has failed at node {node}: {error}") from error
+    cluster.written += 1
+
+
+def _roll_out(cluster: Cluster, build: Build) -> None:
+    """Restarts each node. The write while it is down needs both others, whatever they run."""
+    for node in NODES:
+        leader = node % len(NODES) + 1
+        cluster.make_leader(leader)
+        cluster.stop(node)
+        _write_without_retry(cluster, leader)
+        cluster.start(node, build)
+        cluster.verify(node)
+        _write_without_retry(cluster, node)
+    cluster.verify_all()
+
+
+def _require_refusal(cluster: Cluster, node: int) -> None:
+    if "RAFT_SECRET" not in cluster.log_since_start(node):
+        raise NotYet(f"node {node} has not logged that its peers refuse it")
+
+
+def secret(cluster: Cluster, old: Build, new: Build) -> None:
+    """Gives a running cluster a secret, and then another one."""
+    first = secrets.token_hex(32)
+    second = secrets.token_hex(32)
+    found(cluster, old)
+    for accepted in (f"{first},none", first, f"{second},{first}", second):
+        _roll_out(cluster, _with_secret(new, accepted))
+
+    cluster.make_leader(1)
+    cluster.stop(3)
+    cluster.start(3, _with_secret(new, first))
+    cluster.eventually("the withdrawn secret", partial(_require_refusal, cluster, 3))
+    _write_without_retry(cluster, 1)
+
+
 def stories_for(product: type[Cluster]) -> list[Story]:
-    stories: list[Story] = [rolling, stopped, killed]
+    stories: list[Story] = [rolling, stopped, killed, secret]
     if product.has_admin:
         stories += [backup, replaced]
     return stories

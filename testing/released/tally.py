@@ -2,12 +2,15 @@
 
 import json
 import socket
-from functools import partial
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from cluster import NODES, REQUEST_TIMEOUT, Build, Cluster, expect
-from failure import Failure, NotYet
-from stories import found, restart, still_works
+from cluster import NODES, REQUEST_TIMEOUT, Cluster, expect
+from failure import NotYet
+
+# As many as tally serves at a time.
+CLIENTS = 64
+SNAPSHOTS = "data/*/*.snapshot"
 
 
 class Tally(Cluster):
@@ -33,7 +36,7 @@ class Tally(Cluster):
         expect(node, self._call_leader(_add(number)), _sum_up_to(number))
 
     def try_verify(self, node: int) -> None:
-        # In 0.3, only the leader answers reads.
+        # In the program of 0.3, only the leader answers reads.
         self.make_leader(node)
         expect(node, self._call(node, "Read"), _sum_up_to(self.written))
 
@@ -45,31 +48,14 @@ class Tally(Cluster):
         self.eventually("the transfer", lambda: self._call_leader({"SetVoters": [node]}))
         self.eventually("the other voters", lambda: self._call(node, {"SetVoters": NODES}))
 
-    def require_refusal(self, node: int, leader: int) -> None:
-        """Fails unless the node refuses the next write and a read, and names the leader."""
-
-        def attempt(call: object) -> None:
-            try:
-                answer = self._call(node, call)
-            except NotYet as refusal:
-                if f"ask replica {leader}" in str(refusal):
-                    return
-                raise
-            raise Failure(f"node {node} answered {answer!r} instead of refusing {call!r}")
-
-        self.eventually("a refused write", lambda: attempt(_add(self.written + 1)))
-        self.eventually("a refused read", lambda: attempt("Read"))
-
-    def write_and_read(self, node: int) -> None:
-        """Makes the next write and a read at this very node, and leaves the leader as it is."""
-        number = self.written + 1
-        for call in (_add(number), "Read"):
-            answer = self.eventually(f"{call} at node {node}", partial(self._call, node, call))
-            expect(node, answer, _sum_up_to(number))
-        self.written = number
+    def fill_log(self) -> None:
+        """Repeats the latest write, which changes nothing, until every node has a snapshot."""
+        with ThreadPoolExecutor(CLIENTS) as pool:
+            while len({path.parent for path in self.directory.glob(SNAPSHOTS)}) < len(NODES):
+                list(pool.map(self._call_leader, [_add(self.written)] * CLIENTS))
 
     def _call_leader(self, call: object) -> Any:
-        """In 0.3, only the leader takes writes, so we try each node, as tally's own client does."""
+        """Tries each node, as tally's client does. In that of 0.3, only the leader takes writes."""
         errors = {}
         for node in NODES:
             try:
@@ -87,27 +73,6 @@ class Tally(Cluster):
         if "Ok" not in reply:
             raise NotYet(f"node {node} answered {reply}")
         return reply["Ok"]
-
-
-def followers(cluster: Cluster, old: Build, new: Build) -> None:
-    """A follower with `Callers` passes calls on to a new leader, but not to one of 0.3."""
-    assert isinstance(cluster, Tally)
-    found(cluster, old)
-    restart(cluster, 2, new)
-    cluster.make_leader(1)
-    cluster.require_refusal(2, leader=1)
-    cluster.verify_all()
-
-    restart(cluster, 3, new)
-    cluster.make_leader(3)
-    cluster.write_and_read(2)
-    cluster.make_leader(1)
-    cluster.require_refusal(2, leader=1)
-
-    # The old build has to read the write that node 2 passed on, from its own disk too.
-    cluster.kill_all()
-    cluster.start_all(old)
-    still_works(cluster)
 
 
 def _add(number: int) -> object:

@@ -1,17 +1,17 @@
 //! The web front end: a page for people, and a JSON API for programs.
 
-use super::{Booking, BookingsClient, Event, Refusal};
+use super::{Booking, BookingsClient, Event, Refusal, Time};
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::serve::Listener;
 use axum::{Json, Router};
-use chrono::{DateTime, Utc};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
+use jiff::Timestamp;
 use little_raft_methods::{Advice, CallError};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Deserializer, de};
@@ -104,7 +104,7 @@ fn amount<'de, D: Deserializer<'de>>(from: D) -> Result<Decimal, D::Error> {
 #[derive(Deserialize)]
 struct NewEvent {
     name: String,
-    begins: DateTime<Utc>,
+    begins: Timestamp,
     #[serde(deserialize_with = "amount")]
     price: Decimal,
     rows: u16,
@@ -115,7 +115,7 @@ async fn set_event(
     State(bookings): Bookings, Path(id): Path<Uuid>, Json(event): Json<NewEvent>,
 ) -> Result<(), ApiError> {
     let NewEvent { name, begins, price, rows, seats } = event;
-    Ok(bookings.set_event(id, Event { name, begins, price, rows, seats }).await?)
+    Ok(bookings.set_event(id, Event { name, begins: begins.into(), price, rows, seats }).await?)
 }
 
 async fn seats(
@@ -132,7 +132,7 @@ struct Hold {
 async fn hold(
     State(bookings): Bookings, Path(seat): Path<(Uuid, u16, u16)>, headers: HeaderMap,
     Json(Hold { customer }): Json<Hold>,
-) -> Result<Json<DateTime<Utc>>, ApiError> {
+) -> Result<Json<Time>, ApiError> {
     Ok(Json(once(&bookings, &headers).hold(seat, &customer).await??))
 }
 

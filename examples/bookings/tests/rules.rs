@@ -2,8 +2,9 @@
 
 mod version_1;
 
-use bookings::{Booking, Bookings, Event, Refusal, Seat};
-use chrono::{DateTime, TimeDelta, Utc};
+use bookings::{Booking, Bookings, Event, Refusal, Seat, Time};
+use chrono::DateTime;
+use jiff::{SignedDuration, Timestamp};
 use little_raft_methods::check::Check;
 use little_raft_methods::testing::{at, run_timers};
 use rust_decimal::dec;
@@ -12,7 +13,7 @@ use uuid::Uuid;
 const SEAT: Seat = (Uuid::nil(), 3, 17);
 
 fn concert() -> Event {
-    let begins = "2027-06-01T20:00:00Z".parse().unwrap();
+    let begins = "2027-06-01T20:00:00Z".parse::<Timestamp>().unwrap().into();
     Event { name: "Concert".into(), begins, price: dec!(12.50), rows: 10, seats: 20 }
 }
 
@@ -40,8 +41,8 @@ fn the_servers_can_be_upgraded_one_by_one() {
 
 #[test]
 fn a_seat_that_is_not_paid_is_free_again() {
-    let noon: DateTime<Utc> = "2027-06-01T12:00:00Z".parse().unwrap();
-    let after = |minutes| (noon + TimeDelta::minutes(minutes)).into();
+    let noon: Timestamp = "2027-06-01T12:00:00Z".parse().unwrap();
+    let after = |minutes| (noon + SignedDuration::from_mins(minutes)).try_into().unwrap();
     let mut bookings = Bookings::default();
     bookings.set_event(Uuid::nil(), concert());
     assert!(at(after(0), || bookings.hold(SEAT, "Ann")).is_ok());
@@ -61,4 +62,16 @@ fn a_seat_that_is_not_paid_is_free_again() {
     at(after(60), || run_timers(&mut bookings));
     let paid = Booking::Paid { customer: "Bob".into(), price: dec!(12.50) };
     assert_eq!(bookings.bookings(Uuid::nil()), [(3, 17, paid)]);
+}
+
+/// A server that replays a hold has to compute the very text that the others have stored.
+#[test]
+fn a_time_has_the_text_that_chrono_gives_it() {
+    for digits in 0..=9 {
+        let nanos = 1_800_000_000_987_654_321 / 10_i64.pow(digits) * 10_i64.pow(digits);
+        let time = Time::from(Timestamp::from_nanosecond(nanos.into()).unwrap());
+        let text = serde_json::to_string(&time).unwrap();
+        assert_eq!(text, serde_json::to_string(&DateTime::from_timestamp_nanos(nanos)).unwrap());
+        assert_eq!(serde_json::from_str::<Time>(&text).unwrap(), time);
+    }
 }

@@ -6,7 +6,7 @@
 mod version_1;
 
 use bookings::{Booking, Confirmation, Event};
-use chrono::{TimeDelta, Utc};
+use jiff::{SignedDuration, Timestamp};
 use little_raft_methods::cli;
 use rust_decimal::dec;
 use serde_json::{Value, json};
@@ -75,7 +75,7 @@ impl Servers {
         let event = Uuid::new_v4();
         let concert = Event {
             name: "Concert".into(),
-            begins: Utc::now() + TimeDelta::days(1),
+            begins: (Timestamp::now() + SignedDuration::from_hours(24)).into(),
             price: dec!(12.50),
             rows: ROWS,
             seats: SEATS,

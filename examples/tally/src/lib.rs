@@ -8,7 +8,6 @@ const MAX_SESSIONS: usize = 10_000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    Noop,
     OpenSession,
     Add { session: u64, sequence: u64, amount: i64 },
 }
@@ -43,7 +42,6 @@ struct Session {
 impl Data {
     fn apply(&mut self, request: Request) -> Answer {
         match request {
-            Request::Noop => Answer::Done,
             Request::OpenSession => {
                 self.sessions_opened += 1;
                 self.sessions.insert(self.sessions_opened, Session::default());

@@ -1,6 +1,6 @@
 use little_raft::{RejectionReason::ChangeInProgress, ReplicaID};
 use little_raft_cluster::Advice;
-use little_raft_cluster::endpoint::{Callers, ControlError::Rejected, TcpNetwork};
+use little_raft_cluster::endpoint::{Attempt, Callers, ControlError::Rejected, TcpNetwork};
 use little_raft_cluster::storage::{DiskStorage, Identity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -48,8 +48,7 @@ fn run(config: &Config, id: ReplicaID) -> Result<()> {
     let endpoint = network.endpoint("tally", INITIAL_MEMBERS)?.with_callers(&callers);
     let (recv_msg, recv_transition) = (endpoint.notifications(), callers.notifications());
     let control = endpoint.control();
-    let noop = Request::Noop.into();
-    let replica = endpoint.into_replica(INITIAL_MEMBERS, counter.clone(), noop, HEARTBEAT);
+    let replica = endpoint.into_replica(INITIAL_MEMBERS, counter.clone(), Attempt::NOOP, HEARTBEAT);
 
     let sum = move || Answer::Sum(counter.lock().unwrap().data.sum);
     let answer = move |call| match call {

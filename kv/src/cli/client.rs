@@ -9,7 +9,7 @@ use crate::cli::failure::{Failure, Kind};
 use clap::Args;
 use kv::api::TIMED_OUT;
 use kv::cause;
-use kv::config::is_loopback;
+use little_raft_cluster::transport::is_loopback;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -7,7 +7,6 @@ use aws_lc_rs::digest::{Context, SHA256};
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
 use kv::api::NO_LEADER;
-use kv::printable;
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::{
@@ -15,6 +14,7 @@ use kv::proto::etcdserverpb::{
     StatusResponse,
 };
 use kv::proto::kv::operator_client::OperatorClient;
+use little_raft_admin::escape;
 use little_raft_cluster::backup::BackupTarget;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -160,7 +160,7 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
             "notice": notice, "notes": notes,
         }));
         for notice in notice.into_iter().chain(notes) {
-            notices += &format!("\n{}: {}", printable(&member.name), printable(notice));
+            notices += &format!("\n{}: {}", escape(&member.name), escape(notice));
         }
         row.push(member.client_ur_ls.first().cloned().unwrap_or_default());
         rows.push(row);
@@ -207,7 +207,7 @@ pub(crate) async fn transfer(
     client
         .call(Repeat::No, transfer, MaintenanceClient::new, MaintenanceClient::move_leader)
         .await?;
-    let text = || format!("{} is now the leader", printable(&next.name));
+    let text = || format!("{} is now the leader", escape(&next.name));
     Ok(output.print(&json!({ "leader": next.name }), text)?)
 }
 
@@ -323,7 +323,7 @@ async fn report_progress(client: &Client, new_member: Option<u64>) -> Failure {
                 ));
             }
             for note in notes {
-                eprintln!("{}: {}", printable(&member.name), printable(&note));
+                eprintln!("{}: {}", escape(&member.name), escape(&note));
             }
         }
     }

@@ -105,7 +105,7 @@ impl From<Status> for Failure {
             }
             message => message,
         };
-        Failure::new(kind, code, kv::printable(message))
+        Failure::new(kind, code, little_raft_admin::escape(message))
     }
 }
 

@@ -85,9 +85,6 @@ pub(crate) struct Recover {
     /// Recover without a quorum, and lose the writes that only reached the other nodes
     #[arg(long)]
     accept_loss: bool,
-    /// This is the default. Scripts for 0.3 still pass it
-    #[arg(long, hide = true, conflicts_with = "accept_loss")]
-    quorum: bool,
     /// Leave out the command that has killed all nodes twice, and everything after it
     #[arg(long)]
     before_fatal_command: bool,

@@ -35,7 +35,9 @@ impl Output {
 /// Formats a table, and aligns the columns in `numbers` to the right.
 pub(crate) fn table(headings: &[&str], rows: &[Vec<String>], numbers: &[usize]) -> String {
     let mut all = vec![Vec::from_iter(headings.iter().map(ToString::to_string))];
-    all.extend(rows.iter().map(|row| row.iter().map(|cell| kv::printable(cell)).collect()));
+    all.extend(
+        rows.iter().map(|row| row.iter().map(|cell| little_raft_admin::escape(cell)).collect()),
+    );
     little_raft_admin::table(&all, numbers).join("\n")
 }
 

@@ -2,7 +2,8 @@
 //! same rules as etcd. `flags.txt` says which flags exist, and which of them we ignore or refuse.
 
 use crate::config::Url;
-use crate::{printable, yaml};
+use crate::yaml;
+use little_raft_admin::escape;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -59,8 +60,7 @@ impl Flags {
             return flags.add_variables(&variables).map(|()| flags);
         };
         let text = read(file).map_err(|error| format!("cannot read {file}: {error}"))?;
-        let settings =
-            yaml::parse(&text).map_err(|error| printable(&format!("{file}: {error}")))?;
+        let settings = yaml::parse(&text).map_err(|error| escape(&format!("{file}: {error}")))?;
         let warnings = vec![format!("as in etcd, {file} replaces all flags and variables")];
         let mut flags = Flags { warnings, ..Flags::default() };
         flags.add_settings(None, &settings).map(|()| flags)
@@ -149,7 +149,7 @@ impl Flags {
                 _ => {}
             }
         }
-        Ok(warnings.iter().map(|warning| printable(warning)).collect())
+        Ok(warnings.iter().map(|warning| escape(warning)).collect())
     }
 
     /// The value of a flag, or `None` if it is absent or empty.

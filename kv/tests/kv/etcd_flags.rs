@@ -299,7 +299,7 @@ async fn the_life_of_a_cluster_under_kubeadm() {
         nodes.kill(own);
         nodes.raft[own] = free_address();
     }
-    assert_eq!(run_with_tls(nodes, "recover --quorum data0/kv data2/kv moved").code, 0);
+    assert_eq!(run_with_tls(nodes, "recover data0/kv data2/kv moved").code, 0);
     for own in all {
         fs::remove_dir_all(nodes.dir.path().join(format!("data{own}"))).unwrap();
         spawn(nodes, own, &kubeadm(nodes, own, &all));

@@ -2,7 +2,7 @@
 
 use crate::api::{connect, put};
 use crate::cli::{finish, program, run};
-use crate::common::{Cluster, send};
+use crate::common::{Cluster, root_with_cheap_hash, send};
 use crate::security::start_with_user;
 use kv::config::Config;
 use kv::proto::etcdserverpb::kv_client::KvClient;
@@ -123,6 +123,9 @@ fn init_pastes_no_settings_and_hands_out_no_certificate_of_another() {
 #[tokio::test]
 async fn wrong_passwords_for_one_user_lock_out_no_other() {
     let (cluster, token) = start_with_user().await;
+    let as_root = [("authorization", "root")];
+    let root = root_with_cheap_hash("plum");
+    send(cluster.address(0), "POST", "/v3/auth/user/add", &as_root, root).await.ok();
     let log_in = async |name: &str, password: &str| {
         let body = json!({ "name": name, "password": password }).to_string();
         cluster.post(0, "/v3/auth/authenticate", &body).await.status

@@ -3,7 +3,9 @@
 
 use crate::cli::{finish, program, run};
 use crate::common::processes::Processes;
-use crate::common::{Cluster, TIMEOUT, eventually, node_config, send, try_send};
+use crate::common::{
+    Cluster, TIMEOUT, eventually, node_config, root_with_cheap_hash, send, try_send,
+};
 use kv::config::{Config, Replicas};
 use kv::database::Database;
 use serde_json::json;
@@ -64,7 +66,7 @@ async fn the_client_port_is_closed_until_it_can_authenticate() {
     }
 
     let root = json!({ "name": "root", "password": "pear" }).to_string();
-    cluster.post(0, "/v3/auth/user/add", &root).await.ok();
+    cluster.post(0, "/v3/auth/user/add", &root_with_cheap_hash("pear")).await.ok();
     cluster.post(0, "/v3/auth/user/grant", r#"{"user": "root", "role": "root"}"#).await.ok();
     cluster.post(0, "/v3/auth/enable", "{}").await.ok();
     let login = send(&remote, "POST", "/v3/auth/authenticate", &[], &root).await.ok().json();

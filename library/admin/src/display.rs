@@ -2,13 +2,13 @@
 
 use crate::table::table;
 use crate::text::{escape, escape_lines};
-use humantime::format_rfc3339_seconds;
 use indicatif::{DecimalBytes, ProgressBar, ProgressStyle};
+use jiff::Timestamp;
 use little_raft_cluster::backup::{BackupInfo, Inspection};
 use little_raft_cluster::health::{Health, MemberHealth, SnapshotProgress};
 use serde_json::{Value, json};
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 /// The result of a command, as text for people and as JSON for programs.
 pub(crate) struct Report {
@@ -156,9 +156,8 @@ pub(crate) fn describe_inspection(group: &str, found: &Inspection) -> String {
 }
 
 pub(crate) fn describe_backup(path: &Path, info: BackupInfo, bytes: u64) -> Report {
-    /// The end of the year 9999, beyond which RFC 3339 has no dates.
-    const LATEST: Duration = Duration::from_secs(253_402_300_799);
-    let date = format_rfc3339_seconds(UNIX_EPOCH + info.taken_at.min(LATEST)).to_string();
+    let taken_at = Timestamp::UNIX_EPOCH.checked_add(info.taken_at).unwrap_or(Timestamp::MAX);
+    let date = format!("{taken_at:.0}");
     let mut lines = vec![
         format!("{} is an intact backup", path.display()),
         format!("  taken at: {date}"),

@@ -3,7 +3,7 @@
 use crate::admin_dir::AdminDir;
 use crate::display::{Bar, Report, describe_health, headline};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING};
-use crate::protocol::{UNKNOWN_REQUEST, receive, send, send_file};
+use crate::protocol::{receive, send, send_file};
 use crate::text::escape;
 use indicatif::DecimalBytes;
 use little_raft_cluster::backup::BackupTarget;
@@ -15,7 +15,7 @@ use serde_json::json;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Seek, Write};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, absolute};
+use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -420,10 +420,6 @@ impl Client<'_> {
         }
         match response {
             AdminResponse::Done => Ok(()),
-            // An older program can only open the file itself.
-            AdminResponse::Failed(reason) if reason.starts_with(UNKNOWN_REQUEST) => {
-                self.act(group, &Action::Bootstrap(Some(absolute(path)?)), None)
-            }
             AdminResponse::Failed(reason) => Err(escape(&reason).into()),
             other => Err(format!("the program sent the unexpected response {other:?}").into()),
         }

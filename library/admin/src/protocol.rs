@@ -22,10 +22,6 @@ const MAX_LINE_BYTES: u64 = 64 << 20;
 pub(crate) const NOT_RUNNING: &str =
     "the program is still starting this replica, or has dropped it";
 
-/// How a program begins its answer to a request that it does not know. Released programs say this
-/// too, so the text must not change.
-pub(crate) const UNKNOWN_REQUEST: &str = "the program cannot read this command";
-
 /// The health of each replica, keyed by group name.
 pub(crate) type Healths = BTreeMap<String, Health>;
 
@@ -59,8 +55,7 @@ pub(crate) enum Action {
     Check,
     ReplaceData,
     KeepGroup,
-    /// With the backup to start from, if any, as a path in the program's file system. A client only
-    /// sends a path if either side is too old for [`AdminRequest::BootstrapFrom`].
+    /// With the program's own copy of the backup to start from, if any.
     Bootstrap(Option<PathBuf>),
 }
 

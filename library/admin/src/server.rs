@@ -2,7 +2,7 @@
 
 use crate::admin_dir::{AdminDir, has_data};
 use crate::protocol::{Action, AdminRequest, AdminResponse, Healths, NOT_RUNNING};
-use crate::protocol::{UNKNOWN_REQUEST, receive, receive_file, send};
+use crate::protocol::{receive, receive_file, send};
 #[cfg(feature = "prometheus")]
 use crate::{metrics::metrics_of, metrics_port::MetricsPort};
 use little_raft_cluster::backup::{self, inspect, list_groups};
@@ -348,7 +348,7 @@ impl Server {
                 AdminResponse::Failed(error.to_string())
             }
             Err(error) => AdminResponse::Failed(format!(
-                "{UNKNOWN_REQUEST} ({error}): use the release that is running"
+                "the program cannot read this command ({error}): use the release that is running"
             )),
         };
         send(stream, &response)

@@ -731,19 +731,6 @@ fn run_against(command: &str, mut answer: impl FnMut(Value, &UnixStream) -> bool
 }
 
 #[test]
-fn bootstrap_gives_a_path_to_a_program_that_is_too_old_to_take_a_file() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let command = format!("bootstrap --from {}", file.path().display());
-    let code = run_against(&command, |request, mut stream| {
-        let is_known = request["Act"]["action"]["Bootstrap"] == json!(file.path());
-        let refusal = json!({ "Failed": "the program cannot read this command (unknown variant)" });
-        writeln!(stream, "{}", if is_known { json!("Done") } else { refusal }).unwrap();
-        is_known
-    });
-    assert_eq!(code, ExitCode::SUCCESS);
-}
-
-#[test]
 fn the_readme_has_each_command() {
     let help = Machines::new(1, 0).run(0, "--help");
     let (_, rest) = help.split_once("Commands:\n").unwrap();

@@ -338,8 +338,7 @@ impl<S: Store> Handle<S> {
     /// itself gets it back.
     ///
     /// # Errors
-    /// As for [`remove_member`](Self::remove_member). A leader that runs 0.3 ignores this call, which
-    /// then ends with [`Error::OutcomeUnknown`].
+    /// As for [`remove_member`](Self::remove_member).
     pub fn demote_voter(&self, address: &str) -> Pending<()> {
         self.shared.change(parse(address).map(Change::Demote))
     }

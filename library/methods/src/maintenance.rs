@@ -48,8 +48,7 @@ struct Note {
     /// Whether the node serves, or did so a moment ago. While there is no leader, only the node
     /// itself knows whether it serves, and a rollback restarts every leader.
     is_serving: bool,
-    /// The newest rules that the node can apply. They follow the other fields, except under 0.3.
-    #[serde(skip)]
+    /// The newest rules that the node can apply.
     rules: u32,
     /// What the library says about a note that we have received.
     #[serde(skip)]
@@ -188,7 +187,7 @@ impl<S: Service> Maintenance<S> {
             self.own.wall_clock = microseconds((self.wall_clock)());
             self.served_at = last_served(self.handle.health().phase, self.served_at, now);
             self.own.is_serving = self.served_at.is_some();
-            let _ = self.handle.publish_note(encode(&(&self.own, self.own.rules)));
+            let _ = self.handle.publish_note(encode(&self.own));
         }
         let Some(status) = self.handle.status() else { return };
         let notes = self.recent_notes();
@@ -261,8 +260,7 @@ impl<S: Service> Maintenance<S> {
     fn recent_notes(&self) -> BTreeMap<ReplicaID, Note> {
         let recent = self.handle.notes().into_iter().filter(|(_, it)| it.age <= MAX_NOTE_AGE);
         let decoded = recent.filter_map(|(id, it)| {
-            let (mut note, rest) = postcard::take_from_bytes::<Note>(&it.bytes).ok()?;
-            note.rules = postcard::from_bytes(rest).unwrap_or(1);
+            let mut note: Note = postcard::from_bytes(&it.bytes).ok()?;
             note.is_confirmed = it.is_confirmed;
             note.wall_clock = note.wall_clock.saturating_add(it.age.as_micros() as u64);
             Some((id, note))

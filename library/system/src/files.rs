@@ -4,10 +4,11 @@
 //! The files and directories that we create can only be read by their owner. A log contains all of
 //! a program's data, so anybody who can read it bypasses the program's own access control.
 
-use crate::scratch::skips_fsyncs;
+#[cfg(feature = "testing")]
+use crate::unsynced::{Unsynced, skips_fsyncs};
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, OpenOptions, TryLockError};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, Write};
 use std::path::Path;
 
 /// An open file.
@@ -154,6 +155,7 @@ impl FileSystem for RealFiles {
         options.read(true).write(access != Access::Read);
         options.create(access == Access::WriteOrCreate).create_new(access == Access::Create);
         let file = options.open(path)?;
+        #[cfg(feature = "testing")]
         if skips_fsyncs(path) {
             return Ok(Box::new(Unsynced { file }));
         }
@@ -209,8 +211,12 @@ impl FileSystem for RealFiles {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        #[cfg(feature = "testing")]
+        if skips_fsyncs(dir) {
+            return Ok(());
+        }
         // `File::open` cannot open a directory on Windows, which needs no such fsync.
-        if cfg!(windows) || skips_fsyncs(dir) { Ok(()) } else { fs::File::open(dir)?.sync_all() }
+        if cfg!(windows) { Ok(()) } else { fs::File::open(dir)?.sync_all() }
     }
 
     #[cfg(unix)]
@@ -281,76 +287,6 @@ impl OpenFile for fs::File {
     #[cfg(not(unix))]
     fn space(&self) -> Option<Space> {
         None
-    }
-}
-
-/// A real file in a test's directory, whose fsyncs do nothing.
-#[derive(Debug)]
-struct Unsynced {
-    file: fs::File,
-}
-
-impl Read for Unsynced {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read(buffer)
-    }
-}
-
-impl Write for Unsynced {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
-}
-
-impl Seek for Unsynced {
-    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        self.file.seek(position)
-    }
-}
-
-impl OpenFile for Unsynced {
-    fn as_real(&self) -> Option<&RealFile> {
-        Some(&self.file)
-    }
-
-    fn metadata(&self) -> io::Result<Metadata> {
-        OpenFile::metadata(&self.file)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn sync_all(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn try_clone(&self) -> io::Result<File> {
-        Ok(Box::new(Unsynced { file: self.file.try_clone()? }))
-    }
-
-    fn try_lock(&self) -> Result<(), TryLockError> {
-        self.file.try_lock()
-    }
-
-    fn try_lock_shared(&self) -> Result<(), TryLockError> {
-        self.file.try_lock_shared()
-    }
-
-    fn unlock(&self) -> io::Result<()> {
-        self.file.unlock()
-    }
-
-    fn space(&self) -> Option<Space> {
-        self.file.space()
     }
 }
 

@@ -7,6 +7,8 @@ pub mod simulator;
 pub mod streams;
 pub mod sync;
 pub mod thread;
+#[cfg(feature = "testing")]
+pub mod unsynced;
 
 use files::{FileSystem, RealFiles};
 use simulator::simulator;

@@ -2,24 +2,13 @@
 //!
 //! A signal runs no destructors, so we also keep a list of all copies. A command that is about to
 //! die of a signal calls [`delete_all`].
-//!
-//! The replicas of a test keep their files in such directories too, and do
-//! [without fsyncs](ScratchDir::without_fsyncs) there.
 
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::path::{Path, PathBuf, absolute};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 static PATHS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
-/// The directories from [`ScratchDir::without_fsyncs`]. Outside of tests, there are none.
-static WITHOUT_FSYNCS: RwLock<Vec<PathBuf>> = RwLock::new(Vec::new());
-
-/// Whether this absolute path is within a directory that does without fsyncs.
-pub(crate) fn skips_fsyncs(path: &Path) -> bool {
-    let dirs = WITHOUT_FSYNCS.read().unwrap_or_else(PoisonError::into_inner);
-    dirs.iter().any(|dir| path.starts_with(dir))
-}
 
 fn paths() -> MutexGuard<'static, Vec<PathBuf>> {
     PATHS.lock().unwrap_or_else(PoisonError::into_inner)
@@ -78,14 +67,6 @@ impl ScratchDir {
         Ok(ScratchDir { listed })
     }
 
-    /// Makes [`files`](crate::files()) skip all fsyncs within this directory. That is for tests,
-    /// which never need their files after a power cut.
-    #[must_use]
-    pub fn without_fsyncs(self) -> ScratchDir {
-        WITHOUT_FSYNCS.write().unwrap_or_else(PoisonError::into_inner).push(self.path().into());
-        self
-    }
-
     /// The directory's absolute path.
     pub fn path(&self) -> &Path {
         self.listed.path()
@@ -95,8 +76,6 @@ impl ScratchDir {
 impl Drop for ScratchDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(self.path());
-        let mut dirs = WITHOUT_FSYNCS.write().unwrap_or_else(PoisonError::into_inner);
-        dirs.retain(|dir| dir != self.path());
     }
 }
 
@@ -116,22 +95,4 @@ pub fn delete_all(exit: impl FnOnce()) {
         let _ = fs::remove_dir_all(dir);
     }
     exit();
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{ScratchDir, skips_fsyncs};
-    use std::env;
-
-    #[test]
-    fn fsyncs_are_only_skipped_within_the_directory_and_while_it_exists() {
-        let parent = ScratchDir::new(env::temp_dir(), "parent-").unwrap();
-        let dir = ScratchDir::new(parent.path(), "test-").unwrap().without_fsyncs();
-        let file = dir.path().join("groups/main/meta");
-        assert!(skips_fsyncs(&file));
-        assert!(!skips_fsyncs(parent.path()));
-        assert!(!skips_fsyncs(&dir.path().with_added_extension("sibling")));
-        drop(dir);
-        assert!(!skips_fsyncs(&file));
-    }
 }

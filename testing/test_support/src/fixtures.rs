@@ -2,6 +2,7 @@
 //! `testing/fixtures/RELEASE/NAME/`, and `docs/formats.md` explains how to add more. Those of a
 //! published release are frozen.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::{env, fs};
@@ -19,6 +20,11 @@ const RELEASE: &str =
 /// # Panics
 /// If the current release has no such fixture, or a file cannot be copied.
 pub fn fixtures(name: &str, write: impl FnOnce(&Path)) -> Vec<TempDir> {
+    fixtures_by_release(name, write).into_values().collect()
+}
+
+/// Like [`fixtures`], but with the release of each, such as "0.4".
+pub fn fixtures_by_release(name: &str, write: impl FnOnce(&Path)) -> BTreeMap<String, TempDir> {
     // Two tests may use the same fixture, and only one of them must write it.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -31,13 +37,14 @@ pub fn fixtures(name: &str, write: impl FnOnce(&Path)) -> Vec<TempDir> {
         write(written.path());
         copy_dir(written.path(), &current);
     }
-    let mut copies = Vec::new();
+    let mut copies = BTreeMap::new();
     for release in fs::read_dir(root).unwrap() {
-        let fixture = release.unwrap().path().join(name);
+        let release = release.unwrap();
+        let fixture = release.path().join(name);
         if fixture.exists() {
             let copy = TempDir::new().unwrap();
             copy_dir(&fixture, copy.path());
-            copies.push(copy);
+            copies.insert(release.file_name().into_string().unwrap(), copy);
         }
     }
     copies

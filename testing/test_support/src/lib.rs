@@ -5,7 +5,7 @@ mod process;
 mod tutorial;
 mod waiting;
 
-pub use fixtures::fixtures;
+pub use fixtures::{fixtures, fixtures_by_release};
 pub use process::{Process, example};
 pub use tutorial::{code_blocks, follow};
 pub use waiting::{DEADLINE, SetOnDrop, insist, wait_for, wait_until, wait_until_eq};

@@ -6,11 +6,13 @@
 #[path = "../../src/web.rs"]
 pub mod web;
 
-use chrono::{DateTime, TimeDelta, Utc};
+use bookings::Time;
+use jiff::{SignedDuration, Timestamp};
 use little_raft_methods::{now, replicated};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 use uuid::Uuid;
 
 /// The event, the row, and the seat's number in that row.
@@ -23,7 +25,7 @@ pub struct Bookings {
     /// The seats that are not free.
     bookings: BTreeMap<Seat, Booking>,
     /// When each hold ends, earliest first.
-    ends: BTreeSet<(DateTime<Utc>, Seat)>,
+    ends: BTreeSet<(Time, Seat)>,
 }
 
 /// Something that people come to see.
@@ -32,7 +34,7 @@ pub struct Event {
     /// The event's title.
     pub name: String,
     /// When the event begins. No seats can be held after that.
-    pub begins: DateTime<Utc>,
+    pub begins: Time,
     /// What a seat costs.
     pub price: Decimal,
     /// The number of rows.
@@ -50,7 +52,7 @@ pub enum Booking {
         /// Who holds it.
         customer: String,
         /// When the hold expires.
-        until: DateTime<Utc>,
+        until: Time,
     },
     /// The seat is sold.
     Paid {
@@ -86,20 +88,21 @@ impl Bookings {
     }
 
     /// Holds a seat for a customer, and returns when the hold expires.
-    pub fn hold(&mut self, seat: Seat, customer: &str) -> Result<DateTime<Utc>, Refusal> {
-        let now: DateTime<Utc> = now().into();
+    pub fn hold(&mut self, seat: Seat, customer: &str) -> Result<Time, Refusal> {
+        let now = Timestamp::try_from(now()).unwrap();
         let (event, row, number) = seat;
         let event = self.events.get(&event).ok_or(Refusal::NotForSale)?;
         let is_there = (1..=event.rows).contains(&row) && (1..=event.seats).contains(&number);
-        if !is_there || event.begins <= now {
+        if !is_there || event.begins.instant() <= now {
             return Err(Refusal::NotForSale);
         }
         if self.bookings.contains_key(&seat) {
             return Err(Refusal::Taken);
         }
-        let until = now + TimeDelta::minutes(10);
-        self.ends.insert((until, seat));
-        self.bookings.insert(seat, Booking::Held { customer: customer.to_string(), until });
+        let until = Time::from(now + SignedDuration::from_mins(10));
+        self.ends.insert((until.clone(), seat));
+        self.bookings
+            .insert(seat, Booking::Held { customer: customer.to_string(), until: until.clone() });
         Ok(until)
     }
 
@@ -108,7 +111,7 @@ impl Bookings {
         let (event, _, _) = seat;
         let price = self.events.get(&event).ok_or(Refusal::NotForSale)?.price;
         let until = match self.bookings.get(&seat) {
-            Some(Booking::Held { customer: holder, until }) if holder == customer => *until,
+            Some(Booking::Held { customer: holder, until }) if holder == customer => until.clone(),
             _ => return Err(Refusal::NotHeld),
         };
         if amount != price {
@@ -119,18 +122,17 @@ impl Bookings {
         Ok(())
     }
 
-    fn next_end(&self) -> Option<DateTime<Utc>> {
-        self.ends.first().map(|(end, _)| *end)
+    fn next_end(&self) -> Option<SystemTime> {
+        let (end, _) = self.ends.first()?;
+        end.instant().try_into().ok()
     }
 
     /// The cluster calls this by itself, at the time that `next_end` returns.
     #[call_at(next_end)]
     fn end_holds(&mut self) {
-        let now: DateTime<Utc> = now().into();
-        while let Some((end, seat)) = self.ends.first().copied()
-            && end <= now
+        while self.next_end().is_some_and(|end| end <= now())
+            && let Some((_, seat)) = self.ends.pop_first()
         {
-            self.ends.pop_first();
             self.bookings.remove(&seat);
         }
     }

@@ -3,6 +3,7 @@
 pub(crate) mod processes;
 pub(crate) mod proxy;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -11,7 +12,7 @@ use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use kv::config::{Config, NodeConfig};
 use kv::database::Database;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -151,6 +152,13 @@ impl Cluster {
     pub(crate) async fn post(&self, index: usize, path: &str, body: &str) -> HttpResponse {
         send(self.address(index), "POST", path, &[], body).await
     }
+}
+
+/// The request that adds root with the cheapest hash there is. With the usual one, a busy machine
+/// may not get through ten guesses within the minute in which they count.
+pub(crate) fn root_with_cheap_hash(password: &str) -> String {
+    let hash = BASE64_STANDARD.encode(bcrypt::hash(password, 4).unwrap());
+    json!({ "name": "root", "hashedPassword": hash }).to_string()
 }
 
 /// Waits until something is true.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::cmp::Ordering;
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 /// The longest host name, a colon and a port.
@@ -69,14 +69,6 @@ impl Address {
         &spellings.written
     }
 
-    /// Whether the address says by itself that it stays on this machine.
-    pub(crate) fn is_loopback(&self) -> bool {
-        match self.canonical().parse::<SocketAddr>() {
-            Ok(numeric) => numeric.ip().to_canonical().is_loopback(),
-            Err(_) => self.canonical().starts_with("localhost:"),
-        }
-    }
-
     /// What to dial, in order. A name that needs the search list, or is in `/etc/hosts`, may only
     /// resolve without a final dot.
     pub(crate) fn spellings(&self) -> Vec<String> {
@@ -88,6 +80,20 @@ impl Address {
     pub(crate) fn canonical(&self) -> &str {
         let Address(spellings) = self;
         &spellings.canonical
+    }
+}
+
+/// Not part of the public API. Whether `host:port`, or a host alone, says by itself that it stays on
+/// this machine.
+#[doc(hidden)]
+pub fn is_loopback(address: &str) -> bool {
+    let host = match address.rsplit_once(':') {
+        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
+        _ => address,
+    };
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(numeric) => numeric.to_canonical().is_loopback(),
+        Err(_) => host.strip_suffix('.').unwrap_or(host).eq_ignore_ascii_case("localhost"),
     }
 }
 

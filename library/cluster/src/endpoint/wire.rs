@@ -3,7 +3,7 @@
 use crate::api::config::DEFAULT_MAX_COMMAND_BYTES;
 use crate::protocol::convert::convert_message;
 use crate::protocol::encodings::Encodings;
-use crate::protocol::message::PeerMessage;
+use crate::protocol::message::{PeerMessage, TOO_OLD};
 use crate::protocol::meta::GroupID;
 use crate::protocol::packet::{MAX_PACKET_BYTES, Packet, encode_sized};
 use bytes::Bytes;
@@ -52,7 +52,7 @@ pub(super) enum Content<B> {
 /// The encoded form of an entry's transitions, which is a `One` per transition.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Encoded<B> {
-    /// The whole list, as release 0.3 may send it.
+    /// The whole list. Only release 0.3 sends this, and we refuse it.
     All(B),
     One(B),
 }
@@ -146,14 +146,10 @@ where
         let mut transitions = Vec::new();
         let mut bytes = Vec::with_capacity(entry.transitions.len());
         for part in entry.transitions.iter() {
-            match *part {
-                Encoded::One(one) => {
-                    let (transition, is_unchanged) = decode_and_compare(one, unchecked)?;
-                    transitions.push(transition);
-                    bytes.extend(is_unchanged.then(|| packet.slice_ref(one)));
-                }
-                Encoded::All(all) => transitions.extend(decode::<Vec<T>>(all, unchecked)?),
-            }
+            let Encoded::One(one) = *part else { return Err(format!("it {TOO_OLD}").into()) };
+            let (transition, is_unchanged) = decode_and_compare(one, unchecked)?;
+            transitions.push(transition);
+            bytes.extend(is_unchanged.then(|| packet.slice_ref(one)));
         }
         received.push((index, bytes));
         Ok(transitions)

@@ -1,7 +1,7 @@
 //! How replicas find out about each other. Anybody may send a discovery request to any address, and
 //! a running replica responds even if it belongs to another group of the same name.
 
-use super::meta::{Addresses, CommittedMembership, HighWaterMarks, Seats, Succession};
+use super::meta::{Addresses, CommittedMembership, HighWaterMarks, Incarnation, Seats, Succession};
 use super::nomination::Nominations;
 use super::stats::PeerStats;
 use crate::api::address::Address;
@@ -25,6 +25,13 @@ pub(crate) struct Header {
     pub(crate) quorum_since: Option<u64>,
     /// The nominees. They only accompany a snapshot, which may replace the entry that named them.
     pub(crate) nominations: Option<Nominations>,
+}
+
+impl Header {
+    /// Which start of the sender this is. A replica only names it once it takes part in replication.
+    pub(crate) fn incarnation(&self) -> Option<Incarnation> {
+        self.marks.get(&self.from).map(|mark| mark.incarnation)
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

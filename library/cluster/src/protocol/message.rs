@@ -5,8 +5,8 @@ use super::check::{DigestReport, Urgency};
 use super::commands::Commands;
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{StreamID, Transition};
-use super::meta::GroupID;
-use super::packet::{Packet, encode_sized, if_present};
+use super::meta::{GroupID, Incarnation};
+use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
 use crate::api::address::Address;
@@ -58,11 +58,7 @@ pub(crate) enum PeerMessage {
     /// Asks again for the report of the round at this index.
     DigestRequest(Index),
     /// The sender's digest for a consistency check.
-    DigestReport {
-        report: DigestReport,
-        #[serde(deserialize_with = "if_present")]
-        order: FieldDigests,
-    },
+    DigestReport { report: DigestReport, order: FieldDigests },
     /// The sender's latest note.
     Note(NoteUpdate),
     /// How the members are doing, according to the leader of `term`.
@@ -145,8 +141,7 @@ pub(crate) enum Change {
     Nominate(Newcomer),
     /// The replica is a member, as for `Add`, but not a nominee.
     AddLearner(Newcomer),
-    /// The member at this address is a learner, and not a nominee. A leader of 0.3 cannot decode
-    /// this variant and drops the packet, so the call times out.
+    /// The member at this address is a learner, and not a nominee.
     Demote(Address),
 }
 
@@ -166,7 +161,6 @@ pub(crate) enum ChangeError {
     NotReady(Option<Phase>),
     NotPromoted(Phase),
     OutcomeUnknown,
-    /// A caller of 0.3 cannot decode this variant and drops the packet, so its call times out.
     ChangeInProgress,
 }
 
@@ -221,19 +215,43 @@ impl PeerMessage {
         Ok(Packet::new(group_id, bytes))
     }
 
-    /// Decodes a packet. The error describes what was wrong with it.
-    pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, PeerMessage), &'static str> {
+    /// Decodes a packet.
+    pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, PeerMessage), Unreadable> {
         let decoded = postcard::take_from_bytes::<(Header, PeerMessage)>(&packet);
         let tail = decoded.as_ref().map_or(0, |(_, rest)| rest.len());
         Action::Unpacks(&packet[..packet.len() - tail]).observe();
-        let ((header, mut message), rest) =
-            decoded.map_err(|_| "a packet from another kind of program")?;
+        let ((header, mut message), rest) = decoded.map_err(|_| Unreadable::of(&packet))?;
         if let PeerMessage::Chunk(chunk) = &mut message {
             chunk.bytes = packet.slice_ref(rest);
         }
         Ok((header, message))
     }
 }
+
+/// Why a packet cannot be decoded.
+pub(crate) enum Unreadable {
+    OtherProgram,
+    /// The sender runs release 0.3, since this start.
+    TooOld(Option<Incarnation>),
+}
+
+impl Unreadable {
+    /// 0.3 has the same handshake as 0.4, but three of its messages lack their last field. An empty
+    /// value for that field is a single zero.
+    fn of(packet: &[u8]) -> Unreadable {
+        use PeerMessage::{DigestReport, GroupHealth, Note};
+        match postcard::from_bytes::<(Header, PeerMessage)>(&[packet, &[0]].concat()) {
+            Ok((header, DigestReport { .. } | GroupHealth { .. } | Note(_))) => {
+                Unreadable::TooOld(header.incarnation())
+            }
+            _ => Unreadable::OtherProgram,
+        }
+    }
+}
+
+/// What we say of a peer that runs release 0.3.
+pub(crate) const TOO_OLD: &str =
+    "runs Little Raft 0.3: upgrade all members to 0.4 before you upgrade any to 0.5";
 
 /// A note on the network.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -242,7 +260,6 @@ pub(crate) struct NoteUpdate {
     pub(crate) age: Duration,
     pub(crate) bytes: Bytes,
     /// The sender's `Config::release`.
-    #[serde(deserialize_with = "if_present")]
     pub(crate) release: u32,
 }
 

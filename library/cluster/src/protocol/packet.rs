@@ -68,13 +68,3 @@ pub(crate) fn encode_sized(value: &impl Serialize) -> io::Result<Vec<u8>> {
 pub(crate) fn encoded_size(value: &impl Serialize) -> io::Result<usize> {
     postcard::serialized_size(value).map_err(io::Error::other)
 }
-
-/// Reads a field that was added to the very end of a packet. An earlier release ignores that field,
-/// and does not send it.
-pub(crate) fn if_present<'de, D, T>(from: D) -> Result<T, D::Error>
-where
-    D: serde::Deserializer<'de>,
-    T: serde::Deserialize<'de> + Default,
-{
-    Ok(T::deserialize(from).unwrap_or_default())
-}

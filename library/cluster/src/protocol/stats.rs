@@ -1,7 +1,6 @@
 //! What replicas tell each other about how they are doing.
 
 use super::check::OrderDifference;
-use super::packet::if_present;
 use crate::api::health::{LastCheck, MemberHealth, SnapshotProgress};
 use crate::api::phase::Phase;
 use little_raft::{Index, ReplicaID};
@@ -62,7 +61,6 @@ pub(crate) struct GroupHealth {
     pub(crate) can_spare_a_voter: bool,
     /// The members that keep up, and are only `Loading` because they are verifying their state.
     pub(crate) verifying: BTreeSet<ReplicaID>,
-    #[serde(deserialize_with = "if_present")]
     pub(crate) order_difference: Option<OrderDifference>,
 }
 

@@ -11,8 +11,7 @@
 //! the log of replica 1. The endpoints notice nothing, because they only compare their lists with
 //! each other. Only replica 1's disk can know that the list used to be different.
 //!
-//! The list has a file of its own because 0.3 ignores files that it does not know, so a replica can
-//! still be rolled back. The file is text, so that an operator can look up the list.
+//! The file is text, so that an operator can look up the list.
 
 use super::files::{explain, other_version, write_atomically};
 use super::wal::log::Wal;

@@ -28,6 +28,7 @@ use crate::util::stack::with_large_stack;
 use little_raft::ReplicaID;
 use little_raft_system::files;
 use little_raft_system::scratch::ScratchDir;
+use little_raft_system::unsynced::UnsyncedDir;
 use std::path::Path;
 use std::sync::Arc;
 use std::{env, io};
@@ -42,7 +43,7 @@ const PREFIX: &str = "little-raft-";
 /// What survives the crash of a replica. The directory is removed when this value is dropped.
 #[derive(Debug)]
 pub struct ReplicaDir {
-    scratch: ScratchDir,
+    scratch: UnsyncedDir,
     /// The group that the replica has joined, if it is an initial member.
     pub(super) group: GroupID,
 }
@@ -61,7 +62,7 @@ impl ReplicaDir {
         } else {
             ScratchDir::new(env::temp_dir(), PREFIX)?
         };
-        Ok(ReplicaDir { scratch: scratch.without_fsyncs(), group: GroupID(1) })
+        Ok(ReplicaDir { scratch: UnsyncedDir::new(scratch), group: GroupID(1) })
     }
 
     pub(super) fn start(

@@ -23,6 +23,8 @@ pub(crate) mod sender;
 pub(crate) mod split;
 pub(crate) mod tcp;
 
+#[doc(hidden)]
+pub use crate::api::address::is_loopback;
 pub use little_raft_system::streams::Stream;
 pub use memory::ChannelNetwork;
 pub use split::split_message;

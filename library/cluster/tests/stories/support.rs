@@ -187,6 +187,8 @@ impl Disks {
         addresses.sort();
         let mut config = Config::for_tests(initial_members);
         config.seeds = addresses[..initial_members].to_vec();
+        // Many tests count on the state that a stop has saved, however busy the machine is.
+        config.stop_timeout = DEADLINE;
         Disks { parent: TempDir::new().unwrap(), addresses: (1..).zip(addresses).collect(), config }
     }
 

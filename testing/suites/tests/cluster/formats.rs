@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
-use test_support::fixtures;
+use test_support::{fixtures, fixtures_by_release};
 
 /// A directory belongs to its address, so we use one that needs no port.
 fn open(dir: &Path) -> io::Result<Handle<Sum>> {
@@ -125,15 +125,21 @@ fn write_connection(dir: &Path) {
 }
 
 #[test]
-fn a_connection_from_every_release_is_understood() {
+fn a_connection_from_every_release_is_understood_or_refused_by_name() {
     keep_warnings();
-    for dir in fixtures("tcp", write_connection) {
+    // The releases come in order, so we count the warnings that the earlier ones have not caused.
+    for (release, dir) in fixtures_by_release("tcp", write_connection) {
+        let warnings = warnings_with("replica 92 of recorded ignores");
         let sent = fs::read(dir.path().join("sent")).unwrap();
         let (.., process, _): Hello = postcard::from_bytes(&sent[MAGIC.len() + 8..]).unwrap();
         let board = Switchboard::default();
         let follower = start(&board, 92, board.transport());
         let mut stream = board.dial_as("91", process, "92");
         stream.write_all(&sent).unwrap();
+        if release == "0.3" {
+            wait_for_warning("replica 92 of recorded ignores 91, which runs Little Raft 0.3");
+            continue;
+        }
         // A follower may drop packets, depending on how they are batched. A real leader would send
         // them again, so we repeat all that came after the handshake.
         let hello_bytes = u16::from_le_bytes(*sent[MAGIC.len()..].first_chunk().unwrap());
@@ -143,7 +149,7 @@ fn a_connection_from_every_release_is_understood() {
             follower.read_stale(|sum| sum.value)
         };
         wait_until_eq(repeat_and_read, Ok(42));
-        assert_eq!(warnings_with("replica 92 of recorded ignores"), 0);
+        assert_eq!(warnings_with("replica 92 of recorded ignores"), warnings);
     }
 }
 

@@ -107,11 +107,18 @@ fn sell_and_compare<const STEP: usize>(replica: &Handle<Till<STEP>>) {
     wait_for_agreement(replica);
 }
 
+/// A round does not wait for a replica that seems unreachable, as any may on a busy machine.
+fn stop_with_all_sales<const STEP: usize>(replica: Handle<Till<STEP>>) {
+    insist(|| replica.read(|_| ()).wait());
+    assert!(replica.stop().unwrap().has_saved);
+}
+
 #[test]
 fn what_a_state_loses_in_its_snapshot_raises_no_alarm_at_a_start_without_a_quorum() {
     let disks = disks(3, 0);
     let replicas = disks.bootstrap::<Till, 3>();
     sell_and_compare(&replicas[0]);
+    insist(|| replicas[2].read(|_| ()).wait());
     drop(replicas);
     let third = disks.start::<Till>(3);
     wait_until_eq(|| third.read_stale(|till| till.refund.to_string()), Ok("0.00".into()));
@@ -159,7 +166,7 @@ fn a_new_leader_goes_on_hashing_a_decoded_copy_for_a_member_that_is_down() {
     let [first, second, third] = disks.bootstrap::<Till<3>, 3>();
     make_leader(&first);
     sell_and_compare(&first);
-    drop(third);
+    stop_with_all_sales(third);
     let third = disks.start::<Till<3>>(3);
     sell_and_compare(&third);
     drop(third);
@@ -200,7 +207,7 @@ fn a_state_that_descends_from_such_a_snapshot_raises_no_alarm_either() {
     let [first, second, third] = disks.bootstrap::<Till, 3>();
     make_leader(&first);
     sell_and_compare(&first);
-    drop(third);
+    stop_with_all_sales(third);
     let third = disks.start::<Till>(3);
     sell_and_compare(&third);
 
@@ -233,7 +240,7 @@ fn a_state_that_loses_something_in_its_snapshot_is_still_compared() {
     let disks = disks(3, 0);
     let [first, _second, third] = disks.bootstrap::<Till, 3>();
     sell_and_compare(&first);
-    drop(third);
+    stop_with_all_sales(third);
     let third = disks.start::<Till<2>>(3);
     insist(|| third.read(|_| ()).wait());
     insist(|| first.submit(()).wait());

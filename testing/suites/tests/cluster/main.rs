@@ -28,6 +28,7 @@ mod releases;
 mod replica_clusters;
 mod rows;
 mod secrets;
+mod stored;
 mod stores;
 mod streams;
 mod tcp;

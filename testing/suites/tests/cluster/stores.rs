@@ -123,7 +123,9 @@ fn a_writer_that_panics_only_fails_its_snapshot_or_backup() {
 
 #[test]
 fn a_large_store_writes_no_new_snapshot_until_the_log_has_grown_by_its_size() {
-    let group = Group::new(1, 0, false);
+    let mut group = Group::new(1, 0, false);
+    // A pause between two writes would otherwise get the quiet store saved after a check.
+    group.disks.config.consistency_check_interval = None;
     let [replica] = group.bootstrap();
     let write = |bytes| replica.submit("x".repeat(bytes)).wait().unwrap();
     write(100_000);

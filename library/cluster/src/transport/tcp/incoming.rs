@@ -190,8 +190,8 @@ fn check(peers: &Peers, hello: &Hello, credential: Credential) -> Result<Arc<Lin
     let Hello { oldest_version, newest_version, cluster, from, to, .. } = hello;
     if credential == Credential::Missing {
         return Err(format!(
-            "{from} has dialed without a secret: give it that of its peers in RAFT_SECRET. A host \
-             before release 0.4 cannot use one, so append `,none` until all are upgraded"
+            "{from} has dialed without a secret: give it that of its peers in RAFT_SECRET. While \
+             a cluster gets its first secret, append `,none` until all hosts have it"
         ));
     }
     let own = &peers.own;

@@ -43,7 +43,7 @@ pub(crate) mod transport;
 
 use super::mailbox::Mailbox;
 use super::sender::{Attachment, Dropped, PacketSender};
-use crate::api::address::{Address, check_group_name};
+use crate::api::address::{Address, check_group_name, is_loopback};
 use crate::protocol::packet::Packet;
 use crate::util::logger::Logger;
 use crate::util::subjects::NETWORK;
@@ -109,7 +109,7 @@ impl Multiplexer {
             transport.settle_access(bound.ip().to_canonical().is_loopback(), &bound.to_string())?;
             address = Address::parse(&with_real_port(address.as_str(), bound))?;
         } else {
-            transport.settle_access(address.is_loopback(), address.as_str())?;
+            transport.settle_access(is_loopback(address.as_str()), address.as_str())?;
         }
         let peers = Arc::new(Peers::new(cluster.into(), address, transport));
         let incoming = Arc::new(Acceptor::new(peers.clone()));
