@@ -13,7 +13,7 @@ step() {
     local TIMEFORMAT="$name|$SECONDS|%0R|%0U|%0S"
     echo "== $name begins"
     # A command whose status is tested would run without `set -e`, but one in the background keeps it.
-    { time ("$@") >"$logs/$name.log" 2>&1; } 2>>"$logs/times" &
+    { time { "$@" >"$logs/$name.log" 2>&1; }; } 2>>"$logs/times" &
     wait $! && code=0 || code=$?
     cat "$logs/$name.log"
     ((code == 0)) || echo "== $name has FAILED" | tee -a "$logs/failures"
