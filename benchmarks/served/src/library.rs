@@ -180,7 +180,11 @@ fn single_calls(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
     let is_done = AtomicBool::new(false);
     let busy = thread::scope(|scope| {
         for _ in 0..cores {
-            scope.spawn(|| while !is_done.load(Relaxed) {});
+            scope.spawn(|| {
+                while !is_done.load(Relaxed) {
+                    std::hint::spin_loop()
+                }
+            });
         }
         let rate = rate(leader, "write");
         is_done.store(true, Relaxed);
