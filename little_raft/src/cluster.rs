@@ -68,6 +68,11 @@ pub trait Cluster<T, D = Vec<u8>> {
     /// change has started, so watch the [`Status`] to see whether it completes.
     fn register_request_result(&mut self, _result: Result<(), RejectionReason>) {}
 
+    /// Reports the state of [`get_snapshot`](crate::StateMachine::get_snapshot) before the first
+    /// message is sent, if there is one. You can use it to keep replicas with different initial
+    /// states apart, as `Endpoint` does. Otherwise, the first leader's state wins.
+    fn register_initial_state(&mut self, _state: &D) {}
+
     /// Returns the bytes of the entries that you have sent or received in this iteration, in any form
     /// that your storage knows. The replica passes them to
     /// [`Storage::register_encodings`](crate::Storage::register_encodings), so that an entry need not

@@ -22,8 +22,7 @@
 //! Only a replica that suspects the leader grants an early pre-vote. So an early election needs a
 //! whole quorum that suspects it, and one wrong hint does no harm.
 
-use crate::{Body, Hint, LogId, Membership, Message, ReplicaID, Role, Term, raft::Raft};
-use {rand::RngExt, std::collections::BTreeMap, std::collections::BTreeSet, std::time::Duration};
+use {crate::raft::Raft, crate::*, rand::RngExt, std::collections::*, std::time::Duration};
 
 /// A follower that suspects its leader divides its election timeout by this. A timeout of 500 to
 /// 1,000 ms becomes 16 to 31 ms, which is still enough to keep two candidates apart.
@@ -63,9 +62,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     pub(crate) fn follow(&mut self, leader: Option<ReplicaID>) {
         self.role = Role::Follower;
         self.leader = leader;
-        if leader.is_some() {
-            self.lease_until = self.now.saturating_add(*self.election_timeout.start());
-        }
+        let renewed = self.now.saturating_add(*self.election_timeout.start());
+        self.lease_until = if leader.is_some() { renewed } else { self.lease_until };
         // The timeout is random so that two replicas rarely campaign at the same time. If we
         // suspect the leader, that is the only reason to wait, and a few milliseconds are enough.
         let timeout = self.random.random_range(self.election_timeout.clone());
@@ -88,13 +86,16 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// When the election timer expires, we start with a pre-vote, and only increment our term if we
     /// win that (thesis §9.6).
     pub fn tick(&mut self) {
-        if !matches!(self.role, Role::Leader { .. }) && self.now >= self.election_at {
+        let is_due = self.now >= self.election_at;
+        if is_due && let Role::Recovering { .. } = self.role {
+            self.ask_for_floor();
+        } else if is_due && !matches!(self.role, Role::Leader { .. }) {
             // Forget the leader and restart the timer, so that we try again if this attempt fails.
             self.follow(None);
             // Ask for pre-votes. The request is early if we suspect that the leader is down.
             self.campaign(/* pre_vote */ true, self.suspects());
             // A pre-vote promises nothing, so our own counts without waiting for the disk.
-            self.dispatch(self.id, Body::Vote { pre_vote: true });
+            self.on_vote(self.id, /* is_pre_vote */ true);
         }
         // This does nothing unless we are the leader.
         self.lead();
@@ -105,7 +106,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// timer keeps running, so we try again if this attempt fails.
     pub(crate) fn campaign(&mut self, pre_vote: bool, early: bool) {
         if !pre_vote {
-            self.enter_term(self.term.saturating_add(1));
+            let lowest = if self.initial.is_some() { self.first_term } else { 0 };
+            self.enter_term(self.term.saturating_add(1).max(lowest));
             self.voted_for = Some(self.id);
         }
         self.role = Role::Candidate { pre_vote, votes: BTreeSet::new() };
@@ -124,7 +126,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// term. A pre-vote asks about the next term, in which this replica has not voted yet.
     pub(crate) fn on_request_vote(&mut self, from: ReplicaID, last: LogId, pre_vote: bool) {
         let may_vote = pre_vote || self.voted_for.is_none_or(|id| id == from);
-        if may_vote && last >= self.log.last() {
+        if may_vote && last >= self.log.last().max(self.floor) {
             if !pre_vote {
                 // If we were about to campaign ourselves, we give this candidate time instead.
                 self.follow(None);
@@ -137,15 +139,18 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Counts a vote or a pre-vote, provided that it is the kind we are currently collecting. A
     /// quorum of pre-votes starts the election, and a quorum of votes makes us the leader.
     pub(crate) fn on_vote(&mut self, from: ReplicaID, is_pre_vote: bool) {
-        let Role::Candidate { pre_vote, votes } = &mut self.role else { return };
-        if *pre_vote == is_pre_vote {
-            votes.insert(from);
-        }
-        let is_won = self.log.membership().reached_by_quorum(|id| votes.contains(&id));
-        if is_won && *pre_vote {
+        let Role::Candidate { pre_vote, ref mut votes } = self.role else { return };
+        votes.extend((pre_vote == is_pre_vote).then_some(from));
+        let has_quorum = self.log.membership().reached_by_quorum(|id| votes.contains(&id));
+        let is_won = has_quorum && !self.is_recovering();
+        if is_won && pre_vote {
             self.campaign(/* pre_vote */ false, self.suspects());
         } else if is_won {
-            log::info!("{} is the leader for term {}", self.name, self.term);
+            ::log::info!("{} is the leader for term {}", self.name, self.term);
+            // The others get the initial state from the first leader, so they all have the same.
+            if let Some(snapshot) = self.initial.take() {
+                self.install(snapshot, self.log.membership().clone());
+            }
             self.leader = Some(self.id);
             let since = self.log.last().index + 1;
             self.role = Role::Leader { since, peers: BTreeMap::new(), transferee: None };
@@ -165,7 +170,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 peers.entry(id).and_modify(|peer| peer.active_at = self.now);
             }
             // A snapshot on its way to the peer may be lost, so stop waiting for it to arrive.
-            (Hint::Down(id) | Hint::Reconnected(id), Role::Leader { peers, .. }) => {
+            (Hint::Down(id) | Hint::Reconnected(id), Role::Leader { peers, transferee, .. }) => {
+                // Nor do we wait for a transferee that is gone.
+                transferee.take_if(|to_id| hint == Hint::Down(*to_id));
                 peers.entry(id).and_modify(|peer| peer.snapshot_sent_at = None);
             }
             // A long message from our leader is as good as a heartbeat.

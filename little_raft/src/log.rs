@@ -14,8 +14,7 @@
 //! The replica loads its state from the [`Storage`] once at startup. After that, it persists
 //! everything that changed in an iteration of its loop with one atomic write.
 
-use crate::{Entry, Index, LogId, LogUpdate, Membership, Snapshot};
-use std::{collections::BTreeMap, collections::VecDeque, io, sync::Arc};
+use {crate::*, std::cell::Cell, std::collections::*, std::io, std::sync::Arc};
 
 /// The entries that a replica holds, and the latest snapshot of its state machine.
 #[derive(Clone, Debug)]
@@ -71,11 +70,10 @@ impl<T: Clone, D> Log<T, D> {
 
     /// Adds an entry at the end.
     pub fn append(&mut self, entry: Entry<T>) {
-        if let Some(membership) = &entry.membership {
-            // We make a copy of our own. Replicas in one process share their entries, and each
-            // status clones this `Arc`, so their threads would contend for its reference count.
-            self.memberships.insert(self.last().index + 1, Arc::new(Membership::clone(membership)));
-        }
+        // We make a copy of our own. Replicas in one process share their entries, and each status
+        // clones this `Arc`, so their threads would contend for its reference count.
+        let membership = entry.membership.as_deref().cloned().map(Arc::new);
+        self.memberships.extend(Some(self.last().index + 1).zip(membership));
         self.entries.push_back(entry);
     }
 
@@ -89,14 +87,9 @@ impl<T: Clone, D> Log<T, D> {
     /// Returns the entries from `first` on, stopping once they hold `max_batch` transitions or
     /// more.
     pub fn entries_from(&self, first: Index, max_batch: usize) -> Vec<Entry<T>> {
-        let mut entries = Vec::new();
-        let mut transitions = 0;
-        while transitions < max_batch {
-            let Some(entry) = self.entry(first + entries.len()) else { break };
-            transitions += entry.transitions.len();
-            entries.push(entry.clone());
-        }
-        entries
+        let total = Cell::new(0);
+        let fits = |it: &&Entry<T>| total.replace(total.get() + it.transitions.len()) < max_batch;
+        (first..).map_while(|index| self.entry(index)).take_while(fits).cloned().collect()
     }
 
     /// The membership in effect, which is the latest one in the log, committed or not (§6).

@@ -7,8 +7,7 @@
 //! old voters. A replica uses a membership as soon as it is in its log, without waiting for it to
 //! be committed.
 
-use crate::{RejectionReason::*, Role::Leader, message::*, raft::Raft};
-use std::{collections::BTreeSet, sync::Arc};
+use {crate::raft::*, crate::*, RejectionReason::*, Role::*, std::collections::*, std::sync::Arc};
 
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Starts a membership change or a leadership transfer.
@@ -17,7 +16,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Returns the reason if the request is rejected, in which case nothing has changed.
     pub fn request(&mut self, request: Request) -> Result<(), RejectionReason> {
         let is_changing = self.status().is_changing;
-        let current = &self.log.membership().voters;
+        let current = self.log.membership().voters.clone();
         let Leader { since, peers, transferee } = &mut self.role else { return Err(NotLeader) };
         match request {
             _ if transferee.is_some() => return Err(TransferInProgress),
@@ -38,12 +37,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 // would qualify, which is why we also require this term's first entry.
                 let needed = self.commit.saturating_sub(self.max_inflight).max(*since);
                 let recent = self.now.saturating_sub(*self.election_timeout.end());
-                let is_ready = |peer: &Progress| peer.matched >= needed && peer.acked_at >= recent;
-                if !next.reached_by_quorum(|id| peers.get(&id).map_or(id == self.id, is_ready)) {
-                    return Err(NoQuorum);
-                }
-                let joint = Membership { outgoing: current.clone(), ..next };
-                self.append_membership(joint, Arc::default());
+                // Below its floor, a restart would send the peer back into its recovery.
+                let floor = |it: &Progress| it.floors.values().fold(needed, |a, b| b.index.max(a));
+                let is_ready = |it: &Progress| it.matched >= floor(it) && it.acked_at >= recent;
+                let counts = |id| peers.get(&id).map_or(id == self.id, is_ready);
+                let next = next.reached_by_quorum(counts).then_some(next).ok_or(NoQuorum)?;
+                self.append_membership(Membership { outgoing: current, ..next }, Arc::default());
             }
         }
         Ok(())
@@ -67,9 +66,6 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Appends an entry that sets the membership.
     pub(crate) fn append_membership(&mut self, next: Membership, transitions: Arc<Vec<T>>) {
-        // First forget the replicas that have left. Otherwise, one that is being added back would
-        // keep its old `matched`, even though it may have lost its data since.
-        self.update_peers();
         self.log.append(Entry { term: self.term, transitions, membership: Some(Arc::new(next)) });
         self.update_peers();
     }
@@ -80,11 +76,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let memberships = self.log.memberships_from(self.commit);
         let members: BTreeSet<_> = memberships.flat_map(|one| one.members()).collect();
         let Leader { since, peers, .. } = &mut self.role else { return };
-        peers.retain(|id, _| members.contains(id));
         // `next` is only a guess. If it is wrong, the peer's rejection will correct it.
         let new = Progress { next: *since, active_at: self.now, ..Progress::default() };
-        for id in members.into_iter().filter(|id| *id != self.id) {
-            peers.entry(id).or_insert(new.clone());
-        }
+        let others = members.into_iter().filter(|id| *id != self.id);
+        *peers = others.map(|id| (id, peers.remove(&id).unwrap_or(new.clone()))).collect();
     }
 }

@@ -3,8 +3,7 @@
 
 #![allow(missing_docs)] // The variants explain their fields.
 
-use crate::{ReplicaID, Snapshot};
-use std::{collections::BTreeMap, collections::BTreeSet, sync::Arc, time::Duration};
+use {crate::ReplicaID, crate::Snapshot, std::collections::*, std::sync::Arc, std::time::Duration};
 
 /// Numbers an election and the period that follows it (§5.1). Terms only ever increase, and 0 means
 /// "before the first election".
@@ -168,6 +167,12 @@ pub enum Body<T, D = Vec<u8>> {
     TimeoutNow,
     /// Tells the receiver that its term is out of date.
     NewerTerm,
+    /// The sender has started empty, and asks what it may have forgotten. Each start draws a new
+    /// `nonce`.
+    Recover { nonce: u64 },
+    /// The response to `Recover`. The log up to `floor` covers all that the receiver may have
+    /// acknowledged. If its term is 0, it only says that the sender has no entries either.
+    Recovered { nonce: u64, floor: LogId },
 }
 
 /// A request to change the cluster. Only the leader can carry it out.
@@ -218,6 +223,12 @@ pub enum Role {
     /// replica (thesis §3.10).
     #[non_exhaustive]
     Leader { since: Index, peers: BTreeMap<ReplicaID, Progress>, transferee: Option<ReplicaID> },
+    /// Has started empty, and takes no part until a leader has told it what it may have forgotten.
+    /// It founds a new cluster instead once no more than `spare` replicas are `awaited`, and all
+    /// others have said that they are empty too. A replica that is joining, or has a part of a log,
+    /// has no `spare`, and never founds one. `nonce` tells the answers from old ones.
+    #[non_exhaustive]
+    Recovering { nonce: u64, awaited: BTreeSet<ReplicaID>, spare: Option<usize> },
 }
 
 /// What a leader knows about a peer. All times are on the leader's clock, which starts at zero when
@@ -242,6 +253,9 @@ pub struct Progress {
     /// If a snapshot is on its way to the peer, when it was sent (§7). The peer only gets
     /// heartbeats until it has installed the snapshot.
     pub snapshot_sent_at: Option<Duration>,
+    /// For each [empty start](Role::Recovering) of the peer in this term: its nonce, and the entry
+    /// that we have to commit without the peer before it may take part.
+    pub floors: BTreeMap<u64, LogId>,
 }
 
 /// What a replica knows about itself and its cluster.

@@ -220,6 +220,8 @@ fn describe_packet(message: &Message) -> u64 {
         }
         Body::TimeoutNow => hash("timeout now"),
         Body::NewerTerm => hash("newer term"),
+        Body::Recover { nonce } => hash(("recover", nonce)),
+        Body::Recovered { nonce, floor } => hash(("recovered", nonce, floor)),
         body => unreachable!("the fingerprint must cover {body:?}"),
     };
     hash((message.term, body))
@@ -237,7 +239,7 @@ fn describe_replica(replica: &mut Replica, bounds: &Bounds) {
     let running = running.as_ref().map(|running| describe_running(running, clients, &mut edges));
     replica.label = hash((
         bounds.part(replica.id),
-        replica.has_crashed,
+        (replica.has_crashed, replica.starts_since_wipe),
         (disk.term, disk.base, &disk.membership, &disk.entries),
         describe_snapshot(disk.snapshot.as_ref()),
         running,
@@ -291,6 +293,9 @@ fn describe_running(running: &Running, clients: &Clients, edges: &mut Edges) -> 
         election_timeout: _,
         max_batch: _,
         max_inflight: _,
+        // No replica has an initial state.
+        initial: _,
+        first_term: _,
         // The checker decides when a timer expires.
         random: _,
         // After an iteration, the first of these equals the current term and vote, and the others
@@ -303,6 +308,7 @@ fn describe_running(running: &Running, clients: &Clients, edges: &mut Edges) -> 
         now,
         term,
         voted_for,
+        floor,
         leader,
         role,
         election_at,
@@ -334,12 +340,19 @@ fn describe_running(running: &Running, clients: &Clients, edges: &mut Edges) -> 
             }
             "leader"
         }
+        // The nonce follows from the number of starts.
+        Role::Recovering { awaited, spare, .. } => {
+            for id in awaited {
+                edges.add("awaits", Some(*id));
+            }
+            if spare.is_some() { "may found" } else { "recovering" }
+        }
         role => unreachable!("the fingerprint must cover {role:?}"),
     };
     let deadlines = [election_at, lease_until, heartbeat_at, transfer_until];
     let timers = deadlines.map(|deadline| heartbeats_until(*deadline, *now));
     let snapshot = describe_snapshot(if *has_new_snapshot { log.snapshot.as_ref() } else { None });
-    let indices = (commit, applied, term_start);
+    let indices = (commit, applied, term_start, floor);
     hash((role, term, timers, describe_log(log), snapshot, indices, running.applied()))
 }
 
@@ -360,7 +373,7 @@ fn describe_peer(peer: &Progress, now: Duration) -> impl Hash {
     // Zero means that there has been no response. Its age would just be the clock's, which is
     // irrelevant.
     let acked = (!acked_at.is_zero()).then(|| heartbeats_since(acked_at, now));
-    ("peer", matched, next, acked, heartbeats_since(active_at, now), waited)
+    ("peer", matched, next, acked, heartbeats_since(active_at, now), waited, hash(&peer.floors))
 }
 
 /// How many heartbeats ago something happened. Anything more than two is equivalent to two.

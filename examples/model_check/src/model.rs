@@ -19,6 +19,8 @@ pub enum Action {
     Iteration(ReplicaID, Input, Option<CrashPoint>),
     /// A replica crashes between two iterations.
     Crash(ReplicaID),
+    /// A replica crashes, and loses its disk.
+    Wipe(ReplicaID),
     /// A message is lost.
     Drop(Arc<Packet>),
     /// A message will arrive twice.
@@ -100,6 +102,12 @@ impl Model for ClusterModel {
                 state.left.crashes -= 1;
                 let crashed = state.replicas[id].crash();
                 (state.replicas[id], _) = describe_iteration(crashed, &self.bounds);
+            }
+            Action::Wipe(id) => {
+                state.left.wipes -= 1;
+                Arc::make_mut(&mut state.history).invariants.loses_disk(id);
+                let wiped = state.replicas[id].wipe(&self.bounds);
+                (state.replicas[id], _) = describe_iteration(wiped, &self.bounds);
             }
             Action::Drop(packet) => {
                 if self.bounds.network != Network::Instant {
@@ -184,11 +192,15 @@ impl ClusterModel {
         if left.crashes > 0 {
             actions.push(Action::Crash(id));
         }
+        // A replica that has persisted nothing has nothing to lose.
+        if left.wipes > 0 && replica.disk.term > 0 && self.bounds.servers > 1 {
+            actions.push(Action::Wipe(id));
+        }
         let raft = running.raft();
         let leads = matches!(raft.role, Role::Leader { .. });
         if raft.now >= raft.deadline() {
             add_iterations(state, id, Input::Tick, actions);
-        } else if left.timeouts > 0 || (left.heartbeats > 0 && leads) {
+        } else if left.timeouts > 0 || (left.heartbeats > 0 && replica.has_heartbeats()) {
             add_iterations(state, id, Input::Timeout, actions);
         }
         if left.reads > 0 {

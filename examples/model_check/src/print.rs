@@ -71,6 +71,7 @@ impl Debug for Action {
                 }
             }
             Action::Crash(id) => write!(f, "replica {id} crashes"),
+            Action::Wipe(id) => write!(f, "replica {id} crashes, and loses its disk"),
             Action::Drop(packet) => write!(f, "lost: {packet:?}"),
             Action::Duplicate(packet) => write!(f, "will arrive twice: {packet:?}"),
         }
@@ -126,6 +127,8 @@ impl Debug for Packet {
             }
             Body::TimeoutNow => write!(f, "start an election now"),
             Body::NewerTerm => write!(f, "your term is over"),
+            Body::Recover { .. } => write!(f, "I am empty"),
+            Body::Recovered { floor, .. } => write!(f, "your floor: {}", show_end(*floor)),
             body => write!(f, "{body:?}"),
         }?;
         write!(f, "]")
@@ -150,6 +153,7 @@ impl Debug for Replica {
                 }
                 Role::Leader { transferee: None, .. } => write!(f, "leads")?,
                 Role::Leader { transferee: Some(to), .. } => write!(f, "leads, transfers to {to}")?,
+                Role::Recovering { awaited, .. } => write!(f, "is empty, and asks {awaited:?}")?,
                 role => write!(f, "{role:?}")?,
             },
         }

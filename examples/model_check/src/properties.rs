@@ -33,6 +33,9 @@ pub(crate) fn properties<M: Bounded>(model: &M) -> Vec<Property<M>> {
     if budget.crashes > 0 {
         properties.push(Property::sometimes("a leader is elected after a crash", has_new_leader));
     }
+    if budget.wipes > 0 && budget.heartbeats > 1 {
+        properties.push(Property::sometimes("a replica has recovered its log", has_recovered));
+    }
     if usize::from(budget.crashes) >= model.bounds().replicas() {
         properties.push(Property::sometimes("all have crashed and are back", all_are_back));
     }
@@ -79,6 +82,11 @@ fn has_applied(_: &impl Bounded, state: &State) -> bool {
 
 fn has_new_leader(_: &impl Bounded, state: &State) -> bool {
     state.replicas.iter().any(|replica| replica.leader().is_some() && replica.has_crashed)
+}
+
+fn has_recovered(_: &impl Bounded, state: &State) -> bool {
+    let mut wiped = state.replicas.iter().filter(|replica| replica.starts_since_wipe.is_some());
+    wiped.any(|replica| replica.disk.term > 0 && !replica.disk.entries.is_empty())
 }
 
 fn all_are_back(_: &impl Bounded, state: &State) -> bool {

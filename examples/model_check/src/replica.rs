@@ -38,6 +38,8 @@ pub struct Replica {
     pub clients: Clients,
     /// Whether the replica has ever crashed.
     pub has_crashed: bool,
+    /// How often the replica has started since it lost its disk, or `None` if it has not.
+    pub starts_since_wipe: Option<u64>,
     /// A hash of everything in this replica's state that does not mention a replica.
     pub(crate) label: u64,
     /// Everything in this replica's state that does mention a replica.
@@ -116,6 +118,7 @@ impl Replica {
             running: None,
             clients: Clients::default(),
             has_crashed: false,
+            starts_since_wipe: None,
             label: 0,
             edges: Vec::new(),
         }
@@ -125,6 +128,12 @@ impl Replica {
     pub fn leader(&self) -> Option<&Raft> {
         let raft = self.running.as_ref()?.raft();
         matches!(raft.role, Role::Leader { .. }).then_some(raft)
+    }
+
+    /// Whether a timeout makes the replica repeat its messages, instead of starting an election.
+    pub(crate) fn has_heartbeats(&self) -> bool {
+        let role = self.running.as_ref().map(|running| &running.raft().role);
+        matches!(role, Some(Role::Leader { .. } | Role::Recovering { .. }))
     }
 
     /// Runs one iteration. Returns `None` if the input is a request that the replica refuses, or if
@@ -137,7 +146,7 @@ impl Replica {
         &self, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds, history: &mut Monitor,
     ) -> Option<Iteration> {
         let mut next = self.clone();
-        let mut running = next.running.take().unwrap_or_else(|| self.start(bounds, history));
+        let mut running = next.running.take().unwrap_or_else(|| next.start(bounds, history));
         if let Input::Read(number) = input {
             next.clients.read(*number, running.raft(), history);
         }
@@ -258,16 +267,29 @@ impl Replica {
         next.end_iteration(Vec::new())
     }
 
-    fn start(&self, bounds: &Bounds, history: &mut Monitor) -> Running {
+    /// What is left after a crash that takes the disk along.
+    pub(crate) fn wipe(&self, bounds: &Bounds) -> Iteration {
+        let disk = Replica::new(self.id, bounds).disk;
+        Replica { disk, starts_since_wipe: Some(0), ..self.clone() }.crash()
+    }
+
+    /// The search begins with a cluster that is already founded, so only a replica that has lost its
+    /// disk recovers.
+    fn start(&mut self, bounds: &Bounds, history: &mut Monitor) -> Running {
+        self.starts_since_wipe = self.starts_since_wipe.map(|starts| starts + 1);
+        let seed = self.starts_since_wipe.unwrap_or(0);
         let voters = BTreeSet::new();
         let mut raft =
-            Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
+            Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, seed);
         raft.max_batch = bounds.limit;
         raft.max_inflight = bounds.limit;
         // By default, the first election comes at a random time, which could be right away.
         raft.election_at = ELECTION;
         raft.load(Some(self.disk.clone()), 0)
             .expect("a replica must start with what it has persisted");
+        if self.starts_since_wipe.is_some() {
+            raft.recover_if_empty(true);
+        }
         history.invariants.starts(&raft);
         if bounds.replica {
             return Running { driver: Driver::Replica(Hosted::new(Raft::clone(&raft))) };

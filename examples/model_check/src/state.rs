@@ -46,7 +46,7 @@ impl State {
                 self.left.misdeliveries -= u8::from(id != packet.message.to_id);
                 self.remove(packet);
             }
-            Input::Timeout if self.left.heartbeats > 0 && self.replicas[id].leader().is_some() => {
+            Input::Timeout if self.left.heartbeats > 0 && self.replicas[id].has_heartbeats() => {
                 self.left.heartbeats -= 1;
             }
             Input::Timeout => self.left.timeouts -= 1,

@@ -107,6 +107,8 @@ counters! {
     crashes_applying
     /// Restarts of a replica.
     restarts
+    /// Disks that were lost.
+    wipes
     /// Times that links were cut or restored.
     cuts
     /// Pauses of a replica.

@@ -80,7 +80,8 @@ impl Durable {
         self.compact(update.base, update.membership.clone());
         self.snapshot = snapshot;
         for entry in &update.entries {
-            if entry.term < self.last().term || entry.term > self.term {
+            // A replica persists the term 0 until it has recovered.
+            if entry.term < self.last().term || (1..entry.term).contains(&self.term) {
                 let last = self.last();
                 return violation(LOG_MATCHING, format!("term {} after {last:?}", entry.term));
             }

@@ -82,6 +82,9 @@ pub struct Faults {
     pub crashes: Option<Duration>,
     /// How long a replica is down after a crash, on average.
     pub downtime: Duration,
+    /// Crashes after which a replica comes back empty, under its old ID. They only strike while a
+    /// majority keeps its data, or one of two voters, and need [`Subject::wipe`](crate::Subject::wipe).
+    pub wipes: Option<Duration>,
     /// Fsyncs that are slow, or hang forever.
     pub stalls: Option<Duration>,
     /// Cuts of links. Each time, either all links are restored or more are cut.
@@ -144,6 +147,7 @@ impl Faults {
             clock_granularity: Duration::ZERO,
             crashes: None,
             downtime: Duration::from_millis(500),
+            wipes: None,
             stalls: None,
             cuts: None,
             one_way_cuts: false,
@@ -171,6 +175,7 @@ impl Faults {
         faults.draw_disks(random);
         faults.draw_clocks(random);
         faults.draw_requests(random);
+        faults.wipes = interval(random, 1, 2, 100..3_000);
         faults
     }
 

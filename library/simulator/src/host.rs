@@ -240,6 +240,8 @@ pub(crate) fn convert_message<T, A, B>(
         }
         Body::TimeoutNow => Body::TimeoutNow,
         Body::NewerTerm => Body::NewerTerm,
+        Body::Recover { nonce } => Body::Recover { nonce },
+        Body::Recovered { nonce, floor } => Body::Recovered { nonce, floor },
         _ => panic!("the simulator does not know this kind of message"),
     };
     Message::new(message.from_id, message.to_id, message.term, body)

@@ -58,6 +58,13 @@ struct RequestedChange {
     learners: BTreeSet<ReplicaID>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Ballot {
+    term: Term,
+    voter: ReplicaID,
+    candidate: ReplicaID,
+}
+
 /// The outcome of a proposed transition.
 #[derive(Clone, Copy, Debug)]
 enum Outcome {
@@ -112,6 +119,10 @@ struct Replica {
     /// `Some(false)` for a candidate, and `None` if it had already given up.
     pre_vote: Option<bool>,
     has_lost_data: bool,
+    /// The disks that it has lost. A leader may still count what it acknowledged with them.
+    lost_disks: Vec<Durable>,
+    /// Whether it was recovering at its latest start. It persists no term until that is over.
+    has_started_empty: bool,
 }
 
 /// The history of one cluster, against which each event is checked.
@@ -141,6 +152,8 @@ pub struct Invariants {
     leaders: BTreeMap<Term, ReplicaID>,
     /// Every vote that has been durable, by term and voter.
     votes: BTreeMap<(Term, ReplicaID), ReplicaID>,
+    /// The votes that are on no disk, because it was lost or their voter was still recovering.
+    forgotten_votes: BTreeSet<Ballot>,
     known: BTreeMap<LogId, Known>,
     /// The committed entries, and the base. Only a forged snapshot leaves a gap.
     committed: BTreeMap<Index, Committed>,
@@ -170,6 +183,7 @@ impl Invariants {
             base,
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
+            forgotten_votes: BTreeSet::new(),
             known: BTreeMap::new(),
             committed: BTreeMap::from([(base.index, beginning)]),
             last_committed_in: BTreeMap::from([(0, base)]),
@@ -223,18 +237,36 @@ impl Invariants {
         self.replicas[id].applied
     }
 
+    /// Whether a replica has ever lost its disk.
+    pub(crate) fn has_lost_data(&self, id: ReplicaID) -> bool {
+        self.replicas[id].has_lost_data
+    }
+
+    /// Whether an entry is on a replica's disk, or was on one that it has lost.
     fn is_durable_on(&self, id: ReplicaID, entry: LogId) -> bool {
-        self.replicas.get(id).is_some_and(|replica| replica.disk.has(entry))
+        let Some(Replica { disk, lost_disks, .. }) = self.replicas.get(id) else { return false };
+        disk.has(entry) || lost_disks.iter().any(|disk| disk.has(entry))
     }
 }
 
 /// The volatile state of replicas.
 impl Invariants {
     /// Records that a replica started from its persisted state.
-    pub fn starts<T: Clone, D>(&mut self, raft: &Raft<T, D>) {
+    pub fn starts<T: Clone, D: Clone>(&mut self, raft: &Raft<T, D>) {
         let replica = &mut self.replicas[raft.id];
         replica.observed = Observed::of(raft);
         replica.applied = raft.applied;
+        replica.has_started_empty = raft.is_recovering();
+    }
+
+    /// Records that a replica has lost its disk, and will recover. All checks stay on.
+    pub fn loses_disk(&mut self, id: ReplicaID) {
+        let Replica { disk, mut lost_disks, .. } = std::mem::take(&mut self.replicas[id]);
+        lost_disks.push(disk);
+        self.replicas[id] = Replica { has_lost_data: true, lost_disks, ..Replica::default() };
+        for ((term, voter), candidate) in self.votes.extract_if(.., |(_, voter), _| *voter == id) {
+            self.forgotten_votes.insert(Ballot { term, voter, candidate });
+        }
     }
 
     /// Records that a leader accepted `request` in `term`.
@@ -346,7 +378,10 @@ impl Invariants {
         if self.disk(id).term != term {
             return violation(ELECTION_SAFETY, format!("{id} leads term {term} before its fsync"));
         }
-        let has_voted = |voter| self.votes.get(&(term, voter)) == Some(&id);
+        let has_voted = |voter| {
+            self.votes.get(&(term, voter)) == Some(&id)
+                || self.forgotten_votes.contains(&Ballot { term, voter, candidate: id })
+        };
         if !has_quorum(raft.log.membership(), has_voted) {
             let detail = format!("{id} leads term {term} without a quorum of votes");
             return violation(ELECTION_SAFETY, detail);
@@ -360,7 +395,8 @@ impl Invariants {
             let term = observed.term;
             if observed.leads
                 && let Some((_, last)) = self.last_committed_in.range(..term).next_back()
-                && (!disk.has(*last) || observed.last < *last)
+                // The first leader only persists the initial state with its first entry.
+                && (!(disk.has(*last) || *last == self.base) || observed.last < *last)
             {
                 let detail =
                     format!("{id} leads term {term}, but lacks the committed entry {last:?}");
@@ -386,7 +422,9 @@ impl Invariants {
             };
             // The leader of a later term may have replaced the peer's entries.
             let last = raft.log.id(*matched);
-            if disk.term <= now.term && last.is_some_and(|last| !disk.has(last)) {
+            if disk.term.max(disk.last().term) <= now.term
+                && last.is_some_and(|last| !disk.has(last))
+            {
                 let end = disk.last();
                 let detail = format!("{id} counts {last:?} for {peer}, whose log ends at {end:?}");
                 return violation(MATCH_INDEX, detail);
@@ -618,6 +656,10 @@ impl Invariants {
         }
         let sender = &self.replicas[from];
         let disk = &sender.disk;
+        let is_recovering = sender.has_started_empty && disk.term == 0 && !is_from_leader;
+        if is_recovering && matches!(message.body, Body::Vote { pre_vote: false }) {
+            self.forgotten_votes.insert(Ballot { term, voter: from, candidate: to });
+        }
         // Promises from before the durable term are no longer binding.
         let is_current = term == disk.term;
         let is_true = match &message.body {
@@ -636,14 +678,19 @@ impl Invariants {
                 let is_committed = *commit <= self.commit() && *commit <= disk.last().index;
                 !is_current || ((!success || disk.has(*last)) && is_committed)
             }
-            Body::TimeoutNow | Body::NewerTerm => true,
+            Body::TimeoutNow | Body::NewerTerm | Body::Recover { .. } => true,
+            Body::Recovered { floor, .. } => !is_current || disk.has(*floor),
             // A new kind of message is a violation until it has a rule here.
             _ => false,
         };
         let asks_for_votes = matches!(&message.body, Body::RequestVote { pre_vote: false, .. });
         let needs_own_vote = (is_from_leader || asks_for_votes) && is_current;
         let has_own_vote = !needs_own_vote || disk.voted_for == Some(from);
-        if is_true && has_own_vote && term <= disk.term && message.from_id == from {
+        if is_true
+            && has_own_vote
+            && (term <= disk.term || is_recovering)
+            && message.from_id == from
+        {
             return Ok(());
         }
         let text = crate::text::message(message);
@@ -728,8 +775,9 @@ impl Invariants {
         // A replica that has an entry of this term has the log of its leader.
         let leader = self.leaders.get(&id.term);
         let has_caught_up = |voter: ReplicaID| {
-            let last = self.replicas.get(voter).map(|replica| replica.disk.last());
-            leader == Some(&voter) || last.is_some_and(|last| last.term >= id.term)
+            let Some(replica) = self.replicas.get(voter) else { return false };
+            let mut disks = replica.lost_disks.iter().chain([&replica.disk]);
+            leader == Some(&voter) || disks.any(|disk| disk.last().term >= id.term)
         };
         if !is_majority(&to.voters, has_caught_up) {
             let detail = format!("{id:?}: no majority of {:?} has caught up", to.voters);
@@ -846,7 +894,7 @@ impl Invariants {
         self.is_tampered = true;
     }
 
-    /// Records that a replica lost its disk. Its leader may still count the lost entries.
+    /// Like [`loses_disk`](Self::loses_disk), for a replica that may come back without a recovery.
     pub fn wipes(&mut self, id: ReplicaID) {
         self.tamper();
         self.replicas[id] = Replica { has_lost_data: true, ..Replica::default() };

@@ -67,6 +67,7 @@ mod simulation;
 mod subject;
 mod text;
 mod violation;
+mod wipes;
 
 pub use counters::Counters;
 pub use driving::{Ready, initial_membership, ready};

@@ -67,7 +67,8 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Chooses the replicas that are connected in the end: all of them or, if some faults are
-    /// permanent, a majority of each configuration that may be in force.
+    /// permanent, a majority of each configuration that may be in force. A replica that has yet to
+    /// recover does not count towards that.
     fn choose_connected(&mut self) -> BTreeSet<ReplicaID> {
         let mut connected: BTreeSet<ReplicaID> = (0..self.nodes.len()).collect();
         if !self.faults.permanent {
@@ -78,7 +79,7 @@ impl<S: Subject> Simulation<S> {
         ids.shuffle(&mut self.random);
         for id in ids {
             connected.remove(&id);
-            let is_connected = |voter| connected.contains(&voter);
+            let is_connected = |voter| connected.contains(&voter) && self.is_whole(voter);
             if !configurations.iter().all(|membership| has_quorum(membership, is_connected)) {
                 connected.insert(id);
             }
@@ -88,7 +89,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// The configurations that are durable anywhere, or may become durable.
-    fn possible_configurations(&self) -> Vec<Arc<Membership>> {
+    pub(crate) fn possible_configurations(&self) -> Vec<Arc<Membership>> {
         let mut configurations = Vec::new();
         for id in 0..self.nodes.len() {
             configurations.extend(self.invariants.disk(id).memberships().cloned());

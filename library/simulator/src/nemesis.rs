@@ -13,9 +13,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The recurring events.
-const RECURRING: [Event; 9] = [
+const RECURRING: [Event; 10] = [
     Event::Client,
     Event::Crash,
+    Event::Wipe,
     Event::Stall,
     Event::Cut,
     Event::Pause,
@@ -40,6 +41,7 @@ impl<S: Subject> Simulation<S> {
         let mean = match event {
             Event::Client => Some(self.faults.clients),
             Event::Crash => self.faults.crashes,
+            Event::Wipe => self.faults.wipes,
             Event::Stall => self.faults.stalls,
             Event::Cut => self.faults.cuts,
             Event::Pause => self.faults.pauses,
@@ -59,6 +61,7 @@ impl<S: Subject> Simulation<S> {
         match event {
             Event::Client => self.act_as_client(),
             Event::Crash => self.crash_some()?,
+            Event::Wipe => self.wipe_one(),
             Event::Stall => self.stall_disk(),
             Event::Cut => self.cut_links(),
             Event::Pause => self.pause(),
@@ -77,7 +80,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Usually a leader, which may have been replaced already, and sometimes any replica.
-    fn likely_leader(&mut self) -> ReplicaID {
+    pub(crate) fn likely_leader(&mut self) -> ReplicaID {
         let is_leader = |id: &ReplicaID| {
             self.nodes[*id].replica.as_ref().is_some_and(|replica| replica.observed.leads)
         };
@@ -258,7 +261,7 @@ impl<S: Subject> Simulation<S> {
         } else {
             self.careful_change()
         };
-        if let Some(request) = request {
+        if let Some(request) = request.filter(|request| !self.needs_lost_disks(request)) {
             self.request(request);
         }
     }

@@ -103,6 +103,13 @@ impl<T: Clone, D: Clone> Network<T, D> {
         self.packets.iter().flatten().map(|packet| &packet.message)
     }
 
+    /// Loses the messages in flight that fail a test.
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&Message<T, D>) -> bool) {
+        for slot in &mut self.packets {
+            slot.take_if(|packet| !keeps(&packet.message));
+        }
+    }
+
     pub(crate) fn cut(&mut self, from: ReplicaID, to: ReplicaID) {
         self.cuts[from][to] = true;
     }

@@ -9,6 +9,7 @@ const SIMPLIFICATIONS: &[fn(&mut Faults)] = &[
     |faults| faults.duration -= faults.duration / 8,
     |faults| faults.duration -= faults.duration / 32,
     |faults| faults.crashes = None,
+    |faults| faults.wipes = None,
     |faults| faults.stalls = None,
     |faults| faults.cuts = None,
     |faults| faults.one_way_cuts = false,

@@ -31,6 +31,7 @@ pub(crate) enum Event {
     /// A client proposes transitions, or reads.
     Client,
     Crash,
+    Wipe,
     Stall,
     Cut,
     Pause,

@@ -53,6 +53,8 @@ pub(crate) fn message<T, D>(message: &Message<T, D>) -> String {
         }
         Body::TimeoutNow => "TimeoutNow".into(),
         Body::NewerTerm => "NewerTerm".into(),
+        Body::Recover { nonce } => format!("Recover {nonce:x}"),
+        Body::Recovered { nonce, floor } => format!("Recovered {nonce:x} floor {}", id(*floor)),
         _ => "an unknown message".into(),
     };
     format!("{body} in term {}", message.term)

@@ -4,10 +4,8 @@
 //! The files and directories that we create can only be read by their owner. A log contains all of
 //! a program's data, so anybody who can read it bypasses the program's own access control.
 
-#[cfg(feature = "testing")]
-use crate::unsynced::{Unsynced, skips_fsyncs};
 use std::fmt::Debug;
-use std::fs::{self, DirBuilder, OpenOptions, TryLockError};
+use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
 
@@ -147,95 +145,8 @@ pub fn private_file() -> OpenOptions {
     options
 }
 
-pub(crate) struct RealFiles;
-
-impl FileSystem for RealFiles {
-    fn open(&self, path: &Path, access: Access) -> io::Result<File> {
-        let mut options = private_file();
-        options.read(true).write(access != Access::Read);
-        options.create(access == Access::WriteOrCreate).create_new(access == Access::Create);
-        let file = options.open(path)?;
-        #[cfg(feature = "testing")]
-        if skips_fsyncs(path) {
-            return Ok(Box::new(Unsynced { file }));
-        }
-        Ok(Box::new(file))
-    }
-
-    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        // If we asked for a file's times, Linux would update them at the next write, which can cost
-        // that write's fsync another request to the disk.
-        // See `testing/findings/linux-stat-dirties-inode.sh`.
-        #[cfg(target_os = "linux")]
-        {
-            use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
-            if let Ok(found) = statx(
-                CWD,
-                path,
-                AtFlags::empty(),
-                StatxFlags::INO | StatxFlags::SIZE | StatxFlags::TYPE,
-            ) {
-                let device = makedev(found.stx_dev_major, found.stx_dev_minor);
-                let is_dir = FileType::from_raw_mode(found.stx_mode.into()).is_dir();
-                return Ok(Metadata {
-                    len: found.stx_size,
-                    id: file_id(device, found.stx_ino),
-                    is_dir,
-                });
-            }
-        }
-        fs::metadata(path).map(Metadata::from)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        fs::read_dir(dir)?.map(|file| Ok(file?.file_name().to_string_lossy().into())).collect()
-    }
-
-    fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut builder = DirBuilder::new();
-        #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-        builder.recursive(true).create(dir)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
-    }
-
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path)
-    }
-
-    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::remove_dir(dir)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        #[cfg(feature = "testing")]
-        if skips_fsyncs(dir) {
-            return Ok(());
-        }
-        // `File::open` cannot open a directory on Windows, which needs no such fsync.
-        if cfg!(windows) { Ok(()) } else { fs::File::open(dir)?.sync_all() }
-    }
-
-    #[cfg(unix)]
-    fn space(&self, dir: &Path) -> Option<Space> {
-        space_in(rustix::fs::statvfs(dir).ok()?)
-    }
-
-    #[cfg(not(unix))]
-    fn space(&self, _dir: &Path) -> Option<Space> {
-        None
-    }
-
-    fn is_link(&self, path: &Path) -> bool {
-        path.is_symlink()
-    }
-}
-
 #[cfg(unix)]
-fn space_in(found: rustix::fs::StatVfs) -> Option<Space> {
+pub(crate) fn space_in(found: rustix::fs::StatVfs) -> Option<Space> {
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     // Some file systems have no size, and report zeros.
     let space = Space { free: bytes(found.f_bavail), total: bytes(found.f_blocks) };
@@ -291,7 +202,7 @@ impl OpenFile for fs::File {
 }
 
 #[cfg(unix)]
-fn file_id(device: u64, inode: u64) -> u128 {
+pub(crate) fn file_id(device: u64, inode: u64) -> u128 {
     u128::from(device) << 64 | u128::from(inode)
 }
 

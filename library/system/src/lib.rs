@@ -2,6 +2,7 @@
 
 pub mod descriptors;
 pub mod files;
+mod real_files;
 pub mod scratch;
 pub mod simulator;
 pub mod streams;
@@ -10,7 +11,8 @@ pub mod thread;
 #[cfg(feature = "testing")]
 pub mod unsynced;
 
-use files::{FileSystem, RealFiles};
+use files::FileSystem;
+use real_files::RealFiles;
 use simulator::simulator;
 use std::time::{Duration, Instant, SystemTime};
 use streams::{Network, Tcp};

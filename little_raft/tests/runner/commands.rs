@@ -7,7 +7,7 @@
 //! persisted n1 n2 [1@1..4@1 5@2=a] [term=2] [vote=n1] [base=2] [snapshot=4]
 //!                              restarts these replicas with this on their disks
 //! crash n1, restart n1         a replica stops; it starts from what it has persisted
-//! wipe n1                      a replica stops and loses what it has persisted
+//! wipe n1                      a replica stops and loses what it has persisted, so it has to recover
 //!
 //! timeout n1                   n1 has heard no leader for an election timeout
 //! heartbeat n1                 n1, a leader, sends heartbeats
@@ -108,7 +108,8 @@ impl Cluster {
             "wipe" => {
                 self.stop(id);
                 self.node(id).disk = Disk::default();
-                self.invariants().wipes(id);
+                self.node(id).recovers = true;
+                self.invariants().loses_disk(id);
             }
             "timeout" => self.timeout(id),
             "heartbeat" => self.heartbeat(id),
@@ -418,6 +419,7 @@ impl Cluster {
             (Role::Leader { .. }, _) => "leads".to_string(),
             (Role::Candidate { pre_vote: true, .. }, _) => "asks for pre-votes in".to_string(),
             (Role::Candidate { .. }, _) => "asks for votes in".to_string(),
+            (Role::Recovering { .. }, _) => "has no floor in".to_string(),
             (_, Some(leader)) => format!("follows n{leader} in"),
             (_, None) => "waits for a leader in".to_string(),
         };

@@ -33,6 +33,8 @@ struct Node {
     /// one.
     voters: BTreeSet<ReplicaID>,
     starts: u64,
+    /// Whether it recovers if it starts empty. Most scripts skip the founding of their cluster.
+    recovers: bool,
     clock: Duration,
     disk: Disk,
     /// If true, an fsync lasts until the script ends it.
@@ -133,6 +135,9 @@ impl Cluster {
             raft.max_inflight = limit;
         }
         raft.load(node.disk.persisted.clone(), 0).expect("what was persisted is consistent");
+        if node.recovers {
+            raft.recover_if_empty(true);
+        }
         node.state = State::new();
         self.invariants().starts(&raft);
         self.node(id).raft = Some(raft);

@@ -249,6 +249,8 @@ pub(crate) fn show_body(body: &Body) -> String {
         }
         Body::TimeoutNow => "TimeoutNow".into(),
         Body::NewerTerm => "NewerTerm".into(),
+        Body::Recover { .. } => "Recover".into(),
+        Body::Recovered { floor, .. } => format!("Recovered floor={}", show_id(*floor)),
         _ => format!("{body:?}"),
     }
 }

@@ -20,6 +20,7 @@ const ONE_TIMEOUT: Budget = Budget {
     duplicates: 0,
     misdeliveries: 0,
     crashes: 0,
+    wipes: 0,
     proposals: 0,
     reads: 0,
     transfers: 0,

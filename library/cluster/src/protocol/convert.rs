@@ -39,6 +39,8 @@ pub(crate) fn convert_message<T, D, NewT, NewD>(
         }
         Body::TimeoutNow => Body::TimeoutNow,
         Body::NewerTerm => Body::NewerTerm,
+        Body::Recover { nonce } => Body::Recover { nonce },
+        Body::Recovered { nonce, floor } => Body::Recovered { nonce, floor },
         _ => return Err("it is an unknown kind of message".to_string().into()),
     };
     Ok(Message::new(message.from_id, message.to_id, message.term, body))

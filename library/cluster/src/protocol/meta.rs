@@ -155,9 +155,11 @@ impl GroupID {
     /// The term before the group's first election. Terms serve as fencing tokens, so they must
     /// exceed every term that an earlier group has used, even after its last backup. The time in
     /// milliseconds is high enough, because no group holds an election every millisecond. The time
-    /// does not fit into 32 bits, though, so 32-bit machines start at 0.
+    /// does not fit into 32 bits, though, so those machines count the seconds since 2026.
     pub(crate) fn initial_term(self) -> Term {
-        if Term::BITS < u64::BITS { 0 } else { self.created_at() as Term }
+        const START_OF_2026: u64 = 1_767_225_600;
+        let seconds = (self.created_at() / 1000).saturating_sub(START_OF_2026);
+        Term::try_from(self.created_at()).unwrap_or(seconds as Term)
     }
 }
 
