@@ -345,7 +345,8 @@ impl<S: Store> Handle<S> {
 
     /// Removes the voter or learner at `address`. If that member is the leader, it hands over to
     /// another voter first. The removed replica is [fenced](crate::error::FenceReason) as soon as
-    /// it finds out, even if it is down right now.
+    /// it finds out, even if it is down right now. It first finishes the writes that it has sent to the
+    /// leader, and its other calls fail without any effect.
     ///
     /// # Errors
     /// [`Error::WrongAddress`] if no member has this address. [`Error::NotReady`] if too few voters

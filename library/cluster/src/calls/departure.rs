@@ -4,7 +4,8 @@
 //! [`depart`] runs on the thread that asks for the stop, for a `Handle` and for the two traits alike.
 //! It takes at most three eighths of the time for the stop, and leaves the rest for saving the state.
 
-use little_raft::{ReplicaID, Role, Status};
+use super::handover::{Handover, HandoverStep, PATIENCE_FRACTION};
+use little_raft::{Index, ReplicaID, Role, Status};
 use little_raft_system as system;
 use std::time::{Duration, Instant};
 
@@ -21,8 +22,8 @@ pub(crate) trait Departing {
     /// Fails the open calls that are certain to have had no effect.
     fn refuse_waiting_calls(&self);
 
-    /// Whether a voter's store keeps up, as far as we know.
-    fn is_ready(&self, voter: ReplicaID) -> bool;
+    /// As for [`KeepsUp`](super::handover::KeepsUp).
+    fn keeps_up(&self, voter: ReplicaID, index: Index) -> bool;
 
     /// Asks the core to begin a transfer, which it may refuse.
     fn hand_over(&self, successor: ReplicaID);
@@ -33,57 +34,52 @@ pub(crate) fn depart(replica: &dyn Departing, stop_timeout: Duration, election: 
     let began = system::now();
     let eighth = stop_timeout / 8;
     // A long queue gets half of the time for the calls, so that what we have sent can still finish.
-    if wait_for(replica, began + eighth, |_| (!replica.has_open_calls()).then_some(())).is_none() {
+    if !wait_for_calls(replica, began + eighth) {
         replica.refuse_waiting_calls();
-        wait_for(replica, began + 2 * eighth, |_| (!replica.has_open_calls()).then_some(()));
+        wait_for_calls(replica, began + 2 * eighth);
     }
     let Some(before) = replica.status().filter(|it| matches!(it.role, Role::Leader { .. })) else {
         return;
     };
-    let within = |time: Duration| (system::now() + time).min(began + 3 * eighth);
-    // A quarter of the longest election timeout usually has two heartbeats.
-    let choose = |status: &Status| successor(&before, status, |id| replica.is_ready(id));
-    let Some(successor) = wait_for(replica, within(election / 4), choose) else { return };
-    // We stay until we have applied the successor's first entry. That may need our vote, it settles all
-    // that we have proposed, and after a restart, we can be read without a quorum.
-    wait_for(replica, within(election), |status| {
-        if let Role::Leader { transferee: None, .. } = status.role {
-            replica.hand_over(successor);
-        }
+    let deadline = began + 3 * eighth;
+    let mut now = system::now();
+    // Whichever voter we settle for needs some of the time too.
+    let patience = (election / PATIENCE_FRACTION).min(deadline.saturating_duration_since(now) / 2);
+    let mut handover = Handover::new(&before, patience, now);
+    let mut attempted_at = now;
+    while now < deadline.min(attempted_at + election + patience) {
+        let Some(status) = replica.status() else { return };
+        // We stay until we have applied the successor's first entry. That may need our vote, it settles
+        // all that we have proposed, and after a restart, we can be read without a quorum.
         let is_replaced = status.leader.is_some() && status.leader != before.leader;
-        (is_replaced && !status.is_changing && status.applied > before.commit).then_some(())
-    });
-}
-
-/// The best of the voters that have answered since `before`, once they are a quorum without us. With
-/// fewer, no leader could commit anything after our stop, so a handover would be of no use.
-fn successor(
-    before: &Status, now: &Status, is_ready: impl Fn(ReplicaID) -> bool,
-) -> Option<ReplicaID> {
-    let (Role::Leader { peers: earlier, .. }, Role::Leader { peers, .. }) =
-        (&before.role, &now.role)
-    else {
-        return None;
-    };
-    let has_answered = |id| {
-        peers.get(&id).zip(earlier.get(&id)).is_some_and(|(now, then)| now.acked_at > then.acked_at)
-    };
-    if !now.membership.reached_by_quorum(has_answered) {
-        return None;
+        if is_replaced && !status.is_changing && status.applied > before.commit {
+            return;
+        }
+        handover.on_status(&status, now);
+        let keeps_up = |id, index| replica.keeps_up(id, index);
+        match handover.step_down(&status.membership, &status, &keeps_up) {
+            HandoverStep::Wait => {}
+            HandoverStep::Transfer(successor) => {
+                replica.hand_over(successor);
+                attempted_at = now;
+            }
+            HandoverStep::GiveUp => return,
+        }
+        system::thread::sleep(POLL_INTERVAL);
+        now = system::now();
     }
-    let candidates = now.membership.voters.iter().copied().filter(|id| has_answered(*id));
-    candidates.max_by_key(|id| (is_ready(*id), peers[id].matched))
 }
 
-/// Returns the first result of `find`, unless the deadline passes or the core stops before then.
-fn wait_for<V>(
-    replica: &dyn Departing, deadline: Instant, find: impl Fn(&Status) -> Option<V>,
-) -> Option<V> {
-    loop {
-        let found = find(&replica.status()?);
-        if found.is_some() || system::now() >= deadline {
-            return found;
+/// Returns whether the open calls have ended before the deadline, and while the core was running.
+fn wait_for_calls(replica: &dyn Departing, deadline: Instant) -> bool {
+    while replica.status().is_some() {
+        if !replica.has_open_calls() {
+            return true;
+        }
+        if system::now() >= deadline {
+            break;
         }
         system::thread::sleep(POLL_INTERVAL);
     }
+    false
 }

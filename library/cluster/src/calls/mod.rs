@@ -20,13 +20,14 @@
 //! `window` decides how many writes a caller's side sends at once. Two more files make writes fast
 //! at the leader. `batcher` decides when to propose the next entry, and `commit_notifier` tells a
 //! follower at once that its commands are committed. `departure` finishes the open calls before a clean
-//! stop. `tests` runs the two sides against each other.
+//! stop, and `handover` chooses a leader's successor. `tests` runs the two sides against each other.
 
 pub(crate) mod batcher;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod commit_notifier;
 pub(crate) mod departure;
+pub(crate) mod handover;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 pub(crate) mod reconfigure;

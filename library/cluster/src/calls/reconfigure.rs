@@ -2,6 +2,7 @@
 //! status with what the caller wants, and take one step towards that goal. A `Reconfigurer` lasts
 //! for one term.
 
+use super::handover::{Handover, HandoverStep, PATIENCE_FRACTION};
 use crate::api::address::Address;
 use crate::api::error::AddressError;
 use crate::api::phase::Phase;
@@ -17,6 +18,7 @@ use little_raft_system::simulator::Action;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 #[derive(Default)]
 pub(crate) struct Reconfigurer {
@@ -69,6 +71,7 @@ struct ChangeRecord {
     first_members: Option<Arc<Membership>>,
     /// Once we have proposed a probe, an index that was not committed yet at that time.
     probe: Option<Index>,
+    handover: Handover,
     stage: ChangeStage,
 }
 
@@ -76,8 +79,6 @@ struct ChangeRecord {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ChangeStage {
     Begun,
-    /// We have tried to transfer the leadership, which we only do once for each change.
-    TriedTransfer,
     /// We have proposed to nominate the learner.
     Proposed,
     /// The new membership is in the log. We must not append it again if somebody else undoes it.
@@ -111,21 +112,24 @@ impl Reconfigurer {
     }
 
     /// Takes the next step of the changes that were asked for. The core handles one request at a
-    /// time, so once `request` is set, the remaining callers have to ask again.
+    /// time, so once `request` is set, the remaining callers have to ask again. `election` is the
+    /// longest election timeout.
     pub(crate) fn on_status(
         &mut self, status: &Status, addresses: &Addresses, group_health: &GroupHealth,
-        output: &mut Output,
+        election: Duration, now: Instant, output: &mut Output,
     ) {
         for asked in take(&mut self.change_requests) {
+            self.remember(&asked, status, election, now);
             self.take_step(asked, status, addresses, group_health, output);
         }
     }
 
-    fn take_step(
-        &mut self, asked: ChangeRequest, status: &Status, addresses: &Addresses,
-        group_health: &GroupHealth, output: &mut Output,
+    /// Brings the record of a change up to date, and forgets the changes that its caller is done with.
+    /// Even a change that has to wait needs its record, to notice that it has been overtaken.
+    fn remember(
+        &mut self, asked: &ChangeRequest, status: &Status, election: Duration, now: Instant,
     ) {
-        let ChangeRequest { caller, id, oldest, change } = asked;
+        let ChangeRequest { caller, id, oldest, .. } = *asked;
         let session = self.sessions.entry(id.incarnation).or_default();
         session.oldest = session.oldest.max(oldest);
         session.records = session.records.split_off(&session.oldest);
@@ -133,15 +137,24 @@ impl Reconfigurer {
             log::debug!("ignoring a late request of replica {caller} for a change that is over");
             return;
         }
-        let new = ChangeRecord {
+        let record = session.records.entry(id.number).or_insert_with(|| ChangeRecord {
             caller,
             first_commit: status.commit,
             first_members: settled_members(status),
             probe: None,
+            handover: Handover::new(status, election / PATIENCE_FRACTION, now),
             stage: ChangeStage::Begun,
-        };
-        let record = session.records.entry(id.number).or_insert(new);
-        // A change that has to wait still needs its record, to notice that it has been overtaken.
+        });
+        record.handover.on_status(status, now);
+    }
+
+    fn take_step(
+        &mut self, asked: ChangeRequest, status: &Status, addresses: &Addresses,
+        group_health: &GroupHealth, output: &mut Output,
+    ) {
+        let ChangeRequest { caller, id, change, .. } = asked;
+        let session = self.sessions.get_mut(&id.incarnation);
+        let Some(record) = session.and_then(|it| it.records.get_mut(&id.number)) else { return };
         if self.request.is_some() {
             return;
         }
@@ -166,7 +179,6 @@ impl Reconfigurer {
                 self.proposals.push(Transition::Noop);
             }
             Step::Transfer(to) => {
-                record.stage = ChangeStage::TriedTransfer;
                 self.request = Some((Some(id), Request::TransferLeadership(to)));
             }
             Step::ChangeMembers(Membership { voters, learners, .. }) => {
@@ -236,7 +248,7 @@ impl Reconfigurer {
 }
 
 fn next_step(
-    change: &Change, record: &ChangeRecord, status: &Status, addresses: &Addresses,
+    change: &Change, record: &mut ChangeRecord, status: &Status, addresses: &Addresses,
     nominees: &Nominees, group_health: &GroupHealth,
 ) -> Step {
     if let ChangeStage::Finished(result) = record.stage {
@@ -272,7 +284,7 @@ fn next_step(
         }
         Change::Transfer(address) => {
             let voter = member_at(address, &current.voters, addresses);
-            return step_to_leader(voter, record.stage, status, group_health);
+            return step_to_leader(voter, &mut record.handover, status, group_health);
         }
         Change::Nominate(new) => return step_to_nominee(new, record.stage, current, nominees),
         Change::Add(new) | Change::AddLearner(new) | Change::Promote(new)
@@ -462,24 +474,27 @@ fn members_at(
 }
 
 fn step_to_leader(
-    voter: Option<ReplicaID>, stage: ChangeStage, status: &Status, group_health: &GroupHealth,
+    voter: Option<ReplicaID>, handover: &mut Handover, status: &Status, group_health: &GroupHealth,
 ) -> Step {
     let Some(wanted) = voter else {
         return Step::Finish(Err(ChangeError::WrongAddress(AddressError::NotVoter)));
     };
     if status.leader == Some(wanted) {
-        Step::Finish(Ok(()))
-    } else if stage == ChangeStage::TriedTransfer {
-        Step::Finish(Err(ChangeError::TransferFailed))
-    } else if !group_health.is_ready(wanted) {
-        Step::Finish(Err(ChangeError::NotReady(Some(group_health.phase_of(wanted)))))
-    } else {
-        Step::Transfer(wanted)
+        return Step::Finish(Ok(()));
+    }
+    let is_ready = group_health.is_ready(wanted);
+    match handover.step_to(wanted, status, &|_, _| is_ready) {
+        HandoverStep::Transfer(to) => Step::Transfer(to),
+        HandoverStep::GiveUp => Step::Finish(Err(ChangeError::TransferFailed)),
+        HandoverStep::Wait if is_ready => Step::Wait,
+        HandoverStep::Wait => {
+            Step::Finish(Err(ChangeError::NotReady(Some(group_health.phase_of(wanted)))))
+        }
     }
 }
 
 fn step_to_members(
-    wanted: Membership, record: &ChangeRecord, status: &Status,
+    wanted: Membership, record: &mut ChangeRecord, status: &Status,
     peers: &BTreeMap<ReplicaID, Progress>, group_health: &GroupHealth,
 ) -> Step {
     if wanted == *status.membership {
@@ -505,18 +520,15 @@ fn step_to_members(
             return Step::Wait;
         }
     }
+    if status.leader.is_some_and(|us| wanted.voters.contains(&us)) {
+        return Step::ChangeMembers(wanted);
+    }
     // A leader that removed itself would leave the group leaderless for an election timeout. So we
-    // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2). If the
-    // handover has failed, or no voter stays, we remove ourselves after all.
-    let removes_us = status.leader.is_some_and(|us| !wanted.voters.contains(&us));
-    let staying = &wanted.voters & &status.membership.voters;
-    let successors = peers.iter().filter(|(id, _)| staying.contains(id));
-    match successors
-        .max_by_key(|(id, peer)| (group_health.is_ready(**id), peer.matched, peer.acked_at))
-    {
-        Some((id, _)) if removes_us && record.stage != ChangeStage::TriedTransfer => {
-            Step::Transfer(*id)
-        }
-        _ => Step::ChangeMembers(wanted),
+    // hand over to a voter that stays, which then removes us (thesis §4.2.2). If none takes over, we
+    // remove ourselves after all.
+    match record.handover.step_down(&wanted, status, &|id, _| group_health.is_ready(id)) {
+        HandoverStep::Wait => Step::Wait,
+        HandoverStep::Transfer(to) => Step::Transfer(to),
+        HandoverStep::GiveUp => Step::ChangeMembers(wanted),
     }
 }

@@ -1,5 +1,5 @@
 //! The callers that wait until all members run a release. That needs no leader, because each member
-//! names its release in its notes.
+//! names its release in its notes, or on the two traits in its reports.
 //!
 //! A member that is silent may be in the middle of a rollback. So a note only counts for the calls
 //! that had begun when it arrived.
@@ -28,6 +28,19 @@ pub(crate) struct ReleaseCalls {
     max_calls: usize,
 }
 
+/// Succeeds if all `members` have named `release`, or a later one, since `began_at`. Otherwise returns
+/// the error for a call that has run out of time. There are no members until we have joined the group.
+pub(crate) fn check_release(
+    members: &[MemberRelease], release: u32, began_at: Instant,
+) -> Result<(), Error> {
+    let is_upgraded = |(named, at)| named >= release && at > began_at;
+    match members.iter().find(|(_, latest)| !latest.is_some_and(is_upgraded)) {
+        Some((address, _)) => Err(Error::NotUpgraded { address: address.to_string() }),
+        None if members.is_empty() => Err(Error::Timeout),
+        None => Ok(()),
+    }
+}
+
 impl ReleaseCalls {
     pub(crate) fn new(config: &Config) -> ReleaseCalls {
         ReleaseCalls {
@@ -51,17 +64,9 @@ impl ReleaseCalls {
         self.waiting.is_empty()
     }
 
-    /// Ends the calls that have heard from all `members`, or have run out of time. There are no members
-    /// until we have joined the group.
+    /// Ends the calls that have heard from all `members`, or have run out of time.
     pub(crate) fn on_tick(&mut self, members: &[MemberRelease], now: Instant, wakers: &mut Wakers) {
-        let result_of = |call: &Call| {
-            let is_upgraded = |(release, at)| release >= call.release && at > call.began_at;
-            match members.iter().find(|(_, latest)| !latest.is_some_and(is_upgraded)) {
-                Some((address, _)) => Err(Error::NotUpgraded { address: address.to_string() }),
-                None if members.is_empty() => Err(Error::Timeout),
-                None => Ok(()),
-            }
-        };
+        let result_of = |call: &Call| check_release(members, call.release, call.began_at);
         let is_over = |call: &mut Call| call.deadline <= now || result_of(call).is_ok();
         for call in self.waiting.extract_if(.., is_over) {
             let result = result_of(&call);

@@ -331,7 +331,15 @@ fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
         }
         let id = ChangeID { incarnation: 7, number };
         reconfigurer.on_change_request(ChangeRequest { caller: FOLLOWER, id, oldest, change });
-        reconfigurer.on_status(&raft.status(), &addresses, &Default::default(), &mut output);
+        let (status, health) = (raft.status(), Default::default());
+        reconfigurer.on_status(
+            &status,
+            &addresses,
+            &health,
+            Duration::ZERO,
+            Instant::now(),
+            &mut output,
+        );
         if let Some(request) = reconfigurer.request() {
             reconfigurer.on_request_result(raft.request(request), &mut output);
         }
@@ -374,7 +382,15 @@ fn a_whole_list_is_refused_if_another_change_was_under_way_when_it_arrived() {
                 let asked = ChangeRequest { caller: FOLLOWER, id, oldest: 1, change };
                 reconfigurer.on_change_request(asked);
             }
-            reconfigurer.on_status(&raft.status(), &addresses, &Default::default(), &mut output);
+            let (status, health) = (raft.status(), Default::default());
+            reconfigurer.on_status(
+                &status,
+                &addresses,
+                &health,
+                Duration::ZERO,
+                Instant::now(),
+                &mut output,
+            );
             if let Some(request) = reconfigurer.request() {
                 reconfigurer.on_request_result(raft.request(request), &mut output);
             }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Which replica is at which address.
+#[derive(Clone)]
 pub(super) enum AddressBook {
     /// A replica's ID is its address.
     Channels,
@@ -35,11 +36,11 @@ impl AddressBook {
         contacts.lock().iter().filter(|(_, it)| it.address == *address).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn configured(&self) -> Vec<(ReplicaID, Address)> {
+    pub(super) fn configured(&self) -> Vec<ReplicaID> {
         let AddressBook::Tcp(contacts) = self else { return Vec::new() };
         let contacts = contacts.lock();
         let configured = contacts.iter().filter(|(_, contact)| contact.is_configured);
-        configured.map(|(id, contact)| (*id, contact.address.clone())).collect()
+        configured.map(|(id, _)| *id).collect()
     }
 
     /// Notes where a packet from replica `id` came from. Without this, a process that is restarted

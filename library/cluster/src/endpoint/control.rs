@@ -4,15 +4,25 @@
 //! would undo whatever has happened since. A call therefore keeps its [`Goal`], and derives each
 //! request from the latest status. It does that under the lock of the status, and the status shows
 //! a change from the moment that the request is queued. So no two requests have the same basis.
+//!
+//! A leader that is to lose its vote [hands over](Handover) first, and then *delegates* the change to
+//! its successor. The successor ignores a change whose basis is older than its own members.
 
-use super::SharedDesk;
+use super::addresses::AddressBook;
 use super::desk::Desk;
+use super::reports::Reports;
+use super::wire::DelegatedChange;
+use super::{SharedDesk, USUAL_ELECTION};
+use crate::api::address::Address;
 use crate::api::config::CENTURY;
 use crate::api::pending::Wakers;
 use crate::calls::departure::{Departing, depart};
+use crate::calls::handover::{Handover, HandoverStep, PATIENCE_FRACTION};
+use crate::calls::handover::{has_answered, has_caught_up};
+use crate::calls::releases::check_release;
 use crate::transport::mailbox::Mailbox;
 use crossbeam_channel::{Sender, unbounded};
-use little_raft::{Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
+use little_raft::{Index, Membership, RejectionReason, ReplicaID, Request, Role, Status};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::error::Error;
@@ -31,24 +41,67 @@ pub struct Control {
     pub(super) mailbox: Arc<Mailbox>,
     pub(super) send_request: Sender<(Request, Reply)>,
     pub(super) latest: Arc<Mutex<LatestStatus>>,
+    pub(super) addresses: AddressBook,
 }
 
 pub(super) struct LatestStatus {
     pub(super) status: Option<Status>,
-    pub(super) reported_at: Instant,
+    reported_at: Instant,
     pub(super) election_timeout: Duration,
     /// How many requests have been sent, and how many of them `status` reflects.
-    pub(super) requests_sent: usize,
+    requests_sent: usize,
     pub(super) requests_shown: usize,
     /// The goals of the calls that are changing the members right now.
-    pub(super) running: Vec<Goal>,
+    running: Vec<Goal>,
     /// The latest members that were not changing, or else the first that we have seen.
-    pub(super) settled: Option<Arc<Membership>>,
+    settled: Option<Arc<Membership>>,
+    /// A commit index since which the members have not changed.
+    settled_at: Index,
+    /// A change for the endpoint to send, and the leader that is to make it.
+    pub(super) delegated: Option<(ReplicaID, DelegatedChange)>,
+    /// The reports of the members, including our own.
+    pub(super) reports: Reports,
     pub(super) is_removed: bool,
+    pub(super) is_stopping: bool,
     pub(super) callers: Option<Arc<SharedDesk>>,
 }
 
 impl LatestStatus {
+    pub(super) fn new(now: Instant) -> LatestStatus {
+        LatestStatus {
+            status: None,
+            reported_at: now,
+            election_timeout: USUAL_ELECTION / 2,
+            requests_sent: 0,
+            requests_shown: 0,
+            running: Vec::new(),
+            settled: None,
+            settled_at: 0,
+            delegated: None,
+            reports: Reports::default(),
+            is_removed: false,
+            is_stopping: false,
+            callers: None,
+        }
+    }
+
+    pub(super) fn set_status(&mut self, status: Status, now: Instant) {
+        let is_unchanged = |old: &Status| !old.is_changing && old.membership == status.membership;
+        if !self.status.as_ref().is_some_and(is_unchanged) {
+            self.settled_at = status.commit;
+        }
+        if !status.is_changing || self.settled.is_none() {
+            self.settled = Some(status.membership.clone());
+        }
+        self.reports.on_members(&status.membership);
+        self.status = Some(status);
+        self.reported_at = now;
+    }
+
+    fn longest_election_timeout(&self) -> Duration {
+        self.election_timeout.saturating_mul(2).min(CENTURY)
+    }
+
     /// Unlike [`Status::is_changing`], this does not count a new leader's first entry.
     fn is_change_under_way(&self, status: &Status) -> bool {
         let is_queued = self.requests_shown < self.requests_sent;
@@ -139,6 +192,12 @@ pub enum ControlError {
     NotCaughtUp(ReplicaID),
     /// This replica was to become a voter, but another call has removed it in the meantime.
     Removed(ReplicaID),
+    /// This replica was to become the leader, but has not answered or has not applied the log in time.
+    /// No transfer was begun.
+    NotReady(ReplicaID),
+    /// This replica was ready, but then went down, or did not take over within an election timeout. The
+    /// transfer may still succeed.
+    TransferFailed(ReplicaID),
 }
 
 /// What a [`Control`] has to do next for a request.
@@ -146,13 +205,15 @@ enum Step {
     Request(Request),
     /// An obstacle stands in the way, but may go away by itself.
     Wait(ControlError),
+    /// We have handed over. If there are members here, ask the new leader for them.
+    Delegate(Option<Membership>),
     Finish(Result<(), ControlError>),
 }
 
 /// What a call bases its next step on.
 struct View<'a> {
     status: &'a Status,
-    running: &'a [Goal],
+    latest: &'a LatestStatus,
     /// Whether the core has accepted the call's latest request.
     is_accepted: bool,
 }
@@ -176,8 +237,12 @@ impl Control {
     }
 
     /// Removes the voter or learner `id` (§6), and blocks until the change is committed. You can
-    /// stop that replica then. Call this method at the leader, which may also remove itself. All
-    /// other members stay as they are, and if `id` is not a member, the call succeeds.
+    /// stop that replica then. Call this method at the leader. All other members stay as they are, and
+    /// if `id` is not a member, the call succeeds.
+    ///
+    /// If `id` is the leader, it hands over to another voter first. The removed replica finishes the
+    /// writes that it has sent to the leader, and its other calls fail with
+    /// [`Error::Fenced`](crate::Error::Fenced).
     ///
     /// # Errors
     /// [`RejectionReason::NoQuorum`] if too few of the remaining voters answer within `timeout`, and
@@ -188,7 +253,8 @@ impl Control {
 
     /// Changes the members to exactly these voters and learners (§6), and blocks until the change is
     /// committed. Call it at the leader. New voters catch up first, as with
-    /// [`add_voter`](Self::add_voter).
+    /// [`add_voter`](Self::add_voter), and members leave as with
+    /// [`remove_member`](Self::remove_member).
     ///
     /// The list also overrides any change that has finished since you looked at the members. So if
     /// there may be other callers, use [`add_voter`](Self::add_voter) and
@@ -223,14 +289,26 @@ impl Control {
     /// on purpose.
     fn pursue(&self, goal: &Goal, timeout: Duration) -> Result<(), ControlError> {
         use ControlError::Rejected;
+        use RejectionReason::TransferInProgress;
         let own_id = self.mailbox.id();
         let (_running, before) = self.begin(goal)?;
         let mut when_ready = None;
         let mut has_had_learners = false;
         let mut is_last_request = false;
-        self.request_until_done(timeout, |View { status, running, is_accepted }| {
+        let mut handover = None;
+        // The members at the time when we asked the core to hand over.
+        let mut handed_over: Option<Arc<Membership>> = None;
+        self.request_until_done(timeout, |View { status, latest, is_accepted }| {
+            if let Some(basis) = &handed_over
+                && status.term != before.term
+                && status.leader != Some(own_id)
+            {
+                return step_after_handover(goal, own_id, basis, status, latest.is_removed);
+            }
             // A list that is between its steps would overwrite our change, so it goes first.
-            if status.is_changing || running.iter().any(|other| other.is_list() && other != goal) {
+            let waits_for_list =
+                latest.running.iter().any(|other| other.is_list() && other != goal);
+            if status.is_changing || waits_for_list {
                 when_ready = None;
                 return Step::Wait(Rejected(RejectionReason::ChangeInProgress));
             }
@@ -256,7 +334,7 @@ impl Control {
                 return Step::Request(Request::ChangeMembers { voters, learners });
             }
             has_had_learners = true;
-            let Membership { voters, learners, .. } = wanted;
+            let Membership { voters, learners, .. } = wanted.clone();
             let mut promoted = voters.difference(&current.voters);
             if let Some(id) = promoted.find(|id| !has_caught_up(**id, &before, status)) {
                 return Step::Wait(ControlError::NotCaughtUp(*id));
@@ -268,6 +346,22 @@ impl Control {
             if 2 * voters.iter().filter(is_up).count() <= voters.len() {
                 return Step::Wait(Rejected(RejectionReason::NoQuorum));
             }
+            // If we removed ourselves, the group would have no leader for an election timeout (thesis
+            // §4.2.2). We still do if nobody takes over, or if the successor runs release 0.4, which
+            // would ignore a delegated change.
+            if !voters.contains(&own_id) {
+                let handover = handover.get_or_insert_with(|| begin_handover(since, latest));
+                handover.on_status(status, system::now());
+                let keeps_up = |id, index| latest.reports.keeps_up(id, index);
+                match handover.step_down(&wanted, status, &keeps_up) {
+                    HandoverStep::Wait => return Step::Wait(Rejected(TransferInProgress)),
+                    HandoverStep::Transfer(to) if latest.reports.sends_reports(to) => {
+                        handed_over = Some(status.membership.clone());
+                        return Step::Request(Request::TransferLeadership(to));
+                    }
+                    HandoverStep::Transfer(_) | HandoverStep::GiveUp => {}
+                }
+            }
             when_ready = None;
             is_last_request = true;
             Step::Request(Request::ChangeMembers { voters, learners })
@@ -277,16 +371,94 @@ impl Control {
     /// Makes another voter the leader (thesis §3.10), and blocks until that voter leads. Call this
     /// method at the current leader.
     ///
+    /// Writes have to wait during a transfer. So we only begin it once `to` has answered during this
+    /// call and has applied the log, and we only try once.
+    ///
     /// # Errors
-    /// [`RejectionReason::InvalidTransferee`] if `to` is no voter, and otherwise as for
+    /// [`RejectionReason::InvalidTransferee`] if `to` is no voter, [`ControlError::NotReady`] unless it
+    /// becomes ready within `timeout`, [`ControlError::TransferFailed`], and otherwise as for
     /// [`add_voter`](Self::add_voter).
     pub fn transfer_leadership(
         &self, to: ReplicaID, timeout: Duration,
     ) -> Result<(), ControlError> {
-        self.request_until_done(timeout, |view| match view.status.leader {
-            Some(leader) if leader == to => Step::Finish(Ok(())),
-            _ => Step::Request(Request::TransferLeadership(to)),
+        use ControlError::Rejected;
+        use RejectionReason::{ChangeInProgress, InvalidTransferee, TransferInProgress};
+        let mut handover = None;
+        self.request_until_done(timeout, |View { status, latest, .. }| {
+            if status.leader == Some(to) {
+                return Step::Finish(Ok(()));
+            }
+            if status.is_changing {
+                return Step::Wait(Rejected(ChangeInProgress));
+            }
+            if !matches!(status.role, Role::Leader { transferee: None, .. }) {
+                return Step::Wait(Rejected(TransferInProgress));
+            }
+            if !status.membership.voters.contains(&to) {
+                return Step::Finish(Err(Rejected(InvalidTransferee)));
+            }
+            let handover = handover.get_or_insert_with(|| begin_handover(status, latest));
+            match handover.step_to(to, status, &|id, index| latest.reports.keeps_up(id, index)) {
+                HandoverStep::Wait => Step::Wait(ControlError::NotReady(to)),
+                HandoverStep::Transfer(to) => Step::Request(Request::TransferLeadership(to)),
+                HandoverStep::GiveUp => Step::Finish(Err(ControlError::TransferFailed(to))),
+            }
         })
+    }
+
+    /// Blocks until every member has said that its [release](super::Endpoint::with_release) is at least
+    /// `release`. Call this, at any member, before you first submit a request that earlier releases
+    /// cannot read.
+    ///
+    /// Only what a member says after this call counts, which takes about half a second. So a member that
+    /// is down, or has been rolled back, never passes for upgraded.
+    ///
+    /// # Errors
+    /// [`Error::NotUpgraded`](crate::Error::NotUpgraded) after `timeout`, or
+    /// [`Error::Timeout`](crate::Error::Timeout) if this replica is not running, or knows no members.
+    pub fn wait_for_release(&self, release: u32, timeout: Duration) -> Result<(), crate::Error> {
+        let began = system::now();
+        loop {
+            let latest = self.latest.lock();
+            let ids = latest.status.as_ref().map(|it| it.membership.members()).unwrap_or_default();
+            let release_of = |id| (self.address_of(id), latest.reports.release_of(id));
+            let members = Vec::from_iter(ids.into_iter().map(release_of));
+            drop(latest);
+            let result = check_release(&members, release, began);
+            if result.is_ok() || system::now() - began > timeout {
+                return result;
+            }
+            system::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// How an error names a member. If we lack its address, its ID has to do.
+    fn address_of(&self, id: ReplicaID) -> Address {
+        if id == self.mailbox.id() {
+            return self.mailbox.address.clone();
+        }
+        self.addresses.address_of(id).unwrap_or_else(|| Address::of(id))
+    }
+
+    /// Makes the change that our predecessor `from` has handed over for. It asks again until it sees the
+    /// change, so we can ignore it while we are busy, or while it is behind.
+    pub(super) fn on_delegated(&self, from: ReplicaID, change: DelegatedChange) {
+        let DelegatedChange { commit, voters, learners } = change;
+        let mut latest = self.latest.lock();
+        let Some(status) = latest.status() else { return };
+        let is_busy = status.is_changing || latest.running.iter().any(Goal::is_list);
+        let gives_up_its_vote = status.membership.voters.contains(&from) && !voters.contains(&from);
+        if gives_up_its_vote && !is_busy && commit >= latest.settled_at {
+            let (reply, _) = unbounded();
+            self.queue(&mut latest, Request::ChangeMembers { voters, learners }, reply);
+        }
+    }
+
+    fn queue(&self, latest: &mut LatestStatus, request: Request, reply: Reply) {
+        latest.requests_sent += 1;
+        // If the endpoint is gone, so is the status.
+        let _ = self.send_request.send((request, reply));
+        self.mailbox.wake();
     }
 
     /// Keeps taking the step that `next` derives from the status, until there is none.
@@ -294,7 +466,7 @@ impl Control {
         &self, timeout: Duration, mut next: impl FnMut(View<'_>) -> Step,
     ) -> Result<(), ControlError> {
         use ControlError::Rejected;
-        use RejectionReason::{ChangeInProgress, InvalidTransferee, NotLeader};
+        use RejectionReason::{ChangeInProgress, NotLeader};
         let began = system::now();
         let id = self.mailbox.id();
         self.status().filter(|it| it.leader == Some(id)).ok_or(Rejected(NotLeader))?;
@@ -309,41 +481,41 @@ impl Control {
                 is_accepted = result == Ok(());
                 obstacle = Rejected(result.err().unwrap_or(ChangeInProgress));
             }
-            let view = View { status: &status, running: &latest.running, is_accepted };
-            let request = match next(view) {
+            let step = next(View { status: &status, latest: &latest, is_accepted });
+            let is_replaced = status.leader.is_some_and(|leader| leader != id);
+            let is_late = system::now() - began > timeout;
+            match step {
                 Step::Finish(result) => return result,
-                Step::Request(request) => Some(request),
-                Step::Wait(reason) => {
-                    obstacle = reason;
-                    None
+                Step::Delegate(_) if is_late => return Err(Rejected(ChangeInProgress)),
+                Step::Delegate(None) => {}
+                Step::Delegate(Some(Membership { voters, learners, .. })) => {
+                    let change = DelegatedChange { commit: status.commit, voters, learners };
+                    latest.delegated = status.leader.map(|leader| (leader, change));
+                    self.mailbox.wake();
                 }
-            };
-            if status.leader.is_some_and(|leader| leader != id) {
-                return Err(Rejected(NotLeader));
-            }
-            if obstacle == Rejected(InvalidTransferee) || system::now() - began > timeout {
-                return Err(obstacle);
-            }
-            if let Some(request) = request.filter(|_| !status.is_changing) {
-                obstacle = Rejected(ChangeInProgress);
-                is_accepted = false;
-                latest.requests_sent += 1;
-                self.send_request.send((request, reply.clone())).or(Err(Rejected(NotLeader)))?;
-                self.mailbox.wake();
+                _ if is_replaced => return Err(Rejected(NotLeader)),
+                Step::Wait(reason) if is_late => return Err(reason),
+                Step::Wait(reason) => obstacle = reason,
+                Step::Request(_) if is_late => return Err(obstacle),
+                Step::Request(request) => {
+                    obstacle = Rejected(ChangeInProgress);
+                    is_accepted = false;
+                    self.queue(&mut latest, request, reply.clone());
+                }
             }
             drop(latest);
             system::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Whether a leader has told the replica, since it was started, that it has been removed. You can
-    /// stop the replica then. The leader does not confirm the removal of a replica that it has
-    /// begun to add again, and the result becomes false again as soon as a leader writes to the
-    /// replica.
+    /// Whether a leader has told the replica that it has been removed. You can stop the replica then,
+    /// and its calls fail with [`Error::Fenced`](crate::Error::Fenced). The leader does not confirm the
+    /// removal of a replica that it has begun to add again, and the result becomes false again as soon as
+    /// a leader writes to the replica.
     ///
-    /// A removed replica may miss the news, because the leader only sends the notice once. So don't
-    /// wait for `is_removed`: once [`remove_member`](Self::remove_member) has returned, you can
-    /// stop the replica anyway.
+    /// A replica that has missed the news, or was restarted, finds out once it reaches the leader. You
+    /// need not wait for that: once [`remove_member`](Self::remove_member) has returned, you can stop
+    /// the replica anyway.
     pub fn is_removed(&self) -> bool {
         self.latest.lock().is_removed
     }
@@ -358,13 +530,16 @@ impl Control {
     /// then wait for [`Replica::start`](little_raft::Replica::start) to return.
     ///
     /// Its [`Callers`](super::Callers) refuse new calls with [`Error::Stopped`](crate::Error::Stopped),
-    /// and finish the open ones. A leader then hands over to the voter that is furthest along (thesis
-    /// §3.10). The replica [halts](Self::halt) once that is done, or after three eighths of `timeout`,
+    /// and finish the open ones. A leader then hands over to a voter that has applied the log
+    /// (thesis §3.10), and to another if that one goes down. The replica [halts](Self::halt) once that is done, or after three eighths of `timeout`,
     /// which leaves the rest for your own shutdown.
     pub fn stop(&self, timeout: Duration) {
         self.with_callers(|desk, _| desk.depart());
-        let election = self.latest.lock().election_timeout.saturating_mul(2);
-        depart(self, timeout.min(CENTURY), election.min(CENTURY));
+        let mut latest = self.latest.lock();
+        latest.is_stopping = true;
+        let election = latest.longest_election_timeout();
+        drop(latest);
+        depart(self, timeout.min(CENTURY), election);
         self.halt();
     }
 
@@ -401,33 +576,45 @@ impl Departing for Control {
         self.with_callers(|desk, wakers| desk.refuse_waiting(&crate::Error::Stopped, wakers));
     }
 
-    fn is_ready(&self, _voter: ReplicaID) -> bool {
-        true
+    fn keeps_up(&self, voter: ReplicaID, index: Index) -> bool {
+        self.latest.lock().reports.keeps_up(voter, index)
     }
 
     fn hand_over(&self, successor: ReplicaID) {
-        let mut latest = self.latest.lock();
-        latest.requests_sent += 1;
         let (reply, _) = unbounded();
-        // If the endpoint is gone, so is the status.
-        let _ = self.send_request.send((Request::TransferLeadership(successor), reply));
-        self.mailbox.wake();
+        self.queue(&mut self.latest.lock(), Request::TransferLeadership(successor), reply);
     }
 }
 
-fn progress_of(id: ReplicaID, status: &Status) -> Progress {
-    let Role::Leader { peers, .. } = &status.role else { return Progress::default() };
-    peers.get(&id).cloned().unwrap_or_default()
+fn begin_handover(status: &Status, latest: &LatestStatus) -> Handover {
+    Handover::new(status, latest.longest_election_timeout() / PATIENCE_FRACTION, system::now())
 }
 
-/// Whether a peer has answered between these two statuses of its leader.
-fn has_answered(id: ReplicaID, before: &Status, now: &Status) -> bool {
-    progress_of(id, now).acked_at > progress_of(id, before).acked_at
-}
-
-/// Whether a peer has answered since `before`, and has the entries that were committed by then.
-fn has_caught_up(id: ReplicaID, before: &Status, now: &Status) -> bool {
-    has_answered(id, before, now) && progress_of(id, now).matched >= before.commit.max(1)
+/// The next step of a call at a leader that has handed over while the members were `basis`.
+fn step_after_handover(
+    goal: &Goal, own_id: ReplicaID, basis: &Membership, status: &Status, is_removed: bool,
+) -> Step {
+    let current = &*status.membership;
+    let wanted = goal.applied_to(current);
+    // We may miss the last entries of our own removal, and only get the notice.
+    if is_removed && (wanted == *current || *goal == Goal::Removed(own_id)) {
+        return Step::Finish(Ok(()));
+    }
+    if status.is_changing {
+        return Step::Delegate(None);
+    }
+    if wanted == *current {
+        return Step::Finish(Ok(()));
+    }
+    // The new leader has made a change of its own, which a list would undo.
+    if goal.is_list() && current != basis {
+        return Step::Finish(Err(ControlError::Rejected(RejectionReason::ChangeInProgress)));
+    }
+    // Another call has made us a learner, so this is an ordinary change for the new leader.
+    if !current.voters.contains(&own_id) {
+        return Step::Finish(Err(ControlError::Rejected(RejectionReason::NotLeader)));
+    }
+    Step::Delegate(Some(wanted))
 }
 
 impl fmt::Display for ControlError {
@@ -442,6 +629,13 @@ impl fmt::Display for ControlError {
                 "another call has removed replica {id} before it got its vote: add it again if you \
                  still want it"
             ),
+            ControlError::NotReady(id) => &format!(
+                "replica {id} is down, cut off or behind, so the leader is unchanged: wait until it \
+                 has caught up, or choose another voter"
+            ),
+            ControlError::TransferFailed(id) => {
+                &format!("replica {id} has not taken over: check who leads, and try again")
+            }
             ControlError::Rejected(NotLeader) => "this replica is not the leader: ask the leader",
             ControlError::Rejected(NoQuorum) => "too few of those voters are up to form a quorum",
             ControlError::Rejected(InvalidTransferee) => "only a voter can become the leader",

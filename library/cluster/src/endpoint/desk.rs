@@ -47,6 +47,8 @@ struct Run {
     has_answered_a_read: bool,
     /// Whether a clean stop has begun, so that we only finish the calls that we already have.
     is_departing: bool,
+    /// Why the replica gets no more entries, which is [`Error::Fenced`] or [`Error::Outdated`].
+    exclusion: Option<Error>,
     /// The outcomes of our writes in the current entry. We only learn at its end whether it follows
     /// the previous one, or a snapshot with earlier writes of ours.
     outcomes: Vec<(StreamID, Result<AnyOutcome, Error>)>,
@@ -116,7 +118,7 @@ impl Desk {
         if self.run.is_departing {
             return Err(Error::Stopped);
         }
-        self.refusal.clone().map_or(Ok(()), Err)
+        self.run.exclusion.clone().or_else(|| self.refusal.clone()).map_or(Ok(()), Err)
     }
 
     pub(super) fn depart(&mut self) {
@@ -284,6 +286,22 @@ impl Desk {
             self.wake(wakers);
         }
         take(&mut self.run.outbox)
+    }
+
+    /// Takes note of whether we are a member, and of the `exclusion` that keeps us from the log, if any.
+    pub(super) fn on_standing(
+        &mut self, own_id: ReplicaID, status: &Status, exclusion: Option<Error>,
+        wakers: &mut Wakers,
+    ) {
+        self.writes.on_members(own_id, &status.membership);
+        if let Some(error) = &exclusion {
+            self.refuse_waiting(error, wakers);
+            // Until then, the entries that we already have may settle the writes that we have sent.
+            if status.applied >= status.commit {
+                self.writes.fail_all(error, wakers);
+            }
+        }
+        self.run.exclusion = exclusion;
     }
 
     pub(super) fn take_proposed(&mut self) -> Option<Proposed> {

@@ -10,9 +10,10 @@
 //!    by now. So the replica asks whether it is still removed.
 //! 3. If so, the leader *confirms* the removal.
 //!
-//! Nothing is sent twice, so a removed replica may miss the news.
+//! A replica may miss those packets, or restart and forget them. So while it has no leader, its
+//! introductions say so, and a leader that does not count it as a member sends another notice.
 
-use little_raft::{Index, ReplicaID, Role, Status};
+use little_raft::{Index, ReplicaID, Role, Status, Term};
 use std::collections::BTreeSet;
 use std::mem::{replace, take};
 
@@ -66,6 +67,13 @@ pub(super) fn shows_removal(status: &Status, id: ReplicaID) -> bool {
         Role::Leader { peers, .. } => !peers.contains_key(&id),
         _ => !status.is_changing && !status.membership.members().contains(&id),
     }
+}
+
+/// Whether we know that a replica which has no leader in `term` is no member. A follower may not have
+/// heard yet that the replica was added, and neither may a leader that was deposed before `term`.
+pub(super) fn owes_notice(status: &Status, id: ReplicaID, term: Term) -> bool {
+    let is_leader = matches!(status.role, Role::Leader { .. });
+    is_leader && status.term >= term && !status.is_changing && shows_removal(status, id)
 }
 
 #[cfg(test)]

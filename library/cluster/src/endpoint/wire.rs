@@ -1,5 +1,6 @@
 //! The packets that endpoints send to each other.
 
+use super::reports::Report;
 use crate::api::config::DEFAULT_MAX_COMMAND_BYTES;
 use crate::protocol::convert::convert_message;
 use crate::protocol::encodings::Encodings;
@@ -12,6 +13,7 @@ use little_raft_codec::{CodecError, decode, decode_and_compare, digest_of_state}
 use little_raft_codec::{encode_command, encode_large};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::io;
 use std::time::Duration;
@@ -35,7 +37,8 @@ pub(super) struct Envelope<B> {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Content<B> {
-    /// Only tells the receiver which replica is at the sender's address.
+    /// Tells the receiver which replica is at the sender's address. An [`Introduction`] follows the
+    /// envelope.
     Introduction,
     /// The three steps by which a replica learns of its [removal](super::removal). `commit` is the
     /// sender's commit index.
@@ -47,6 +50,28 @@ pub(super) enum Content<B> {
     Raft(Message<Encoded<B>, ()>),
     /// A message between two [`Callers`](super::Callers).
     Call(PeerMessage),
+}
+
+/// Release 0.4 would warn of a new kind of [`Content`], but it ignores what follows an envelope.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Introduction {
+    pub(super) report: Report,
+    pub(super) change: Option<DelegatedChange>,
+}
+
+/// A change of the members that takes the sender's vote away. The sender was the leader, and has
+/// handed over so that the receiver can make the change.
+#[derive(Serialize, Deserialize)]
+pub(super) struct DelegatedChange {
+    /// The sender's commit index. It has derived the change from the members at that index.
+    pub(super) commit: Index,
+    pub(super) voters: BTreeSet<ReplicaID>,
+    pub(super) learners: BTreeSet<ReplicaID>,
+}
+
+/// Decodes what follows an envelope. Returns `None` if the sender has left it out.
+pub(super) fn read_trailer<V: DeserializeOwned>(rest: &[u8]) -> Option<V> {
+    postcard::take_from_bytes(rest).ok().map(|(trailer, _)| trailer)
 }
 
 /// The encoded form of an entry's transitions, which is a `One` per transition.
@@ -81,8 +106,10 @@ impl Envelope<Bytes> {
         Envelope { magic: MAGIC, from_id, to_id, write_time, content }
     }
 
-    pub(super) fn to_packet(&self, group_id: GroupID) -> io::Result<Packet> {
-        Ok(Packet::new(Some(group_id), encode_sized(self)?))
+    pub(super) fn to_packet(
+        &self, group_id: GroupID, trailer: impl Serialize,
+    ) -> io::Result<Packet> {
+        Ok(Packet::new(Some(group_id), encode_sized(&(self, trailer))?))
     }
 }
 
@@ -98,7 +125,7 @@ impl<'a> Envelope<&'a [u8]> {
 
 pub(super) fn pack<T, D>(
     group_id: GroupID, write_time: Duration, message: Message<T, D>, unchecked: &[&str],
-    takes_calls: bool, encodings: &mut Encodings,
+    takes_calls: bool, report: Report, encodings: &mut Encodings,
 ) -> Result<Packet, Box<dyn Error>>
 where
     T: Serialize + DeserializeOwned + 'static,
@@ -117,10 +144,15 @@ where
     })?;
     let Message { from_id, to_id, .. } = message;
     let is_offer = takes_calls && matches!(message.body, Body::Append { .. });
+    let is_response = matches!(message.body, Body::AppendResponse { .. });
     let envelope = Envelope::new(from_id, to_id, write_time, Content::Raft(message));
-    let bytes =
-        if is_offer { encode_sized(&(envelope, TAKES_CALLS)) } else { encode_sized(&envelope) };
-    let mut packet = Packet::new(Some(group_id), bytes?);
+    let mut packet = if is_offer {
+        envelope.to_packet(group_id, TAKES_CALLS)?
+    } else if is_response {
+        envelope.to_packet(group_id, report)?
+    } else {
+        envelope.to_packet(group_id, ())?
+    };
     if let Some(blocks) = snapshot {
         let size = blocks.remaining();
         packet = packet.followed_by(Box::new(blocks), size);

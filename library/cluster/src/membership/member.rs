@@ -297,10 +297,11 @@ impl LocalMember {
         self.has_changed |= replace(known, merged) != merged;
     }
 
-    /// Updates the committed membership, and fences us if we were removed. Our log must be durable
-    /// up to `last`, and applied up to an entry of `applied_term`.
+    /// Updates the committed membership, and fences us if we were removed, unless a caller still
+    /// `awaits_writes`. Our log must be durable up to `last`, and applied up to an entry of `applied_term`.
     pub(crate) fn on_status(
-        &mut self, status: &Status, applied_term: Term, last: LogId, now: Instant,
+        &mut self, status: &Status, applied_term: Term, last: LogId, awaits_writes: bool,
+        now: Instant,
     ) {
         self.detector.on_status(status);
         self.membership.clone_from(&status.membership);
@@ -320,7 +321,8 @@ impl LocalMember {
         // have been added again, so we wait for a newer committed membership.
         let is_conclusive =
             LogId { term: self.committed.term, index: self.committed.index } >= last;
-        if is_conclusive && !self.committed.members.contains_key(&self.member_meta.id) {
+        let is_member = self.committed.members.contains_key(&self.member_meta.id);
+        if is_conclusive && !is_member && !awaits_writes {
             self.on_removed(status);
         }
     }

@@ -5,7 +5,7 @@ use super::shared::Shared;
 use crate::api::error::Error;
 use crate::calls::departure::{Departing, depart};
 use crate::util::subjects::REPLICA;
-use little_raft::{ReplicaID, Status};
+use little_raft::{Index, ReplicaID, Status};
 use little_raft_system as system;
 use std::io;
 use std::sync::atomic::Ordering::SeqCst;
@@ -59,7 +59,8 @@ impl Departing for Shared {
         });
     }
 
-    fn is_ready(&self, voter: ReplicaID) -> bool {
+    // A `Handle` confirms reads without waiting for its store, so a successor may lag a little.
+    fn keeps_up(&self, voter: ReplicaID, _index: Index) -> bool {
         self.status.read(|status| status.group_health.as_ref().is_some_and(|it| it.is_ready(voter)))
     }
 

@@ -1,6 +1,6 @@
 //! Carries messages as values, so that a test's transitions and snapshots need no serde.
 
-use crate::endpoint::{Control, Endpoint};
+use crate::endpoint::{Control, Endpoint, Report};
 use crate::transport::memory::ChannelNetwork;
 use little_raft::{Cluster, Hint, Message, RejectionReason, ReplicaID, Request, Status};
 use little_raft_system::sync::Mutex;
@@ -17,14 +17,17 @@ pub struct Link<T, D> {
     network: ChannelNetwork,
     inboxes: Inboxes<T, D>,
     /// For each receiver, the message that an unreliable network is holding back.
-    delayed: BTreeMap<ReplicaID, Option<Message<T, D>>>,
+    delayed: BTreeMap<ReplicaID, Option<Parcel<T, D>>>,
 }
+
+/// A message, and the report that an endpoint would send along.
+type Parcel<T, D> = (Message<T, D>, Report);
 
 /// The inboxes of the running replicas.
 pub(super) type Inboxes<T, D> = Arc<Mutex<BTreeMap<ReplicaID, Inbox<T, D>>>>;
 
 pub(super) struct Inbox<T, D> {
-    messages: Vec<Message<T, D>>,
+    messages: Vec<Parcel<T, D>>,
     owner: Control,
 }
 
@@ -43,7 +46,8 @@ impl<T, D> Link<T, D> {
 impl<T: Clone, D: Clone> Cluster<T, D> for Link<T, D> {
     fn send_message(&mut self, to_id: ReplicaID, message: Message<T, D>) {
         let delayed = self.delayed.entry(to_id).or_default();
-        let messages = self.network.pass((self.endpoint.id(), to_id), message, delayed);
+        let parcel = (message, self.endpoint.report);
+        let messages = self.network.pass((self.endpoint.id(), to_id), parcel, delayed);
         if let Some(inbox) = self.inboxes.lock().get_mut(&to_id) {
             inbox.messages.extend(messages);
             inbox.owner.wake();
@@ -54,9 +58,12 @@ impl<T: Clone, D: Clone> Cluster<T, D> for Link<T, D> {
         // The endpoint has no messages for the core, but this is when it collects its own news.
         self.endpoint().receive_messages();
         let id = self.endpoint.id();
-        let messages = self.inboxes.lock().get_mut(&id).map(|it| take(&mut it.messages));
-        let messages = messages.unwrap_or_default();
-        messages.iter().for_each(|message| self.endpoint.on_message(message, true));
+        let parcels = self.inboxes.lock().get_mut(&id).map(|it| take(&mut it.messages));
+        let mut messages = Vec::new();
+        for (message, report) in parcels.unwrap_or_default() {
+            self.endpoint.on_message(&message, true, Some(report));
+            messages.push(message);
+        }
         messages
     }
 

@@ -44,6 +44,33 @@ fn a_leader_hands_over_before_it_is_removed() {
 }
 
 #[test]
+fn a_removal_leaves_no_write_with_an_unknown_outcome() {
+    for removed in [1, 3] {
+        let cluster = TestCluster::start(calm(3), Sum::default());
+        make_leader(cluster.replica(1));
+        let replica = cluster.replica(removed);
+        let write_until_fenced = || {
+            let mut applied = 0;
+            loop {
+                match replica.submit(1).wait() {
+                    Ok(_) => applied += 1,
+                    Err(error) => return (applied, error),
+                }
+            }
+        };
+        let ends = std::thread::scope(|scope| {
+            let clients = [(); 4].map(|()| scope.spawn(write_until_fenced));
+            insist(|| cluster.replica(2).remove_member(replica.address()).wait());
+            clients.map(|client| client.join().unwrap())
+        });
+        let fenced = Error::Fenced(FenceReason::Removed);
+        assert!(ends.iter().all(|(_, error)| *error == fenced), "{ends:?}");
+        let applied: i64 = ends.iter().map(|(applied, _)| applied).sum();
+        assert_eq!(cluster.replica(2).submit(0).wait(), Ok(applied));
+    }
+}
+
+#[test]
 fn all_voters_can_be_replaced_at_once() {
     let mut cluster = TestCluster::of(Sum { value: 5 }, 1);
     cluster.add_member(2).unwrap();
@@ -73,15 +100,18 @@ fn a_change_that_cannot_work_is_refused_with_the_reason() {
     // It counts as ready for a few more seconds.
     wait_until("the health report", || cluster.replica(leader).health().can_spare_a_voter);
     cluster.partition([down]);
-    let transfer = follower.transfer_leadership(&down_address);
-    let is_transferring = |role: &Role| matches!(role, Role::Leader { transferee: Some(_), .. });
-    wait_for_status(cluster.replica(leader), |status| is_transferring(&status.role));
-    // The leader takes no commands now, so this one has to wait.
+    // Once this is committed, the leader has read all that the other voter has sent.
     assert_eq!(follower.submit(1).wait(), Ok(1));
-    assert_eq!(transfer.wait(), Err(Error::TransferFailed));
-    wait_until("the health report", || !follower.health().can_spare_a_voter);
-    let transfer = || follower.transfer_leadership(&down_address).wait();
-    wait_until_eq(transfer, Err(Error::NotReady(Some(Phase::Unreachable))));
+    let transfer = follower.transfer_leadership(&down_address);
+    wait_until("the health report", || {
+        let role = cluster.replica(leader).status().unwrap().role;
+        assert!(
+            !matches!(role, Role::Leader { transferee: Some(_), .. }),
+            "it holds up all writes"
+        );
+        !follower.health().can_spare_a_voter
+    });
+    assert_eq!(transfer.wait(), Err(Error::NotReady(Some(Phase::Unreachable))));
     let too_few = follower.change_members(&[&leader_address, &down_address], &[]);
     assert_eq!(too_few.wait(), Err(Error::NotReady(None)));
 }

@@ -15,6 +15,7 @@ mod endpoints;
 mod failures;
 mod formats;
 mod groups;
+mod handovers;
 mod health;
 mod identity;
 mod initial_members;

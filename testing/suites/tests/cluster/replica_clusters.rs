@@ -358,6 +358,7 @@ fn a_replica_that_is_being_added_again_is_never_told_that_it_can_stop() {
     for number in 20..40 {
         add(&cluster, number);
     }
+    cluster.change_members(&[1, 911], &[912]);
     cluster.restart(912);
     cluster.change_members(&[1, 911, 912], &[]);
     cluster.wait_for_all("the data", |sum| sum.added.contains(&39));

@@ -1,0 +1,251 @@
+//! Decides to whom a leader hands over, and when (thesis §3.10). A `Handle` and a `Control` both ask
+//! a [`Handover`], whether an operator has named the successor, the leader is being removed, or it is
+//! stopping.
+//!
+//! The core takes no writes during a transfer, and only gives up on one after an election timeout. A
+//! bad choice is therefore an outage, while waiting for a good one costs the callers nothing. So a
+//! voter is only *ready* to take over if
+//!
+//! * it has answered since the handover began, or since the previous attempt,
+//! * it has the entries that were committed by then, and
+//! * its state keeps up with its log, which the caller knows from the voter's reports.
+//!
+//! A transfer to a named voter gets one attempt. A leader that has to leave tries one voter after
+//! another, and settles for one that merely answers if none gets ready, because an election could
+//! do no better.
+
+use little_raft::{Index, Membership, Progress, ReplicaID, Role, Status};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// A leader that has to leave waits for a ready voter for this fraction of the longest election
+/// timeout. That usually has two heartbeats: one to announce the commit index, and one to hear that
+/// it was applied.
+pub(crate) const PATIENCE_FRACTION: u32 = 4;
+
+/// Whether the state of a voter keeps up, and is not known to lack an entry up to this index.
+pub(crate) type KeepsUp<'a> = &'a dyn Fn(ReplicaID, Index) -> bool;
+
+pub(crate) struct Handover {
+    /// The status at the beginning, or at the latest attempt. Only later answers count.
+    since: Status,
+    patience: Duration,
+    patient_until: Instant,
+    now: Instant,
+    /// The voters that have had their attempt.
+    tried: BTreeSet<ReplicaID>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HandoverStep {
+    /// A transfer is under way, or nobody is ready yet.
+    Wait,
+    Transfer(ReplicaID),
+    /// Nobody is left to try.
+    GiveUp,
+}
+
+impl Handover {
+    pub(crate) fn new(status: &Status, patience: Duration, now: Instant) -> Handover {
+        let patient_until = now + patience;
+        Handover { since: status.clone(), patience, patient_until, now, tried: BTreeSet::new() }
+    }
+
+    /// Call this before each step.
+    pub(crate) fn on_status(&mut self, status: &Status, now: Instant) {
+        self.now = now;
+        if let Role::Leader { transferee: Some(id), .. } = status.role {
+            self.tried.insert(id);
+        }
+    }
+
+    /// The next step towards making `voter` the leader.
+    pub(crate) fn step_to(
+        &mut self, voter: ReplicaID, status: &Status, keeps_up: KeepsUp<'_>,
+    ) -> HandoverStep {
+        if !can_transfer(status) {
+            return HandoverStep::Wait;
+        }
+        if self.tried.contains(&voter) {
+            return HandoverStep::GiveUp;
+        }
+        if !self.is_ready(voter, status, keeps_up) {
+            return HandoverStep::Wait;
+        }
+        self.tried.insert(voter);
+        HandoverStep::Transfer(voter)
+    }
+
+    /// The next step of a leader that leaves the group to the members in `next`. Those that answer
+    /// have to be a quorum without us, or our successor could commit nothing.
+    pub(crate) fn step_down(
+        &mut self, next: &Membership, status: &Status, keeps_up: KeepsUp<'_>,
+    ) -> HandoverStep {
+        if !can_transfer(status) {
+            return HandoverStep::Wait;
+        }
+        let mut candidates = &next.voters & &status.membership.voters;
+        candidates.retain(|id| Some(*id) != status.leader && !self.tried.contains(id));
+        let is_out_of_patience = candidates.is_empty() || self.now >= self.patient_until;
+        let is_up = |id| has_answered(id, &self.since, status);
+        let has_quorum = next.reached_by_quorum(is_up);
+        candidates.retain(|id| has_quorum && is_up(*id));
+        // If nobody is ready, a voter that lacks the last few entries beats one with a backlog.
+        let fitness = |id| (self.is_ready(id, status, keeps_up), keeps_up(id, 0));
+        match best_successor(candidates, status, fitness) {
+            Some(id) if is_out_of_patience || self.is_ready(id, status, keeps_up) => {
+                // A transfer begins with a heartbeat, so if it fails, we soon know who is still up.
+                self.since = status.clone();
+                self.patient_until = self.now + self.patience;
+                HandoverStep::Transfer(id)
+            }
+            None if is_out_of_patience => HandoverStep::GiveUp,
+            _ => HandoverStep::Wait,
+        }
+    }
+
+    fn is_ready(&self, id: ReplicaID, status: &Status, keeps_up: KeepsUp<'_>) -> bool {
+        has_caught_up(id, &self.since, status) && keeps_up(id, self.since.commit)
+    }
+}
+
+/// The fittest candidate. Among equals, it is the one with the longest log, and then the one that has
+/// answered last.
+pub(crate) fn best_successor<F: Ord>(
+    candidates: impl IntoIterator<Item = ReplicaID>, status: &Status,
+    fitness: impl Fn(ReplicaID) -> F,
+) -> Option<ReplicaID> {
+    candidates.into_iter().max_by_key(|id| {
+        let progress = progress_of(*id, status);
+        (fitness(*id), progress.matched, progress.acked_at)
+    })
+}
+
+fn can_transfer(status: &Status) -> bool {
+    matches!(status.role, Role::Leader { transferee: None, .. })
+}
+
+fn progress_of(id: ReplicaID, status: &Status) -> Progress {
+    let Role::Leader { peers, .. } = &status.role else { return Progress::default() };
+    peers.get(&id).cloned().unwrap_or_default()
+}
+
+/// Whether a peer has answered between these two statuses of its leader.
+pub(crate) fn has_answered(id: ReplicaID, before: &Status, now: &Status) -> bool {
+    progress_of(id, now).acked_at > progress_of(id, before).acked_at
+}
+
+/// Whether a peer has answered since `before`, and has the entries that were committed by then.
+pub(crate) fn has_caught_up(id: ReplicaID, before: &Status, now: &Status) -> bool {
+    has_answered(id, before, now) && progress_of(id, now).matched >= before.commit.max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::HandoverStep::{GiveUp, Transfer, Wait};
+    use super::*;
+    use little_raft::raft::Raft;
+    use little_raft::{Body, Message, Request};
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const ALL_KEEP_UP: KeepsUp<'_> = &|_, _| true;
+
+    /// Replica 1, which leads five voters.
+    struct Leader {
+        raft: Raft<()>,
+        handover: Handover,
+        began: Instant,
+    }
+
+    impl Leader {
+        fn new() -> Leader {
+            let mut raft = Raft::new(1, (1..=5).collect(), (), SECOND, 4 * SECOND..=8 * SECOND, 0);
+            raft.now = 8 * SECOND;
+            raft.tick();
+            for pre_vote in [true, false] {
+                for from in 2..=5 {
+                    raft.step(Message::new(from, 1, raft.term, Body::Vote { pre_vote }));
+                }
+            }
+            raft.persisted();
+            let began = Instant::now();
+            let handover = Handover::new(&raft.status(), raft.now + SECOND, began);
+            let mut leader = Leader { raft, handover, began };
+            leader.hear(&[2, 3, 4, 5]);
+            leader.handover = Handover::new(&leader.raft.status(), SECOND, leader.now());
+            leader
+        }
+
+        fn now(&self) -> Instant {
+            self.began + self.raft.now
+        }
+
+        fn hear(&mut self, voters: &[ReplicaID]) {
+            self.raft.now += Duration::from_millis(1);
+            let Raft { term, commit, now: sent_at, .. } = self.raft;
+            for from in voters {
+                let last = self.raft.log.last();
+                let response = Body::AppendResponse { success: true, last, commit, sent_at };
+                self.raft.step(Message::new(*from, 1, term, response));
+            }
+        }
+
+        fn let_transfer_time_out(&mut self) {
+            self.raft.now = self.raft.transfer_until;
+            self.raft.tick();
+        }
+
+        /// Takes a step towards `voter`, or else towards any successor.
+        fn step(&mut self, voter: Option<ReplicaID>, keeps_up: KeepsUp<'_>) -> HandoverStep {
+            let status = self.raft.status();
+            self.handover.on_status(&status, self.now());
+            let step = match voter {
+                Some(voter) => self.handover.step_to(voter, &status, keeps_up),
+                None => self.handover.step_down(&status.membership, &status, keeps_up),
+            };
+            if let Transfer(to) = step {
+                self.raft.request(Request::TransferLeadership(to)).unwrap();
+            }
+            step
+        }
+    }
+
+    #[test]
+    fn a_named_voter_has_to_answer_and_keep_up_and_gets_one_attempt() {
+        let mut leader = Leader::new();
+        leader.hear(&[3, 4, 5]);
+        assert_eq!(leader.step(Some(2), ALL_KEEP_UP), Wait);
+        leader.hear(&[2]);
+        assert_eq!(leader.step(Some(2), &|_, _| false), Wait);
+        assert_eq!(leader.step(Some(2), ALL_KEEP_UP), Transfer(2));
+        assert_eq!(leader.step(Some(2), ALL_KEEP_UP), Wait);
+        leader.let_transfer_time_out();
+        leader.hear(&[2]);
+        assert_eq!(leader.step(Some(2), ALL_KEEP_UP), GiveUp);
+    }
+
+    #[test]
+    fn a_leaving_leader_chooses_again_among_the_voters_that_are_still_up() {
+        let mut leader = Leader::new();
+        leader.hear(&[4, 5]);
+        assert_eq!(leader.step(None, ALL_KEEP_UP), Wait, "two of five are no quorum");
+        leader.hear(&[2, 3, 4, 5]);
+        assert_eq!(leader.step(None, ALL_KEEP_UP), Transfer(5));
+        assert_eq!(leader.step(None, ALL_KEEP_UP), Wait);
+        leader.let_transfer_time_out();
+        leader.hear(&[2, 3, 5]);
+        assert_eq!(leader.step(None, ALL_KEEP_UP), Transfer(3));
+        leader.let_transfer_time_out();
+        assert_eq!(leader.step(None, ALL_KEEP_UP), GiveUp);
+    }
+
+    #[test]
+    fn a_leaving_leader_waits_for_a_ready_voter_and_then_takes_one_without_a_backlog() {
+        let mut leader = Leader::new();
+        leader.hear(&[2, 3, 4, 5]);
+        let keeps_up: KeepsUp<'_> = &|id, index| id == 3 && index == 0;
+        assert_eq!(leader.step(None, keeps_up), Wait);
+        leader.raft.now += SECOND;
+        assert_eq!(leader.step(None, keeps_up), Transfer(3));
+    }
+}

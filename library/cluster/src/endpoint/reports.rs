@@ -1,0 +1,91 @@
+//! What endpoints tell each other about their replicas, beyond what the core sends.
+//!
+//! A [`Report`] follows the envelope of each `AppendResponse` and of each introduction. So a leader's
+//! news of a follower is as fresh as that follower's latest answer, and every member hears from every
+//! other about twice a second. Release 0.4 ignores these bytes, and sends none.
+
+use little_raft::{Index, Membership, ReplicaID, Term};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+/// How a replica was doing at the end of its latest iteration.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Report {
+    /// As in [`Endpoint::with_release`](super::Endpoint::with_release).
+    pub(super) release: u32,
+    pub(super) applied: Index,
+    /// Whether the replica has applied all that it knows to be committed, and is not stopping.
+    pub(super) keeps_up: bool,
+    /// The replica's term, if it has been a member and has no leader. It may have been
+    /// [removed](super::removal).
+    pub(super) leaderless_in: Option<Term>,
+}
+
+/// The latest report of each member, unless the network has told us since that the member is down.
+#[derive(Default)]
+pub(super) struct Reports {
+    latest: BTreeMap<ReplicaID, Heard>,
+}
+
+struct Heard {
+    /// `None` if the member runs release 0.4.
+    report: Option<Report>,
+    at: Instant,
+}
+
+impl Reports {
+    pub(super) fn record(&mut self, from: ReplicaID, report: Option<Report>, now: Instant) {
+        self.latest.insert(from, Heard { report, at: now });
+    }
+
+    pub(super) fn on_down(&mut self, id: ReplicaID) {
+        self.latest.remove(&id);
+    }
+
+    pub(super) fn on_members(&mut self, members: &Membership) {
+        let is_member = |id| {
+            [&members.voters, &members.outgoing, &members.learners]
+                .iter()
+                .any(|it| it.contains(&id))
+        };
+        self.latest.retain(|id, _| is_member(*id));
+    }
+
+    pub(super) fn is_down(&self, id: ReplicaID) -> bool {
+        !self.latest.contains_key(&id)
+    }
+
+    pub(super) fn sends_reports(&self, id: ReplicaID) -> bool {
+        self.latest.get(&id).is_some_and(|heard| heard.report.is_some())
+    }
+
+    /// Whether a member has no backlog, and has applied the log up to `index`. We cannot tell that
+    /// for release 0.4, and must still be able to hand over to it during a rollout.
+    pub(super) fn keeps_up(&self, id: ReplicaID, index: Index) -> bool {
+        let Some(heard) = self.latest.get(&id) else { return false };
+        heard.report.is_none_or(|report| report.keeps_up && report.applied >= index)
+    }
+
+    /// A member's release, and when we last heard from that member.
+    pub(super) fn release_of(&self, id: ReplicaID) -> Option<(u32, Instant)> {
+        let heard = self.latest.get(&id)?;
+        Some((heard.report.map_or(0, |report| report.release), heard.at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_without_reports_can_take_over_until_it_is_down_and_has_release_0() {
+        let now = Instant::now();
+        let mut reports = Reports::default();
+        reports.record(2, None, now);
+        assert!(reports.keeps_up(2, 100) && !reports.sends_reports(2));
+        assert_eq!(reports.release_of(2), Some((0, now)));
+        reports.on_down(2);
+        assert!(!reports.keeps_up(2, 0));
+    }
+}
