@@ -3,7 +3,8 @@
 use crate::support::*;
 use crate::wire::append;
 use little_raft::{Body, Cluster, LogId, Membership, Message, Snapshot, Status};
-use little_raft_cluster::endpoint::TcpNetwork;
+use little_raft_cluster::Error;
+use little_raft_cluster::endpoint::{Callers, TcpNetwork};
 use little_raft_cluster::transport::ChannelNetwork;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +19,26 @@ fn an_endpoint_with_the_users_types_stops_following_a_leader_that_it_cannot_read
     leader.send_message(2, append(1, 2, 1, vec![300u32]));
     leader.send_message(2, append::<u32>(1, 2, 2, Vec::new()));
     assert_eq!(Cluster::<i8>::receive_messages(&mut follower), []);
+}
+
+#[test]
+fn an_endpoint_that_cannot_read_a_snapshot_is_outdated_until_it_hears_another_leader() {
+    let network = ChannelNetwork::default();
+    let callers = Callers::<u8, ()>::with_limits(Duration::from_millis(10), 1000);
+    let mut follower = network.endpoint(2).with_callers(&callers);
+    let mut iterate = || {
+        Cluster::<u8, i8>::receive_messages(&mut follower);
+        Cluster::<u8, i8>::register_status(&mut follower, Status::default());
+    };
+    let snapshot = Snapshot { last_included_index: 5, last_included_term: 1, data: 300u32 };
+    let body: Body<u8, u32> =
+        Body::InstallSnapshot { snapshot, membership: Arc::default(), sent_at: Duration::ZERO };
+    network.endpoint(1).send_message(2, Message::new(1, 2, 1, body));
+    iterate();
+    assert!(matches!(callers.submit(7).wait(), Err(Error::Outdated(_))));
+    network.endpoint(3).send_message(2, append::<u8>(3, 2, 0, Vec::new()));
+    iterate();
+    assert_eq!(callers.submit(7).wait(), Err(Error::Timeout));
 }
 
 #[test]

@@ -101,7 +101,7 @@ struct Node<R = ()> {
 
 impl<R> Node<R> {
     fn leads(&self) -> bool {
-        self.control.status().is_some_and(|it| it.leader == Some(self.id) && !it.is_changing)
+        self.control.status().is_some_and(|it| it.leader == Some(self.id))
     }
 }
 
