@@ -20,6 +20,7 @@ pub struct Bounded {
     new_voters: Replicas,
     slow: Replicas,
     crashing: Replicas,
+    losing: Replicas,
     invariants: Vec<Invariant>,
     situation: Option<Situation>,
 }
@@ -40,6 +41,7 @@ impl Bounded {
             new_voters: set("NewVoters"),
             slow: set("Slow"),
             crashing: set("Crashing"),
+            losing: set("Losing"),
             invariants: Invariant::ALL.into(),
             situation: None,
         }
@@ -107,6 +109,7 @@ impl Bounded {
         steps.extend((1..=length).map(|index| Step::Commit { index }));
         if length < self.max_log {
             steps.extend([Step::Win, Step::EndChange]);
+            steps.extend(state.replicas().map(|peer| Step::AppendBarrier { peer }));
             if self.proposers.contains(id) {
                 steps.push(Step::Propose { value: 1 });
             }
@@ -122,6 +125,17 @@ impl Bounded {
         }
         if self.crashing.contains(id) {
             steps.push(Step::Restart { commit: 0 });
+        }
+        if self.losing.contains(id) && node.losses == 0 {
+            steps.push(Step::LoseDisk);
+        }
+        if node.is_asking() {
+            steps.push(Step::Found);
+            for peer in state.replicas() {
+                steps.push(Step::HearEmpty { peer });
+                steps.push(Step::HearPartner { peer });
+                steps.push(Step::HearLeader { peer });
+            }
         }
         steps
     }

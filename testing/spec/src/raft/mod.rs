@@ -11,5 +11,5 @@ mod steps;
 pub use bounded::Bounded;
 pub use properties::{Invariant, Situation};
 pub use state::{Body, Entry, Log, LogId, Membership, Message, Messages, NOOP};
-pub use state::{Node, Replica, Replicas, Role, State, Stored};
+pub use state::{Node, Recovery, Replica, Replicas, Role, State, Stored};
 pub use steps::{Raft, Rule, Step};

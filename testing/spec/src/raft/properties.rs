@@ -66,6 +66,8 @@ pub enum Situation {
     ReadIsReady,
     /// The second entry of a membership change is committed.
     ChangeIsComplete,
+    /// A replica has lost its disk, and has won an election since.
+    RecoveredReplicaLeads,
 }
 
 impl Situation {
@@ -79,6 +81,9 @@ impl Situation {
                 let Node { reads, commit, .. } = state.node(id);
                 !reads.is_empty() && raft.may_answer(state, id, 1, *commit, &state.net)
             }),
+            Situation::RecoveredReplicaLeads => {
+                state.nodes.iter().any(|node| node.losses > 0 && node.leads())
+            }
             Situation::ChangeIsComplete => {
                 let members = raft.members(&state.committed);
                 members.voters != raft.initial_members && members.outgoing.is_empty()

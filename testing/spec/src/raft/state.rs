@@ -27,6 +27,10 @@ impl Replicas {
         self.bits |= 1 << replica;
     }
 
+    pub fn remove(&mut self, replica: Replica) {
+        self.bits &= !(1 << replica);
+    }
+
     pub fn intersection(self, other: Replicas) -> Replicas {
         Replicas { bits: self.bits & other.bits }
     }
@@ -143,11 +147,25 @@ pub enum Role {
     Leader,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Recovery {
+    #[default]
+    Done,
+    Asking {
+        awaited: Replicas,
+        barrier: Option<LogId>,
+    },
+    CatchingUp {
+        floor: LogId,
+    },
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Stored {
     pub term: usize,
     pub vote: Option<Replica>,
     pub log: Log,
+    pub lost: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -166,6 +184,8 @@ pub struct Node {
     pub commit: usize,
     pub reads: Vec<Read>,
     pub queued: Messages,
+    pub recovery: Recovery,
+    pub losses: usize,
     pub disk: Stored,
     pub writing: Stored,
     pub after_write: Messages,
@@ -176,8 +196,23 @@ impl Node {
         self.role == Role::Leader
     }
 
+    pub fn is_asking(&self) -> bool {
+        matches!(self.recovery, Recovery::Asking { .. })
+    }
+
+    pub fn floor(&self) -> LogId {
+        match self.recovery {
+            Recovery::CatchingUp { floor } => floor,
+            Recovery::Done | Recovery::Asking { .. } => LogId::default(),
+        }
+    }
+
     pub fn stored(&self) -> Stored {
-        Stored { term: self.term, vote: self.vote, log: self.log.clone() }
+        let log = self.log.clone();
+        match self.recovery {
+            Recovery::Done => Stored { term: self.term, vote: self.vote, log, lost: false },
+            _ => Stored { term: 0, vote: None, log, lost: true },
+        }
     }
 
     pub fn durable(&self) -> usize {

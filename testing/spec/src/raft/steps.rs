@@ -3,7 +3,7 @@
 #![allow(missing_docs)] // The specification explains the rules and the steps, under the same names.
 
 use super::state::{Body, Entry, Log, LogId, Membership, Message, Messages, NOOP};
-use super::state::{Node, Read, Replica, Replicas, Role, State, Stored};
+use super::state::{Node, Read, Recovery, Replica, Replicas, Role, State, Stored};
 use std::mem::take;
 
 /// A rule that a search can leave out.
@@ -33,6 +33,16 @@ pub enum Rule {
     OnlyVotersCount,
     JointQuorum,
     CommitBeforeChange,
+    Recover,
+    AwaitAll,
+    SpendVote,
+    BarrierCommitted,
+    VoteAboveFloor,
+    WinAboveFloor,
+    LostUntilFloor,
+    VotesOfThisStart,
+    PartnerInEveryQuorum,
+    InitialMembersSurvive,
 }
 
 /// Something that one replica does.
@@ -54,6 +64,12 @@ pub enum Step {
     BeginRead,
     BeginChange { voters: Replicas },
     EndChange,
+    LoseDisk,
+    HearEmpty { peer: Replica },
+    Found,
+    HearPartner { peer: Replica },
+    AppendBarrier { peer: Replica },
+    HearLeader { peer: Replica },
 }
 
 /// The specification, with values for its constants.
@@ -94,12 +110,17 @@ impl Raft {
         let node = state.node(id);
         let length = node.log.entries.len();
         match step {
-            Step::EndWrite | Step::StepDown | Step::Campaign | Step::BeginRead => true,
+            Step::EndWrite | Step::StepDown | Step::BeginRead => true,
+            Step::Campaign => !node.is_asking(),
             Step::BeginWrite => node.writing == node.disk && node.after_write.is_empty(),
             Step::Restart { commit } => self.may_apply(node, *commit),
             Step::EnterTerm { term } => *term > node.term,
             Step::Grant { request } => self.may_grant(id, node, request) && heard.contains(request),
-            Step::Win => node.role == Role::Candidate && self.is_elected(id, node, heard),
+            Step::Win => {
+                node.role == Role::Candidate
+                    && self.rule(Rule::WinAboveFloor, node.recovery == Recovery::Done)
+                    && self.is_elected(id, node, heard)
+            }
             Step::Propose { .. } => node.leads(),
             Step::Replicate { prev, last, commit, stamp } => {
                 let is_in_log = prev <= last && *last <= length;
@@ -128,12 +149,66 @@ impl Raft {
             Step::EndChange => {
                 self.may_change(node) && !self.members(&node.log).outgoing.is_empty()
             }
+            Step::LoseDisk => self.may_lose_disk(state, id),
+            Step::HearEmpty { peer } => {
+                let Recovery::Asking { awaited, .. } = node.recovery else { return false };
+                awaited.contains(*peer) && state.node(*peer).log.entries.is_empty()
+            }
+            Step::Found => {
+                let Recovery::Asking { awaited, .. } = node.recovery else { return false };
+                self.initial_members.contains(id)
+                    && length == 0
+                    && 2 * awaited.len() < self.initial_members.len()
+                    && self.rule(Rule::AwaitAll, awaited.is_empty())
+            }
+            Step::HearPartner { peer } => node.is_asking() && self.is_partner(state, *peer, id),
+            Step::AppendBarrier { peer } => {
+                let recovery = state.node(*peer).recovery;
+                node.leads() && matches!(recovery, Recovery::Asking { barrier: None, .. })
+            }
+            Step::HearLeader { peer } => {
+                let Recovery::Asking { barrier: Some(barrier), .. } = node.recovery else {
+                    return false;
+                };
+                let leader = state.node(*peer);
+                leader.leads()
+                    && leader.term == barrier.term
+                    && self.rule(Rule::BarrierCommitted, barrier.index <= leader.commit)
+            }
         }
+    }
+
+    fn may_lose_disk(&self, state: &State, id: Replica) -> bool {
+        let is_lost = |other: &Replica| *other == id || state.node(*other).disk.lost;
+        let lost: Replicas = state.replicas().filter(is_lost).collect();
+        let survives = |group: Replicas| 2 * lost.intersection(group).len() <= group.len();
+        let logs = state.nodes.iter().map(|node| &node.log);
+        let current = logs.filter(|log| state.committed.is_prefix_of(log));
+        let mut memberships = current.chain([&state.committed]).map(|log| self.members(log));
+        memberships.all(|members| survives(members.voters) && survives(members.outgoing))
+            && self.rule(Rule::InitialMembersSurvive, survives(self.initial_members))
+    }
+
+    fn is_partner(&self, state: &State, peer: Replica, id: Replica) -> bool {
+        let partner = state.node(peer);
+        let Membership { voters, outgoing } = self.members(&partner.log);
+        let pair = Replicas::from_iter([peer, id]);
+        let is_in_pair = |group: Replicas| group.intersection(pair) == group;
+        let is_in_every_quorum =
+            voters.contains(peer) && (outgoing.is_empty() || outgoing.contains(peer));
+        partner.recovery == Recovery::Done
+            && !partner.log.entries.is_empty()
+            && is_in_pair(voters)
+            && is_in_pair(outgoing)
+            && (voters.contains(id) || outgoing.contains(id))
+            && self.rule(Rule::PartnerInEveryQuorum, is_in_every_quorum)
     }
 
     fn may_grant(&self, id: Replica, node: &Node, request: &Message) -> bool {
         let Body::RequestVote { last } = request.body else { return false };
         request.from != id
+            && !node.is_asking()
+            && self.rule(Rule::VoteAboveFloor, last >= node.floor())
             && request.term == node.term
             && self.rule(Rule::OneVote, node.vote.is_none_or(|vote| vote == request.from))
             && self.rule(Rule::UpToDate, last >= node.log.last())
@@ -156,6 +231,7 @@ impl Raft {
 
     fn is_from_leader(&self, id: Replica, node: &Node, message: &Message) -> bool {
         matches!(message.body, Body::Append { .. })
+            && !node.is_asking()
             && message.from != id
             && message.term <= node.term
             && self.rule(Rule::IgnoreOldLeaders, message.term == node.term)
@@ -220,12 +296,7 @@ impl Raft {
                 node.disk = node.writing.clone();
                 state.net.extend(take(&mut node.after_write));
             }
-            Step::Restart { commit } => {
-                let disk = node.disk.clone();
-                let Stored { term, vote, log } = disk.clone();
-                let writing = disk.clone();
-                *node = Node { term, vote, log, commit: *commit, disk, writing, ..Node::default() };
-            }
+            Step::Restart { commit } => self.start(state, id, *commit),
             Step::EnterTerm { term } => {
                 node.term = *term;
                 node.vote = None;
@@ -279,7 +350,78 @@ impl Raft {
             Step::EndChange => {
                 extend(node, NOOP, Some(Membership { outgoing: Replicas::default(), ..members }));
             }
+            Step::LoseDisk => {
+                node.disk = Stored { lost: self.follows(Rule::Recover), ..Stored::default() };
+                node.losses += 1;
+                self.start(state, id, 0);
+            }
+            Step::HearEmpty { peer } => {
+                if let Recovery::Asking { awaited, .. } = &mut node.recovery {
+                    awaited.remove(*peer);
+                }
+                adopt_term(state, id, *peer);
+            }
+            Step::Found => self.resume(state, id, LogId::default()),
+            Step::HearPartner { peer } => {
+                adopt_term(state, id, *peer);
+                let floor = state.node(*peer).log.last();
+                self.resume(state, id, floor);
+            }
+            Step::AppendBarrier { peer } => {
+                extend(node, NOOP, None);
+                let last = node.log.last();
+                if let Recovery::Asking { barrier, .. } = &mut state.node_mut(*peer).recovery {
+                    *barrier = Some(last);
+                }
+            }
+            Step::HearLeader { peer } => {
+                if let Recovery::Asking { barrier: Some(floor), .. } = node.recovery {
+                    adopt_term(state, id, *peer);
+                    self.resume(state, id, floor);
+                }
+            }
         }
+    }
+
+    /// `Start`
+    fn start(&self, state: &mut State, id: Replica, commit: usize) {
+        let node = state.node_mut(id);
+        let Node { disk, losses, term, vote, recovery, .. } = take(node);
+        let is_catching_up = matches!(recovery, Recovery::CatchingUp { .. });
+        let disk = if is_catching_up && !self.follows(Rule::LostUntilFloor) {
+            Stored { term, vote, lost: false, ..disk }
+        } else {
+            disk
+        };
+        let Stored { term, vote, log, lost } = disk.clone();
+        let writing = disk.clone();
+        *node = Node { term, vote, log, commit, losses, disk, writing, ..Node::default() };
+        if !lost {
+            return;
+        }
+        let mut awaited = self.initial_members;
+        awaited.remove(id);
+        node.recovery = Recovery::Asking { awaited, barrier: None };
+        if self.follows(Rule::VotesOfThisStart) {
+            let is_kept = |message: &Message| match message.body {
+                Body::RequestVote { .. } => message.from != id,
+                Body::Vote { to } => to != id,
+                Body::Append { .. } | Body::AppendResponse { .. } => true,
+            };
+            state.net.retain(is_kept);
+            for other in &mut state.nodes {
+                other.queued.retain(is_kept);
+                other.after_write.retain(is_kept);
+            }
+        }
+    }
+
+    /// `Resumed`
+    fn resume(&self, state: &mut State, id: Replica, floor: LogId) {
+        let node = state.node_mut(id);
+        node.vote = self.follows(Rule::SpendVote).then_some(id);
+        node.recovery = Recovery::CatchingUp { floor };
+        end_recovery_at_floor(node);
     }
 
     /// Returns the entry that the response names.
@@ -295,6 +437,7 @@ impl Raft {
         if !(self.follows(Rule::KeepLaterEntries) && theirs.is_prefix_of(&node.log)) {
             node.log = theirs.clone();
         }
+        end_recovery_at_floor(node);
         let compared = if self.follows(Rule::CommitOnlyCompared) { &theirs } else { &node.log };
         node.commit = node.commit.max(compared.entries.len().min(*commit));
         theirs.last()
@@ -306,6 +449,20 @@ impl Raft {
         } else if !state.net.contains(&message) {
             state.node_mut(message.from).queued.insert(message);
         }
+    }
+}
+
+/// `Hearing`
+fn adopt_term(state: &mut State, id: Replica, peer: Replica) {
+    let term = state.node(peer).term;
+    let node = state.node_mut(id);
+    node.term = node.term.max(term);
+}
+
+/// `Settled`
+fn end_recovery_at_floor(node: &mut Node) {
+    if node.log.last() >= node.floor() {
+        node.recovery = Recovery::Done;
     }
 }
 
