@@ -43,6 +43,9 @@ struct Run {
     patience: Option<(Duration, Instant)>,
     office: Option<Office>,
     applied: Index,
+    has_been_polled: bool,
+    has_seen_a_status: bool,
+    has_warned: bool,
     has_applied_an_entry: bool,
     has_answered_a_read: bool,
     /// Whether a clean stop has begun, so that we only finish the calls that we already have.
@@ -170,6 +173,11 @@ impl Desk {
 /// The side of the state machine.
 impl Desk {
     pub(super) fn next_batch(&mut self, now: Instant, wakers: &mut Wakers) -> Vec<Transition> {
+        // Each iteration ends with a status.
+        if self.run.has_been_polled && !self.run.has_seen_a_status {
+            self.suspect("`Endpoint::with_callers` or `Callers::register_status`");
+        }
+        self.run.has_been_polled = true;
         self.send_calls(now, wakers);
         let Some(office) = self.run.office.as_mut().filter(|it| it.offered == 0) else {
             return Vec::new();
@@ -364,19 +372,22 @@ impl Desk {
         wakers.append(&mut output.wakers);
     }
 
-    /// The compiler cannot tell the user about a hook that is not passed on, so we do.
+    /// The compiler cannot tell the user about a hook that is not passed on, so we do. We only refuse
+    /// calls if the core is certain to have called that hook by now.
     fn check_hooks(&mut self, status: &Status, now: Instant, wakers: &mut Wakers) {
-        // Such a leader has applied its no-op, and has no reason to keep a read waiting.
+        self.run.has_seen_a_status = true;
+        if self.notify.is_none() && !self.run.has_been_polled && self.has_open_calls() {
+            self.suspect("`Callers::notifications`");
+        }
+        // Such a leader has applied its no-op.
         let is_settled = !status.is_changing && status.applied == status.commit;
-        let is_unanswered = |office: &Office| {
-            let oldest = office.confirming.front().filter(|_| !self.run.has_answered_a_read);
-            oldest.is_some_and(|(_, began, _)| now - *began > self.timeout / 2)
-        };
+        if is_settled && self.is_first_read_overdue(now) {
+            self.suspect("`Callers::register_read_state`");
+        }
         let hook = match &self.run.office {
             Some(office) if office.offered > 0 => "register_transition_state",
             Some(_) if is_settled && !self.run.has_applied_an_entry => "register_applied_index",
             Some(office) if office.are_reads_due => "get_pending_reads",
-            Some(office) if is_settled && is_unanswered(office) => "register_read_state",
             _ => return self.refusal = None,
         };
         let text = format!("your `StateMachine::{hook}` has to call `Callers::{hook}`");
@@ -384,6 +395,22 @@ impl Desk {
             log::error!("{text}");
         }
         self.refuse(Error::Invalid(text), wakers);
+    }
+
+    /// A read has to wait for a quorum, so only the time until we last heard one counts.
+    fn is_first_read_overdue(&self, now: Instant) -> bool {
+        let oldest = self.run.office.as_ref().and_then(|office| office.confirming.front());
+        let Some((_, began, _)) = oldest else { return false };
+        let heard_at = self.run.patience.map_or(now, |(election, ends_at)| ends_at - election);
+        !self.run.has_answered_a_read && heard_at > *began + self.timeout / 2
+    }
+
+    /// Logs that the program seems to lack a call. It may be correct after all, so nothing fails.
+    fn suspect(&mut self, call: &str) {
+        if !self.run.has_warned {
+            log::warn!("calls are waiting for an answer: check that your program calls {call}");
+        }
+        self.run.has_warned = true;
     }
 }
 
