@@ -1,4 +1,5 @@
-use little_raft::{ReadState, Snapshot, StateMachine, TransitionState};
+use little_raft::{Snapshot, StateMachine};
+use little_raft_cluster::delegate_to_callers;
 use little_raft_cluster::endpoint::{Attempt, Callers};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -73,29 +74,7 @@ pub struct Counter {
 }
 
 impl StateMachine<Attempt<Request>, Arc<Data>> for Counter {
-    fn apply_transition(&mut self, attempt: Attempt<Request>) {
-        self.callers.apply_transition(attempt, |it| Arc::make_mut(&mut self.data).apply(it));
-    }
-
-    fn get_pending_transitions(&mut self) -> Vec<Attempt<Request>> {
-        self.callers.get_pending_transitions()
-    }
-
-    fn register_transition_state(&mut self, id: u64, state: TransitionState) {
-        self.callers.register_transition_state(id, state);
-    }
-
-    fn register_applied_index(&mut self, index: usize, term: usize) {
-        self.callers.register_applied_index(index, term);
-    }
-
-    fn get_pending_reads(&mut self) -> Vec<u64> {
-        self.callers.get_pending_reads()
-    }
-
-    fn register_read_state(&mut self, id: u64, state: ReadState) {
-        self.callers.register_read_state(id, state);
-    }
+    delegate_to_callers!(Request, self.callers, |it| Arc::make_mut(&mut self.data).apply(it));
 
     fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<Arc<Data>> {
         Snapshot { last_included_index: index, last_included_term: term, data: self.data.clone() }

@@ -28,11 +28,12 @@ use std::time::{Duration, Instant};
 /// Takes requests of type `R` from any thread, gets each into the log at most once, and gives its
 /// caller an answer of type `A`, or an [`Error`] with [advice](Error::advice).
 ///
-/// Keep it in your [`StateMachine`](little_raft::StateMachine), and pass six of that trait's calls
-/// on to it. Give a clone to whoever has requests.
+/// Keep it in your [`StateMachine`](little_raft::StateMachine), and connect the two with
+/// [`delegate_to_callers!`](crate::delegate_to_callers). Give a clone to whoever has requests.
 ///
 /// ```
-/// use little_raft::{ReadState, StateMachine, TransitionState};
+/// use little_raft::StateMachine;
+/// use little_raft_cluster::delegate_to_callers;
 /// use little_raft_cluster::endpoint::{Attempt, Callers};
 /// use little_raft_cluster::transport::ChannelNetwork;
 /// use std::sync::{Arc, Mutex};
@@ -44,27 +45,10 @@ use std::time::{Duration, Instant};
 /// }
 ///
 /// impl StateMachine<Attempt<i64>> for Counter {
-///     fn apply_transition(&mut self, attempt: Attempt<i64>) {
-///         self.callers.apply_transition(attempt, |amount| {
-///             self.sum = self.sum.saturating_add(amount);
-///             self.sum
-///         });
-///     }
-///     fn get_pending_transitions(&mut self) -> Vec<Attempt<i64>> {
-///         self.callers.get_pending_transitions()
-///     }
-///     fn register_transition_state(&mut self, id: u64, state: TransitionState) {
-///         self.callers.register_transition_state(id, state);
-///     }
-///     fn register_applied_index(&mut self, index: usize, term: usize) {
-///         self.callers.register_applied_index(index, term);
-///     }
-///     fn get_pending_reads(&mut self) -> Vec<u64> {
-///         self.callers.get_pending_reads()
-///     }
-///     fn register_read_state(&mut self, id: u64, state: ReadState) {
-///         self.callers.register_read_state(id, state);
-///     }
+///     delegate_to_callers!(i64, self.callers, |amount| {
+///         self.sum = self.sum.saturating_add(amount);
+///         self.sum
+///     });
 /// }
 ///
 /// let network = ChannelNetwork::default();
@@ -101,6 +85,80 @@ use std::time::{Duration, Instant};
 pub struct Callers<R, A> {
     pub(crate) desk: Arc<SharedDesk>,
     types: PhantomData<fn(R) -> A>,
+}
+
+/// Implements the six methods of a [`StateMachine`](little_raft::StateMachine) that its [`Callers`]
+/// need, so that you cannot forget one.
+///
+/// Use it inside your `impl StateMachine`. Pass the type of your requests, the field with the
+/// `Callers`, and a closure that applies a request to your state and returns the answer, as in the
+/// example of [`Callers`].
+///
+/// If your state is on a disk of its own, save it in `after_entry`. That closure takes the place of
+/// your [`register_applied_index`](little_raft::StateMachine::register_applied_index), and runs
+/// before the entry's callers get their answers:
+///
+/// ```
+/// use little_raft::StateMachine;
+/// use little_raft_cluster::delegate_to_callers;
+/// use little_raft_cluster::endpoint::{Attempt, Callers};
+///
+/// struct Journal {
+///     lines: Vec<String>,
+///     callers: Callers<String, ()>,
+/// }
+/// # impl Journal { fn save(&mut self, _index: usize) {} }
+///
+/// impl StateMachine<Attempt<String>> for Journal {
+///     delegate_to_callers!(
+///         String,
+///         self.callers,
+///         |line| self.lines.push(line),
+///         after_entry: |index, _term| self.save(index),
+///     );
+/// }
+/// ```
+///
+/// To add code to any of the other methods, write all six by hand. Each calls the method of
+/// `Callers` that has the same name.
+#[macro_export]
+macro_rules! delegate_to_callers {
+    // Macros are hygienic, so the closures can only use a `self` that the user has written. That is
+    // why we take it from the path of the field.
+    (
+        $request:ty, $this:ident $(. $field:tt)+, $apply:expr
+        $(, after_entry: $after_entry:expr)? $(,)?
+    ) => {
+        fn apply_transition(&mut $this, attempt: $crate::endpoint::Attempt<$request>) {
+            $this$(.$field)+.apply_transition(attempt, $apply);
+        }
+
+        fn get_pending_transitions(
+            &mut $this,
+        ) -> ::std::vec::Vec<$crate::endpoint::Attempt<$request>> {
+            $this$(.$field)+.get_pending_transitions()
+        }
+
+        fn register_transition_state(&mut $this, id: u64, state: $crate::TransitionState) {
+            $this$(.$field)+.register_transition_state(id, state);
+        }
+
+        fn register_applied_index(&mut $this, index: usize, term: usize) {
+            $({
+                let after_entry: &mut dyn FnMut(usize, usize) = &mut $after_entry;
+                after_entry(index, term);
+            })?
+            $this$(.$field)+.register_applied_index(index, term);
+        }
+
+        fn get_pending_reads(&mut $this) -> ::std::vec::Vec<u64> {
+            $this$(.$field)+.get_pending_reads()
+        }
+
+        fn register_read_state(&mut $this, id: u64, state: $crate::ReadState) {
+            $this$(.$field)+.register_read_state(id, state);
+        }
+    };
 }
 
 /// The transition of a state machine with [`Callers`]: a request, and who waits for its answer.

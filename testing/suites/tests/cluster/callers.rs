@@ -1,12 +1,12 @@
 //! `Callers` takes the calls of a state machine on the two traits, at any replica.
 
-use crate::support::{DEADLINE, wait_until};
+use crate::support::{DEADLINE, keep_warnings, wait_for_warning, wait_until};
 use little_raft::{Cluster, Message, ReadState, Replica, ReplicaID, Snapshot, StateMachine};
 use little_raft::{Status, TransitionState};
 use little_raft_cluster::endpoint::{Attempt, Callers, Control};
 use little_raft_cluster::testing::ReplicaCluster;
 use little_raft_cluster::transport::ChannelNetwork;
-use little_raft_cluster::{Advice, Error};
+use little_raft_cluster::{Advice, Error, delegate_to_callers};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
@@ -191,13 +191,120 @@ fn a_request_that_cannot_be_stored_is_refused_at_once() {
 }
 
 #[test]
+fn a_request_that_cannot_be_encoded_or_decoded_leaves_the_leader_in_office() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Request {
+        Good,
+        #[serde(skip_deserializing)]
+        Unreadable,
+        #[serde(skip_serializing)]
+        Unwritable,
+    }
+
+    let (leader, learner) = leader_and_learner::<Request, Request>(true);
+    let term = leader.control.status().unwrap().term;
+    for replica in [&leader, &learner] {
+        for request in [Request::Unreadable, Request::Unwritable] {
+            let name = format!("{request:?}");
+            let result = replica.callers.submit(request).wait();
+            assert!(
+                matches!(&result, Err(Error::Invalid(why)) if why.contains(&name)),
+                "{result:?}"
+            );
+        }
+    }
+    assert_eq!(learner.callers.submit(Request::Good).wait(), Ok((0, Request::Good)));
+    assert_eq!(leader.control.status().unwrap().term, term);
+}
+
+#[test]
+fn the_macro_passes_all_hooks_on_and_an_entry_is_saved_before_it_is_answered() {
+    #[derive(Default)]
+    struct Saved {
+        items: Vec<u32>,
+        saved: Arc<Mutex<Vec<u32>>>,
+        callers: Callers<u32, usize>,
+    }
+
+    impl StateMachine<Attempt<u32>> for Saved {
+        delegate_to_callers!(
+            u32,
+            self.callers,
+            |item| {
+                self.items.push(item);
+                self.items.len()
+            },
+            after_entry: |_index, _term| self.saved.lock().unwrap().clone_from(&self.items),
+        );
+    }
+
+    let new = |_| Saved::default();
+    let cluster = ReplicaCluster::start_with_callers(1, new, |it| &it.callers, |_, it| it);
+    cluster.wait_for_leader();
+    let (callers, saved) = cluster.with(1, |it| (it.callers.clone(), it.saved.clone()));
+    for count in 1..=100 {
+        assert_eq!(callers.submit(7).wait(), Ok(count));
+        assert_eq!(saved.lock().unwrap().len(), count);
+        assert_eq!(callers.read_barrier().wait(), Ok(()));
+    }
+}
+
+#[test]
+fn a_leader_that_loses_its_quorum_before_its_first_read_tells_nobody_to_give_up() {
+    // These calls time out well before the leader steps down.
+    let mut cluster = start(3, || List::new(Duration::from_millis(50), 1000));
+    let leader = cluster.wait_for_leader();
+    let callers = callers(&cluster, leader);
+    cluster.wait_for("a write", || callers.submit(7).wait().ok());
+    for follower in cluster.ids().into_iter().filter(|id| *id != leader) {
+        cluster.crash(follower);
+    }
+    cluster.wait_for("the leader to step down", || {
+        let (read, write) = (callers.read_barrier(), callers.submit(8));
+        assert_eq!(read.wait(), Err(Error::Timeout));
+        assert_ne!(write.wait().unwrap_err().advice(), Advice::GiveUp);
+        cluster.control(leader).status().filter(|status| status.leader.is_none())
+    });
+}
+
+#[test]
+fn a_read_that_is_never_answered_is_logged_and_writes_go_on() {
+    keep_warnings();
+    let forgotten = "register_read_state";
+    let cluster = start(1, move || List { forgotten, ..List::new(Duration::from_secs(1), 1000) });
+    cluster.wait_for_leader();
+    let callers = callers(&cluster, 1);
+    assert_eq!(callers.read_barrier().wait(), Err(Error::Timeout));
+    wait_for_warning("calls `Callers::register_read_state`");
+    cluster.wait_for("a write", || callers.submit(7).wait().ok());
+}
+
+#[test]
+fn callers_that_lack_the_endpoint_or_the_notifications_say_so() {
+    keep_warnings();
+    for forgotten in ["`Endpoint::with_callers`", "`Callers::notifications`"] {
+        let list = List::<u32>::patient();
+        let callers = list.callers.clone();
+        let endpoint = ChannelNetwork::default().endpoint(1);
+        let (endpoint, recv_transition) = match forgotten {
+            "`Endpoint::with_callers`" => (endpoint, callers.notifications()),
+            _ => (endpoint.with_callers(&callers), crossbeam_channel::never()),
+        };
+        let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
+        let list = Arc::new(Mutex::new(list));
+        let replica = endpoint.into_replica([1], list, Attempt::NOOP, HEARTBEAT);
+        let thread = thread::spawn(move || replica.start(recv_msg, recv_transition));
+
+        let _write = callers.submit(7);
+        wait_for_warning(forgotten);
+        control.halt();
+        thread.join().unwrap().unwrap();
+    }
+}
+
+#[test]
 fn a_hook_that_is_not_passed_on_is_named_and_applies_nothing_twice() {
-    let hooks = [
-        "register_transition_state",
-        "register_applied_index",
-        "get_pending_reads",
-        "register_read_state",
-    ];
+    let hooks = ["register_transition_state", "register_applied_index", "get_pending_reads"];
     for forgotten in hooks {
         let cluster =
             start(1, move || List { forgotten, ..List::new(Duration::from_secs(1), 1000) });
