@@ -138,3 +138,25 @@ fn a_membership_change_never_splits_the_cluster() {
     ];
     search("Shrink", Situation::ChangeIsComplete, &needed);
 }
+
+#[test]
+fn a_replica_that_has_forgotten_its_vote_elects_no_second_leader() {
+    let needed = [
+        (Rule::Recover, Invariant::ElectionSafety),
+        (Rule::AwaitAll, Invariant::ElectionSafety),
+        (Rule::SpendVote, Invariant::ElectionSafety),
+    ];
+    search("LostVote", Situation::RecoveredReplicaLeads, &needed);
+}
+
+#[test]
+fn a_deposed_leader_gives_no_floor() {
+    let needed = [(Rule::BarrierCommitted, Invariant::LeaderCompleteness)];
+    search("LostDisk", Situation::CatchingUp, &needed);
+}
+
+#[test]
+fn one_of_two_voters_recovers_from_the_other() {
+    let needed = [(Rule::LostUntilFloor, Invariant::LeaderCompleteness)];
+    search("LostPartner", Situation::RecoveredReplicaLeads, &needed);
+}

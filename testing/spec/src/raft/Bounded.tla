@@ -17,7 +17,8 @@ CONSTANTS
     Readers,                     \* Who may begin one read after each start.
     NewVoters,                   \* The voters to which a leader may change, if any.
     Slow,                        \* Who writes in the background. For the others, the world waits.
-    Crashing                     \* Who may crash, any number of times.
+    Crashing,                    \* Who may crash, any number of times.
+    Losing                       \* Who may lose its disk, once.
 
 Candidates(term) == IF term <= 4 THEN <<Term1, Term2, Term3, Term4>>[term] ELSE {}
 
@@ -32,6 +33,7 @@ Flush(i) ==
        ELSE /\ disk' = [disk EXCEPT ![i] = Stored(node[i])]
             /\ writing' = [writing EXCEPT ![i] = Idle(Stored(node[i]))]
             /\ net' = net \cup appends \cup node[i].queued
+            /\ forgotten' = forgotten \ node[i].queued
             /\ node' = [node EXCEPT ![i].queued = {}]
             /\ UNCHANGED <<won, committed>>
 
@@ -46,9 +48,13 @@ Step(i) ==
           \/ i \in Proposers /\ Propose(i, 1)
           \/ NewVoters # Members(node[i].log).voters /\ BeginChange(i, NewVoters)
           \/ EndChange(i)
+          \/ \E j \in Replicas : AppendBarrier(i, j)
     \/ i \in Readers /\ node[i].reads = <<>> /\ BeginRead(i)
     \/ i \in Slow /\ (BeginWrite(i) \/ EndWrite(i))
     \/ i \in Crashing /\ Restart(i, 0)
+    \/ i \in Losing /\ node[i].losses = 0 /\ LoseDisk(i)
+    \/ Found(i)
+    \/ \E j \in Replicas : HearEmpty(i, j) \/ HearPartner(i, j) \/ HearLeader(i, j)
 
 BoundedNext ==
     LET urgent == {i \in Replicas : MustSend(i) \/ MustWrite(i)}

@@ -1,7 +1,7 @@
 ------------------------------- MODULE Raft -------------------------------
 (*
-The protocol in little_raft/src, with joint consensus, writes in the background, and reads. Each
-section names the file that it describes, and each step the function.
+The protocol in little_raft/src, with joint consensus, writes in the background, reads, and lost
+disks. Each section names the file that it describes, and each step the function.
 
 It differs from Figure 2 of the paper mainly in that the disk is slow. A replica changes its state in
 memory, and keeps working while an earlier state is being written. Most messages wait for the next
@@ -24,10 +24,11 @@ VARIABLES
     disk,       \* What survives a crash.
     writing,    \* The write in flight, and the messages that wait for it.
     net,        \* Every message that was ever sent. It may arrive any number of times, or never.
+    forgotten,  \* The votes in `net` whose voter has lost its data since. See Expired.
     won,        \* For the invariants: the term of each election that was won.
     committed   \* For the invariants: the longest log that was ever committed.
 
-vars == <<node, disk, writing, net, won, committed>>
+vars == <<node, disk, writing, net, forgotten, won, committed>>
 
 \* A condition that a search can switch off, to show that it is needed.
 Follows(rule) == rule \notin Without
@@ -50,6 +51,7 @@ Unchanged == Membership({}, {})
 
 Id(log, k) == [term |-> IF k = 0 THEN 0 ELSE log[k].term, index |-> k]
 Last(log) == Id(log, Len(log))
+NoEntry == Last(<<>>)
 Contains(log, id) == id.index <= Len(log) /\ Id(log, id.index) = id
 IsBefore(a, b) == a.term < b.term \/ (a.term = b.term /\ a.index < b.index)
 
@@ -81,10 +83,25 @@ Senders(messages) == {m.from : m \in messages}
 ---------------------------------------------------------------------------
 (* raft.rs: memory and disk *)
 
-Stored(n) == [term |-> n.term, vote |-> n.vote, log |-> n.log]
-Started(stored, commit) ==
+\* A replica that has lost its data first asks for a floor, and then catches up with it. The section
+\* on recovery.rs has the steps.
+Done == [phase |-> "done", awaited |-> {}, barrier |-> NoEntry, floor |-> NoEntry]
+Asking(awaited) == [Done EXCEPT !.phase = "asking", !.awaited = awaited]
+CatchingUp(floor) == [Done EXCEPT !.phase = "catching up", !.floor = floor]
+IsAsking(n) == n.recovery.phase = "asking"
+Settled(n) == IF IsBefore(Last(n.log), n.recovery.floor) THEN n ELSE [n EXCEPT !.recovery = Done]
+
+\* Until its recovery is done, a replica stores no term, so a restart begins the recovery again.
+Blank == [term |-> 0, vote |-> Nobody, log |-> <<>>, lost |-> FALSE]
+Stored(n) ==
+    IF n.recovery = Done THEN [term |-> n.term, vote |-> n.vote, log |-> n.log, lost |-> FALSE]
+    ELSE [Blank EXCEPT !.log = n.log, !.lost = TRUE]
+
+\* `losses` is only there for the bounds of a search.
+Started(i, stored, commit, losses) ==
     [term |-> stored.term, vote |-> stored.vote, log |-> stored.log, role |-> "follower",
-     commit |-> commit, reads |-> <<>>, queued |-> {}]
+     commit |-> commit, reads |-> <<>>, queued |-> {}, losses |-> losses,
+     recovery |-> IF stored.lost THEN Asking(InitialMembers \ {i}) ELSE Done]
 
 \* When no write is in flight, `writing` repeats the disk.
 Idle(stored) == [stored |-> stored, messages |-> {}]
@@ -92,38 +109,45 @@ Idle(stored) == [stored |-> stored, messages |-> {}]
 \* `Log::durable`: the entries that are on the disk, and that the write in flight leaves there.
 Durable(i) == Min(Common(disk[i].log, node[i].log), Common(writing[i].stored.log, node[i].log))
 
+\* We begin once all replicas know that the cluster is new.
 Init ==
-    /\ disk = [i \in Replicas |-> [term |-> 0, vote |-> Nobody, log |-> <<>>]]
-    /\ node = [i \in Replicas |-> Started(disk[i], 0)]
+    /\ disk = [i \in Replicas |-> Blank]
+    /\ node = [i \in Replicas |-> Started(i, Blank, 0, 0)]
     /\ writing = [i \in Replicas |-> Idle(disk[i])]
     /\ net = {}
+    /\ forgotten = {}
     /\ won = <<>>
     /\ committed = <<>>
 
-Become(i, n) == node' = [node EXCEPT ![i] = n] /\ UNCHANGED <<disk, writing, net, won, committed>>
+Become(i, n) ==
+    node' = [node EXCEPT ![i] = n] /\ UNCHANGED <<disk, writing, net, forgotten, won, committed>>
 
 \* `before_persist`: these messages leave right away.
-Send(messages) == net' = net \cup messages /\ UNCHANGED <<node, disk, writing, won, committed>>
+Send(messages) ==
+    net' = net \cup messages /\ UNCHANGED <<node, disk, writing, forgotten, won, committed>>
 
-\* `after_persist`: the message waits until the new state is durable.
-BecomeAndQueue(i, n, m, rule) ==
-    IF Follows(rule)
-    THEN Become(i, [n EXCEPT !.queued = @ \cup ({m} \ net)])
-    ELSE /\ node' = [node EXCEPT ![i] = n]
-         /\ net' = net \cup {m}
-         /\ UNCHANGED <<disk, writing, won, committed>>
+\* `after_persist`: the message waits until the new state is durable. The network loses `dropped`.
+QueueAndDrop(i, n, m, rule, dropped) ==
+    LET waiting == IF Follows(rule) THEN {m} \ (net \ forgotten) ELSE {}
+        sent == IF Follows(rule) THEN {} ELSE {m}
+    IN /\ node' = [node EXCEPT ![i] = [n EXCEPT !.queued = @ \cup waiting]]
+       /\ net' = (net \ dropped) \cup sent
+       /\ forgotten' = forgotten \ dropped
+       /\ UNCHANGED <<disk, writing, won, committed>>
+BecomeAndQueue(i, n, m, rule) == QueueAndDrop(i, n, m, rule, {})
 
 \* `take_update`
 BeginWrite(i) ==
     /\ writing[i] = Idle(disk[i])
     /\ writing' = [writing EXCEPT ![i] = [stored |-> Stored(node[i]), messages |-> node[i].queued]]
     /\ node' = [node EXCEPT ![i].queued = {}]
-    /\ UNCHANGED <<disk, net, won, committed>>
+    /\ UNCHANGED <<disk, net, forgotten, won, committed>>
 
 \* `persisted`
 EndWrite(i) ==
     /\ disk' = [disk EXCEPT ![i] = writing[i].stored]
     /\ net' = net \cup writing[i].messages
+    /\ forgotten' = forgotten \ writing[i].messages
     /\ writing' = [writing EXCEPT ![i].messages = {}]
     /\ UNCHANGED <<node, won, committed>>
 
@@ -131,12 +155,22 @@ EndWrite(i) ==
 \* During a slow write, log_writer.rs keeps the commit index of the core at Durable(i) or below.
 MayApply(i, k) == k <= node[i].commit /\ Rule("ApplyDurable", k <= Durable(i))
 
-\* `load`, after a crash. The commit index comes from a snapshot, or from a state machine on disk.
+\* `load`
+Start(i, stored, commit, losses) ==
+    LET votes == {m \in net : m.type = "vote" /\ m.from = i}
+    IN /\ node' = [node EXCEPT ![i] = Started(i, stored, commit, losses)]
+       /\ disk' = [disk EXCEPT ![i] = stored]
+       /\ writing' = [writing EXCEPT ![i] = Idle(stored)]
+       /\ forgotten' = IF stored.lost THEN forgotten \cup votes ELSE forgotten
+       /\ UNCHANGED <<net, won, committed>>
+
+\* After a crash. The commit index comes from a snapshot, or from a state machine on disk.
 Restart(i, commit) ==
-    /\ MayApply(i, commit)
-    /\ node' = [node EXCEPT ![i] = Started(disk[i], commit)]
-    /\ writing' = [writing EXCEPT ![i] = Idle(disk[i])]
-    /\ UNCHANGED <<disk, net, won, committed>>
+    LET n == node[i]
+        stored == IF ~Follows("LostUntilFloor") /\ n.recovery.phase = "catching up"
+                  THEN [disk[i] EXCEPT !.term = n.term, !.vote = n.vote, !.lost = FALSE]
+                  ELSE disk[i]
+    IN MayApply(i, commit) /\ Start(i, stored, commit, n.losses)
 
 ---------------------------------------------------------------------------
 (* election.rs *)
@@ -149,15 +183,24 @@ EnterTerm(i, term) ==
 \* `follow`. The vote stays.
 StepDown(i) == Become(i, [node[i] EXCEPT !.role = "follower"])
 
+\* An assumption about the network, which the code cannot check. If a vote exists before its campaign
+\* begins, the candidate has asked for it before a loss of its data. We assume that such a vote never
+\* arrives if the voter has lost its data too. README.md tells what would happen otherwise.
+Expired(i, term) ==
+    IF Follows("ForgottenVotesExpire") THEN {m \in forgotten : m.to = i /\ m.term = term} ELSE {}
+
 \* `campaign` (§5.2)
 Campaign(i) ==
     LET n == [node[i] EXCEPT !.term = @ + 1, !.vote = i, !.role = "candidate"]
-    IN BecomeAndQueue(i, n, RequestVote(i, n.term, Last(n.log)), "RequestAfterWrite")
+        request == RequestVote(i, n.term, Last(n.log))
+    IN /\ ~IsAsking(n)
+       /\ QueueAndDrop(i, n, request, "RequestAfterWrite", Expired(i, n.term))
 
 \* `on_request_vote` (§5.4.1)
 Grant(i, m) ==
     LET n == node[i]
-    IN /\ m.type = "request" /\ m.from # i /\ m.term = n.term
+    IN /\ m.type = "request" /\ m.from # i /\ m.term = n.term /\ ~IsAsking(n)
+       /\ Rule("VoteAboveFloor", ~IsBefore(m.last, n.recovery.floor))
        /\ Rule("OneVote", n.vote \in {Nobody, m.from})
        /\ Rule("UpToDate", ~IsBefore(m.last, Last(n.log)))
        /\ BecomeAndQueue(i, [n EXCEPT !.vote = m.from], Vote(i, n.term, m.from), "VoteAfterWrite")
@@ -174,10 +217,11 @@ Win(i, heard) ==
                                 /\ Rule("VotesOfThisTerm", m.term = n.term)}
         own == IF Rule("OwnVoteDurable", disk[i].term = n.term /\ disk[i].vote = i) THEN {i} ELSE {}
     IN /\ n.role = "candidate"
+       /\ Rule("WinAboveFloor", n.recovery = Done)
        /\ IsQuorum(own \cup Senders(votes), n.log)
        /\ node' = [node EXCEPT ![i] = Extended([n EXCEPT !.role = "leader"], Noop, Members(n.log))]
        /\ won' = Append(won, n.term)
-       /\ UNCHANGED <<disk, writing, net, committed>>
+       /\ UNCHANGED <<disk, writing, net, forgotten, committed>>
 
 ---------------------------------------------------------------------------
 (* replication.rs *)
@@ -194,7 +238,7 @@ Replicate(i, prev, last, commit, stamp) ==
     /\ Send({AppendEntries(i, prev, last, commit, stamp)})
 
 IsFromLeader(i, m) ==
-    /\ m.type = "append" /\ m.from # i /\ m.term <= node[i].term
+    /\ m.type = "append" /\ m.from # i /\ m.term <= node[i].term /\ ~IsAsking(node[i])
     /\ Rule("IgnoreOldLeaders", m.term = node[i].term)
 
 \* `on_append` and `install` (§5.3). A rejection names the end of our own log.
@@ -208,7 +252,7 @@ Accept(i, m) ==
             BecomeAndQueue(i, new, AppendResponse(i, m.term, last, m.stamp), "RespondAfterWrite")
     IN /\ IsFromLeader(i, m)
        /\ IF m.prev.index <= Len(n.log) /\ Rule("PrevMatches", Contains(n.log, m.prev))
-          THEN Respond([n EXCEPT !.log = log, !.commit = commit], Last(theirs))
+          THEN Respond(Settled([n EXCEPT !.log = log, !.commit = commit]), Last(theirs))
           ELSE Respond(n, Last(n.log))
 
 \* A follower answers with a position that is already durable. The core never does, but
@@ -231,7 +275,7 @@ Commit(i, k, heard) ==
        /\ IsQuorum(own \cup Senders(acks), n.log)
        /\ node' = [node EXCEPT ![i].commit = k]
        /\ committed' = IF IsPrefix(committed, Prefix(n.log, k)) THEN Prefix(n.log, k) ELSE committed
-       /\ UNCHANGED <<disk, writing, net, won>>
+       /\ UNCHANGED <<disk, writing, net, forgotten, won>>
 
 \* `read_index` (thesis §6.4). `mustSee` is only there for the invariant.
 BeginRead(i) ==
@@ -268,6 +312,75 @@ EndChange(i) ==
        /\ Become(i, Extended(node[i], Noop, Membership(current.voters, {})))
 
 ---------------------------------------------------------------------------
+(*
+recovery.rs, after §4.3 of "Viewstamped Replication Revisited"
+
+A replica that has lost its data takes no part until it has a floor: an entry that covers all that
+it may have acknowledged. A nonce ties each answer to the start that has asked for it, and a replica
+does nothing else while it asks. So a question and its answer are one step here, without messages.
+*)
+
+\* What the cluster has to survive: at most half of any current set of voters is lost at a time.
+\* The same goes for the initial members, because they could found the cluster again.
+MayLoseDisk(i) ==
+    LET lost == {j \in Replicas : j = i \/ disk[j].lost}
+        Survives(group) == 2 * Cardinality(lost \cap group) <= Cardinality(group)
+        current == {log \in {node[j].log : j \in Replicas} : IsPrefix(committed, log)}
+    IN /\ \A log \in current \cup {committed} :
+              Survives(Members(log).voters) /\ Survives(Members(log).outgoing)
+       /\ Rule("InitialMembersSurvive", Survives(InitialMembers))
+
+\* `begin_recovery`
+LoseDisk(i) ==
+    MayLoseDisk(i) /\ Start(i, [Blank EXCEPT !.lost = Follows("Recover")], 0, node[i].losses + 1)
+
+Hearing(i, j) == [node[i] EXCEPT !.term = Max(@, node[j].term)]
+
+\* `resume`. The replica may have voted in this term before.
+Resumed(i, n, floor) ==
+    LET vote == IF Follows("SpendVote") THEN i ELSE Nobody
+    IN Settled([n EXCEPT !.vote = vote, !.recovery = CatchingUp(floor)])
+
+\* `await_floor`, when the other replica has no entries either.
+HearEmpty(i, j) ==
+    /\ j \in node[i].recovery.awaited /\ node[j].log = <<>>
+    /\ Become(i, [Hearing(i, j) EXCEPT !.recovery.awaited = @ \ {j}])
+
+\* `ask_for_floor`. A replica without a `Storage` does not follow AwaitAll, since it could otherwise
+\* not start before all the others have.
+Found(i) ==
+    LET n == node[i]
+    IN /\ IsAsking(n) /\ i \in InitialMembers /\ n.log = <<>>
+       /\ 2 * Cardinality(n.recovery.awaited) < Cardinality(InitialMembers)
+       /\ Rule("AwaitAll", n.recovery.awaited = {})
+       /\ Become(i, Resumed(i, n, NoEntry))
+
+\* `on_recover`, between two voters. Nothing is committed without j, so its log is the floor.
+HearPartner(i, j) ==
+    LET members == Members(node[j].log)
+        all == members.voters \cup members.outgoing
+    IN /\ IsAsking(node[i]) /\ node[j].recovery = Done /\ node[j].log # <<>>
+       /\ i \in all /\ all \subseteq {i, j}
+       /\ Rule("PartnerInEveryQuorum",
+               j \in members.voters /\ (members.outgoing = {} \/ j \in members.outgoing))
+       /\ Become(i, Resumed(i, Hearing(i, j), Last(node[j].log)))
+
+\* `on_recover`, when leader i first hears from j. It appends an entry that j cannot have seen.
+AppendBarrier(i, j) ==
+    LET n == Extended(node[i], Noop, Unchanged)
+    IN /\ Leads(i) /\ IsAsking(node[j]) /\ node[j].recovery.barrier = NoEntry
+       /\ node' = [node EXCEPT ![i] = n, ![j].recovery.barrier = Last(n.log)]
+       /\ UNCHANGED <<disk, writing, net, forgotten, won, committed>>
+
+\* `on_recover`, once leader j has committed the barrier. Every quorum now has a member with that
+\* entry, so a vote that i has forgotten elects nobody who lacks it.
+HearLeader(i, j) ==
+    LET barrier == node[i].recovery.barrier
+    IN /\ barrier # NoEntry /\ Leads(j) /\ node[j].term = barrier.term
+       /\ Rule("BarrierCommitted", barrier.index <= node[j].commit)
+       /\ Become(i, Resumed(i, Hearing(i, j), barrier))
+
+---------------------------------------------------------------------------
 (* The whole protocol. Bounded.tla picks a finite part of it. *)
 
 Next ==
@@ -278,6 +391,8 @@ Next ==
         \/ \E m \in net : Grant(i, m) \/ Accept(i, m) \/ \E k \in Nat : RespondEarly(i, m, k)
         \/ \E heard \in SUBSET net : Win(i, heard) \/ \E k \in Nat : Commit(i, k, heard)
         \/ \E voters \in SUBSET Replicas : BeginChange(i, voters)
+        \/ LoseDisk(i) \/ Found(i)
+        \/ \E j \in Replicas : HearEmpty(i, j) \/ HearPartner(i, j) \/ AppendBarrier(i, j) \/ HearLeader(i, j)
 
 Spec == Init /\ [][Next]_vars
 

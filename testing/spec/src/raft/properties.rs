@@ -1,6 +1,6 @@
 //! The invariants of `Raft.tla`, and the situations which show that a search is not empty.
 
-use super::state::{Node, Replica, State};
+use super::state::{Node, Recovery, Replica, State};
 use super::steps::Raft;
 
 /// Something that must hold in every state. The specification explains each.
@@ -32,7 +32,7 @@ impl Invariant {
     }
 
     fn holds_at(self, raft: &Raft, state: &State, id: Replica) -> bool {
-        let State { nodes, net, won, committed } = state;
+        let State { nodes, net, won, committed, .. } = state;
         let node = state.node(id);
         match self {
             Invariant::ElectionSafety => (0..won.len()).all(|at| !won[..at].contains(&won[at])),
@@ -66,6 +66,8 @@ pub enum Situation {
     ReadIsReady,
     /// The second entry of a membership change is committed.
     ChangeIsComplete,
+    /// A replica has lost its disk, and has got a floor that its log has yet to reach.
+    CatchingUp,
     /// A replica has lost its disk, and has won an election since.
     RecoveredReplicaLeads,
 }
@@ -81,6 +83,9 @@ impl Situation {
                 let Node { reads, commit, .. } = state.node(id);
                 !reads.is_empty() && raft.may_answer(state, id, 1, *commit, &state.net)
             }),
+            Situation::CatchingUp => {
+                state.nodes.iter().any(|node| matches!(node.recovery, Recovery::CatchingUp { .. }))
+            }
             Situation::RecoveredReplicaLeads => {
                 state.nodes.iter().any(|node| node.losses > 0 && node.leads())
             }

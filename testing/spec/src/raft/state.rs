@@ -224,6 +224,7 @@ impl Node {
 pub struct State {
     pub(super) nodes: Vec<Node>,
     pub net: Messages,
+    pub forgotten: Messages,
     pub won: Vec<usize>,
     pub committed: Log,
 }

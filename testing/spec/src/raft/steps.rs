@@ -40,8 +40,8 @@ pub enum Rule {
     VoteAboveFloor,
     WinAboveFloor,
     LostUntilFloor,
-    VotesOfThisStart,
     PartnerInEveryQuorum,
+    ForgottenVotesExpire,
     InitialMembersSurvive,
 }
 
@@ -294,9 +294,17 @@ impl Raft {
             }
             Step::EndWrite => {
                 node.disk = node.writing.clone();
+                state.forgotten.retain(|vote| !node.after_write.contains(vote));
                 state.net.extend(take(&mut node.after_write));
             }
-            Step::Restart { commit } => self.start(state, id, *commit),
+            Step::Restart { commit } => {
+                let is_catching_up = matches!(node.recovery, Recovery::CatchingUp { .. });
+                if is_catching_up && !self.follows(Rule::LostUntilFloor) {
+                    let log = node.disk.log.clone();
+                    node.disk = Stored { term: node.term, vote: node.vote, log, lost: false };
+                }
+                self.start(state, id, *commit);
+            }
             Step::EnterTerm { term } => {
                 node.term = *term;
                 node.vote = None;
@@ -309,6 +317,9 @@ impl Raft {
                 node.role = Role::Candidate;
                 let body = Body::RequestVote { last: node.log.last() };
                 let request = Message { from: id, term: node.term, body };
+                if self.follows(Rule::ForgottenVotesExpire) {
+                    expire_votes(state, &request);
+                }
                 self.queue(state, request, Rule::RequestAfterWrite);
             }
             Step::Grant { request } => {
@@ -386,13 +397,7 @@ impl Raft {
     /// `Start`
     fn start(&self, state: &mut State, id: Replica, commit: usize) {
         let node = state.node_mut(id);
-        let Node { disk, losses, term, vote, recovery, .. } = take(node);
-        let is_catching_up = matches!(recovery, Recovery::CatchingUp { .. });
-        let disk = if is_catching_up && !self.follows(Rule::LostUntilFloor) {
-            Stored { term, vote, lost: false, ..disk }
-        } else {
-            disk
-        };
+        let Node { disk, losses, .. } = take(node);
         let Stored { term, vote, log, lost } = disk.clone();
         let writing = disk.clone();
         *node = Node { term, vote, log, commit, losses, disk, writing, ..Node::default() };
@@ -402,18 +407,8 @@ impl Raft {
         let mut awaited = self.initial_members;
         awaited.remove(id);
         node.recovery = Recovery::Asking { awaited, barrier: None };
-        if self.follows(Rule::VotesOfThisStart) {
-            let is_kept = |message: &Message| match message.body {
-                Body::RequestVote { .. } => message.from != id,
-                Body::Vote { to } => to != id,
-                Body::Append { .. } | Body::AppendResponse { .. } => true,
-            };
-            state.net.retain(is_kept);
-            for other in &mut state.nodes {
-                other.queued.retain(is_kept);
-                other.after_write.retain(is_kept);
-            }
-        }
+        let is_own_vote = |it: &&Message| it.from == id && matches!(it.body, Body::Vote { .. });
+        state.forgotten.extend(state.net.iter().filter(is_own_vote).cloned());
     }
 
     /// `Resumed`
@@ -446,9 +441,18 @@ impl Raft {
     fn queue(&self, state: &mut State, message: Message, rule: Rule) {
         if !self.follows(rule) {
             state.net.insert(message);
-        } else if !state.net.contains(&message) {
+        } else if !state.net.contains(&message) || state.forgotten.contains(&message) {
             state.node_mut(message.from).queued.insert(message);
         }
+    }
+}
+
+/// `Expired`
+fn expire_votes(state: &mut State, request: &Message) {
+    let body = Body::Vote { to: request.from };
+    let is_expired = |vote: &Message| vote.term == request.term && vote.body == body;
+    for vote in state.forgotten.extract_if(.., is_expired) {
+        state.net.remove(&vote);
     }
 }
 
