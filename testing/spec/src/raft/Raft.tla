@@ -215,7 +215,9 @@ Win(i, heard) ==
         votes == {m \in heard : /\ m.type = "vote"
                                 /\ Rule("VotesForUs", m.to = i)
                                 /\ Rule("VotesOfThisTerm", m.term = n.term)}
-        own == IF Rule("OwnVoteDurable", disk[i].term = n.term /\ disk[i].vote = i) THEN {i} ELSE {}
+        \* A recovering replica stores no vote, so it has no write to wait for.
+        isWritten == disk[i].term = n.term /\ disk[i].vote = i
+        own == IF Rule("OwnVoteDurable", isWritten \/ n.recovery # Done) THEN {i} ELSE {}
     IN /\ n.role = "candidate"
        /\ Rule("WinAboveFloor", n.recovery = Done)
        /\ IsQuorum(own \cup Senders(votes), n.log)

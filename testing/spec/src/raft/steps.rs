@@ -221,9 +221,8 @@ impl Raft {
                 && self.rule(Rule::VotesOfThisTerm, message.term == node.term)
         };
         let mut votes: Replicas = heard.iter().filter(is_vote).map(|vote| vote.from).collect();
-        if self
-            .rule(Rule::OwnVoteDurable, node.disk.term == node.term && node.disk.vote == Some(id))
-        {
+        let is_written = node.disk.term == node.term && node.disk.vote == Some(id);
+        if self.rule(Rule::OwnVoteDurable, is_written || node.recovery != Recovery::Done) {
             votes.insert(id);
         }
         self.is_quorum(votes, &node.log)
