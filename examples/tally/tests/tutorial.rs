@@ -11,6 +11,7 @@ fn the_tutorial_shows_all_of_this_program_and_no_other_code() {
         include_str!("cluster.rs"),
         include_str!("../src/main.rs"),
         include_str!("own_disk.rs"),
+        include_str!("restore.rs"),
     ];
     assert_eq!(Vec::from_iter(code_blocks(TUTORIAL, "rust")).join("\n"), files.join("\n"));
 }

@@ -116,8 +116,10 @@ fn the_log_is_compacted_although_the_replica_restarts_often() {
     for _ in 0..STARTS {
         let mut replica = new_replica(&user).with_storage(storage.clone()).with_snapshots(DELTA);
         replica.load().unwrap();
-        replica.raft.election_at = Duration::ZERO;
-        replica.iterate(false, || false, &alarm).unwrap();
+        while replica.raft.leader.is_none() {
+            replica.raft.election_at = Duration::ZERO;
+            replica.iterate(false, || false, &alarm).unwrap();
+        }
         lock(&user).pending.extend((1..=WRITES_PER_START).map(Write));
         replica.iterate(false, || true, &alarm).unwrap();
         // This iteration persists the snapshot, if there is one.

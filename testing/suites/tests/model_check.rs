@@ -66,6 +66,21 @@ fn crash() {
 }
 
 #[test]
+fn lost_disk() {
+    let budget = Budget { wipes: 1, heartbeats: 3, ..ONE_TIMEOUT };
+    visit_all(cluster(Network::Instant, budget), 28_900);
+    let budget = Budget { wipes: 1, heartbeats: 2, timeouts: 2, ..ONE_TIMEOUT };
+    visit_all(Bounds { servers: 2, ..cluster(Network::Ordered, budget) }, 4_058);
+}
+
+#[test]
+#[ignore = "takes long: run scripts/long-tests"]
+fn election_after_a_lost_disk() {
+    let budget = Budget { wipes: 1, timeouts: 2, proposals: 1, ..ONE_TIMEOUT };
+    visit_all(cluster(Network::Instant, budget), 63_953);
+}
+
+#[test]
 fn lost_message() {
     let budget = Budget { drops: 1, ..ONE_TIMEOUT };
     visit_all(cluster(Network::Lossy, budget), 794);

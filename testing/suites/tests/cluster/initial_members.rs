@@ -1,9 +1,9 @@
-//! An operator edits the list of initial members of a service on the two traits.
+//! A service on the two traits loses disks, is restored, or has its list of initial members edited.
 
-use crate::support::{DEADLINE, identity, wait_until};
+use crate::support::{DEADLINE, identity, keep_warnings, wait_until, warnings_with};
 use crossbeam_channel::{Sender, bounded};
 use little_raft::{
-    Replica, ReplicaID, Snapshot, StateMachine, StateMachineTransition, TransitionState,
+    Replica, ReplicaID, Role, Snapshot, StateMachine, StateMachineTransition, TransitionState,
 };
 use little_raft_cluster::endpoint::Control;
 use little_raft_cluster::storage::DiskStorage;
@@ -40,6 +40,7 @@ type Numbers = BTreeSet<u64>;
 struct Set {
     numbers: Numbers,
     pending: Vec<Add>,
+    initial: Option<Numbers>,
 }
 
 impl StateMachine<Add, Numbers> for Set {
@@ -51,6 +52,10 @@ impl StateMachine<Add, Numbers> for Set {
 
     fn get_pending_transitions(&mut self) -> Vec<Add> {
         mem::take(&mut self.pending)
+    }
+
+    fn get_snapshot(&mut self) -> Option<Snapshot<Numbers>> {
+        Some(Snapshot { last_included_index: 0, last_included_term: 0, data: self.initial.take()? })
     }
 
     fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<Numbers> {
@@ -76,15 +81,26 @@ struct Service {
     network: ChannelNetwork,
     nodes: BTreeMap<ReplicaID, Node>,
     snapshot_delta: usize,
+    has_storage: bool,
+    initial_states: BTreeMap<ReplicaID, Numbers>,
 }
 
 impl Service {
     fn new(initial: &[ReplicaID], snapshot_delta: usize) -> Service {
-        let parent = dir_in_memory();
-        let network = ChannelNetwork::default();
-        let mut service = Service { parent, network, nodes: BTreeMap::new(), snapshot_delta };
+        let mut service = Service::stopped(snapshot_delta);
         service.start_all(initial, initial);
         service
+    }
+
+    fn stopped(snapshot_delta: usize) -> Service {
+        Service {
+            parent: dir_in_memory(),
+            network: ChannelNetwork::default(),
+            nodes: BTreeMap::new(),
+            snapshot_delta,
+            has_storage: true,
+            initial_states: BTreeMap::new(),
+        }
     }
 
     fn dir(&self, id: ReplicaID) -> PathBuf {
@@ -110,11 +126,12 @@ impl Service {
         let control = endpoint.control();
         let recv_msg = endpoint.notifications();
         let cluster = Arc::new(Mutex::new(endpoint));
-        let set = Arc::<Mutex<Set>>::default();
+        let initial_state = self.initial_states.get(&id).cloned();
+        let set = Arc::new(Mutex::new(Set { initial: initial_state, ..Set::default() }));
         let peers = initial.iter().copied().filter(|peer| *peer != id).collect();
         let replica = Replica::new(id, peers, cluster, set.clone(), Add(0), HEARTBEAT, ELECTION)
-            .with_storage(storage)
             .with_snapshots(self.snapshot_delta);
+        let replica = if self.has_storage { replica.with_storage(storage) } else { replica };
         let replica = if initial.contains(&id) { replica } else { replica.joining() };
         let (notify, recv_transition) = bounded(1);
         let thread = thread::spawn(move || replica.start(recv_msg, recv_transition));
@@ -133,6 +150,29 @@ impl Service {
             node.control.halt();
             node.thread.join().unwrap().unwrap();
         }
+    }
+
+    fn stop(&mut self, id: ReplicaID) {
+        let node = self.nodes.remove(&id).unwrap();
+        node.control.halt();
+        node.thread.join().unwrap().unwrap();
+    }
+
+    fn wipe(&mut self, id: ReplicaID) {
+        self.stop(id);
+        fs::remove_dir_all(self.dir(id)).unwrap();
+    }
+
+    /// Waits until an empty replica has nobody left to hear from but these.
+    fn wait_until_awaits(&self, id: ReplicaID, others: &[ReplicaID]) {
+        wait_until("the answers", || {
+            let role = self.nodes[&id].control.status().map(|status| status.role);
+            matches!(role, Some(Role::Recovering { awaited, .. }) if awaited.iter().eq(others))
+        });
+    }
+
+    fn term(&self) -> usize {
+        self.nodes.values().filter_map(|node| Some(node.control.status()?.term)).max().unwrap()
     }
 
     /// Adds each number, and waits until all running replicas have it.
@@ -168,7 +208,7 @@ impl Drop for Service {
     }
 }
 
-/// After sofa-jraft's issue 556. The empty replicas are a quorum of the new list, and elect a leader.
+/// After sofa-jraft's issue 556. The empty replicas are a quorum of the new list.
 #[test]
 fn a_replica_refuses_an_edited_list_of_initial_members_and_keeps_its_writes() {
     for (before, after) in [(&[1][..], [1, 2, 3]), (&[1, 2, 3], [1, 4, 5])] {
@@ -178,7 +218,7 @@ fn a_replica_refuses_an_edited_list_of_initial_members_and_keeps_its_writes() {
         let files = service.files(1);
 
         service.start_all(&after[1..], &after);
-        service.write([99]);
+        service.wait_until_awaits(after[1], &[1]);
         let error = service.start(1, &after).expect_err("replica 1 follows the empty replicas");
         assert_eq!(error.kind(), ErrorKind::InvalidInput);
         let lists = format!("members {before:?}, but this start names {after:?}");
@@ -277,4 +317,118 @@ fn the_record_of_the_initial_members_is_a_set_in_a_fixed_format() {
     fs::write(&record, "little_raft_initial_members 2\nchecksum d62c46be\n").unwrap();
     let error = open(&[1, 2, 3]).unwrap_err();
     assert!(error.to_string().contains("has format version 2"), "{error}");
+}
+
+#[test]
+fn a_lost_disk_loses_no_write_that_only_one_other_replica_has() {
+    for has_storage in [true, false] {
+        let mut service = Service::stopped(4);
+        service.has_storage = has_storage;
+        service.start_all(&[1, 2, 3], &[1, 2, 3]);
+        service.write(1..=3);
+        let lagging = service.nodes.remove(&3).unwrap();
+        for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
+            service.network.cut(from, to);
+        }
+        service.write(4..=10);
+        service.nodes.insert(3, lagging);
+
+        service.wipe(2);
+        service.network.heal();
+        for (from, to) in [(1, 2), (1, 3), (2, 1), (3, 1)] {
+            service.network.cut(from, to);
+        }
+        service.start(2, &[1, 2, 3]).unwrap();
+        wait_until("the term of replica 3", || {
+            service.nodes[&2].control.status().is_some_and(|status| status.term > 0)
+        });
+        service.wait_until_awaits(2, &[1, 3]);
+        service.network.heal();
+        service.assert_serves(10);
+
+        // Replica 2 counts again.
+        service.stop(1);
+        service.assert_serves(11);
+    }
+}
+
+#[test]
+fn members_that_joined_later_recover_from_lost_disks() {
+    let mut service = Service::new(&[1], 4);
+    service.write(1..=5);
+    service.start_all(&[2, 3], &[1]);
+    service.set_voters(&[1, 2, 3]);
+    for (last, id) in (5..).zip([3, 2, 3]) {
+        service.wipe(id);
+        service.start(id, &[1]).unwrap();
+        service.assert_serves(last);
+    }
+}
+
+#[test]
+fn without_a_storage_a_majority_founds_the_cluster_and_replicas_restart_under_their_ids() {
+    for voters in [&[1, 2, 3][..], &[1, 2]] {
+        let mut service = Service::stopped(NO_SNAPSHOTS);
+        service.has_storage = false;
+        service.start_all(&[1, 2], voters);
+        service.write(1..=3);
+        service.start_all(&voters[2..], voters);
+        service.assert_serves(3);
+        for (last, id) in (4..).zip(voters) {
+            service.wipe(*id);
+            service.start(*id, voters).unwrap();
+            service.assert_serves(last);
+        }
+    }
+}
+
+#[test]
+fn with_a_storage_a_new_cluster_says_which_initial_member_it_waits_for() {
+    keep_warnings();
+    let mut service = Service::stopped(NO_SNAPSHOTS);
+    service.start_all(&[1, 2], &[1, 2, 77]);
+    wait_until("the warning", || !warnings_with("waits for the replicas {77}").is_empty());
+    service.start(77, &[1, 2, 77]).unwrap();
+    service.assert_serves(0);
+}
+
+#[test]
+fn endpoints_refuse_to_found_a_cluster_with_different_initial_states() {
+    keep_warnings();
+    for odd_one in [Some(Numbers::from([1])), None] {
+        let mut service = Service::stopped(NO_SNAPSHOTS);
+        let backup = Numbers::from([1, 2]);
+        service.initial_states.extend([(1, backup.clone()), (2, backup.clone())]);
+        service.initial_states.extend(odd_one.map(|state| (3, state)));
+        service.start_all(&[1, 2, 3], &[1, 2, 3]);
+        wait_until("the warning", || !warnings_with("has another initial state").is_empty());
+        service.wait_until_awaits(1, &[3]);
+        service.wait_until_awaits(3, &[1, 2]);
+
+        service.stop(3);
+        service.initial_states.insert(3, backup);
+        service.start(3, &[1, 2, 3]).unwrap();
+        service.assert_serves(2);
+    }
+}
+
+#[test]
+fn terms_grow_across_restores_and_an_initial_state_raises_no_running_term() {
+    let mut earlier_term = 0;
+    for _ in 0..2 {
+        let mut service = Service::stopped(NO_SNAPSHOTS);
+        service.initial_states.extend([1, 2, 3].map(|id| (id, Numbers::from([1]))));
+        service.start_all(&[1, 2, 3], &[1, 2, 3]);
+        service.assert_serves(1);
+        let term = service.term();
+        assert!(term > earlier_term, "{term} follows {earlier_term}");
+
+        service.wipe(3);
+        service.start(3, &[1, 2, 3]).unwrap();
+        service.assert_serves(2);
+        service.stop(1);
+        service.assert_serves(3);
+        earlier_term = service.term();
+        assert!(earlier_term < term + 50, "{earlier_term} follows {term}");
+    }
 }

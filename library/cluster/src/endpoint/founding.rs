@@ -1,0 +1,70 @@
+//! What an endpoint adds while its replica is empty, and might found a cluster.
+//!
+//! The core founds one when all initial members have answered that they are empty too. We hold back
+//! the answers of those with another initial state, and tell the core of a running cluster whose
+//! packets it would never see.
+
+use super::Endpoint;
+use super::wire::{Content, Envelope, read_trailer};
+use crate::api::address::Address;
+use crate::util::subjects::MEMBERS;
+use little_raft::{Body, LogId, Message, Role, Status, Term};
+use std::time::Duration;
+
+impl Endpoint {
+    /// Sends a `Body::Recovered`, followed by the digest of our initial state.
+    pub(super) fn send_floor<T, D>(&self, address: &Address, message: &Message<T, D>) {
+        let Message { from_id, to_id, term, body: Body::Recovered { nonce, floor }, .. } = *message
+        else {
+            return;
+        };
+        let message = Message::new(from_id, to_id, term, Body::Recovered { nonce, floor });
+        let envelope = Envelope::new(from_id, to_id, Duration::ZERO, Content::Raft(message));
+        if let Ok(packet) = envelope.to_packet(self.group_id, self.initial_state) {
+            let _ = self.sender.send_packet(address, packet);
+        }
+    }
+
+    /// Whether a message invites us to found a cluster with a replica that has another initial state.
+    pub(super) fn has_other_initial_state<T, D>(&self, body: &Body<T, D>, rest: &[u8]) -> bool {
+        let is_empty = matches!(body, Body::Recovered { floor: LogId { term: 0, .. }, .. });
+        // A replica that is joining has no initial state, and needs none.
+        is_empty && self.may_found() && read_trailer(rest) != Some(self.initial_state)
+    }
+
+    /// Turns a packet from a cluster with other initial members into a message that keeps the core from
+    /// founding its own. That cluster has had an election, and counts on a replica with our ID and our
+    /// address, so our list has been edited.
+    pub(super) fn veto<T, D>(&self, envelope: &Envelope<&[u8]>) -> Option<Message<T, D>> {
+        let Content::Raft(Message { term: 1..=Term::MAX, .. }) = envelope.content else {
+            return None;
+        };
+        let is_due = envelope.to_id == self.id() && self.may_found();
+        is_due.then(|| Message::new(envelope.from_id, self.id(), 0, Body::NewerTerm))
+    }
+
+    fn may_found(&self) -> bool {
+        let latest = self.status.latest.lock();
+        // The first status only comes after the first messages.
+        latest
+            .status
+            .as_ref()
+            .is_none_or(|status| matches!(status.role, Role::Recovering { spare: Some(_), .. }))
+    }
+
+    /// Says whom an empty replica is waiting for.
+    pub(super) fn explain_wait(&self, status: &Status) {
+        let Role::Recovering { awaited, spare, .. } = &status.role else { return };
+        let text = match spare {
+            _ if status.term > 0 => "has no data, and waits until a majority of the others has a \
+                leader. If a majority has lost its data, restore a backup"
+                .to_string(),
+            Some(_) if !awaited.is_empty() => format!(
+                "has no data, and waits for the replicas {awaited:?}: a new cluster needs all its \
+                 initial members at its first start"
+            ),
+            _ => return,
+        };
+        self.sender.mailbox.logger.warn_if_lasting(MEMBERS, &text);
+    }
+}
