@@ -19,8 +19,10 @@ use crate::{Message, RejectionReason, ReplicaID, Request, Status};
 ///   size of messages, such as UDP, has to fragment it, or a replica that needs it never catches up.
 pub trait Cluster<T, D = Vec<u8>> {
     /// Sends a message to another replica. It is fine if the message gets lost, or arrives late,
-    /// twice, out of order or at the wrong replica of the cluster. The leader resends a lost
-    /// snapshot after 100 heartbeat timeouts, or sooner if you report [`Hint::Reconnected`].
+    /// twice, out of order or at the wrong replica of the cluster. Only a vote and its request must
+    /// not be under way for so long that both replicas lose their data and recover meanwhile. The
+    /// leader resends a lost snapshot after 100 heartbeat timeouts, or sooner if you report
+    /// [`Hint::Reconnected`].
     ///
     /// A follower that has fallen behind gets about 4,096 transitions per message. If that could be
     /// too many bytes for your transport, use `little_raft_cluster::transport::split_message`.
@@ -91,7 +93,7 @@ pub enum Hint {
     /// The replica's process is gone: its connection was closed, and new ones are refused. Keep
     /// repeating the hint for as long as that is the case. If a quorum of the voters gets this hint
     /// about their leader, they elect a new one without waiting for the election timeout. A
-    /// minority cannot start an election this way.
+    /// minority cannot start an election this way. A leader gives up a transfer to that replica.
     Down(ReplicaID),
     /// There is a new connection to the replica, so earlier messages may never have arrived. If one
     /// of them was a snapshot, the leader sends it again.

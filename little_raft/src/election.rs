@@ -122,8 +122,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Votes for a candidate whose log is at least as up-to-date (§5.4.1), but for only one in each
-    /// term. A pre-vote asks about the next term, in which this replica has not voted yet.
+    /// Votes for a candidate whose log is at least as up-to-date (§5.4.1) as ours and our floor, but
+    /// for only one in each term. A pre-vote asks about the next term, in which we have not voted.
     pub(crate) fn on_request_vote(&mut self, from: ReplicaID, last: LogId, pre_vote: bool) {
         let may_vote = pre_vote || self.voted_for.is_none_or(|id| id == from);
         if may_vote && last >= self.log.last().max(self.floor) {

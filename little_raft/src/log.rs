@@ -184,7 +184,8 @@ pub trait Storage<T, D = Vec<u8>>: Send {
     fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>>;
 
     /// Makes the update durable before returning, which on a disk means an fsync. If the machine
-    /// crashes in the middle, either all of the update must survive or none of it.
+    /// crashes in the middle, either all of the update must survive or none of it. While a replica
+    /// that has started empty catches up, `term` is 0, although its entries have later terms.
     ///
     /// # Errors
     /// Fail unless you are certain that the update is durable.

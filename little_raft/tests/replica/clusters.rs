@@ -2,11 +2,12 @@
 
 use crate::support::*;
 use little_raft::TransitionAbandonedReason::OutcomeUnknown;
-use little_raft::{ReadState, TransitionState};
-
+use little_raft::{Body, ReadState, Snapshot, TransitionState};
+use little_raft_cluster::testing::ReplicaCluster;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// Runs a cluster in which messages get lost, links break and replicas stop. At the end, everything
 /// that the users were told must be consistent with the final state.
@@ -115,15 +116,11 @@ fn five_replicas_survive_failures_with_many_snapshots() {
 #[test]
 fn replicas_with_different_initial_states_all_get_that_of_the_first_leader() {
     let new_user = |id| {
-        let state = little_raft::Snapshot {
-            last_included_index: 0,
-            last_included_term: 0,
-            data: vec![100 + id],
-        };
+        let state =
+            Snapshot { last_included_index: 0, last_included_term: 0, data: vec![100 + id] };
         User { first_snapshot: Some(state).filter(|_| id != 3), ..User::default() }
     };
-    let cluster: Replicas =
-        little_raft_cluster::testing::ReplicaCluster::start(3, Write(NOOP), new_user);
+    let cluster: Replicas = ReplicaCluster::start(3, Write(NOOP), new_user);
     while !write(&cluster, 7) {}
     let state = wait_until_converged(&cluster, 7);
     assert!(state.iter().filter(|number| **number > 100).count() <= 1, "{state:?}");
@@ -131,18 +128,12 @@ fn replicas_with_different_initial_states_all_get_that_of_the_first_leader() {
 
 #[test]
 fn a_replica_that_has_lost_its_disk_follows_a_leader_of_the_previous_release() {
-    let user = std::sync::Arc::default();
+    let user = Arc::default();
     let replica = Running::start(&user, new_replica(&user).joining());
-    let little_raft::Body::Append { prev, entries, commit, .. } = append(1, 0, &[7], 1) else {
-        panic!()
-    };
-    let sent_at = std::time::Duration::from_nanos(1);
+    let Body::Append { prev, entries, commit, .. } = append(1, 0, &[7], 1) else { panic!() };
+    let sent_at = Duration::from_nanos(1);
     for _ in 0..2 {
-        replica.receive(
-            2,
-            1,
-            little_raft::Body::Append { prev, entries: entries.clone(), commit, sent_at },
-        );
+        replica.receive(2, 1, Body::Append { prev, entries: entries.clone(), commit, sent_at });
     }
     replica.wait_until("the number", |user| user.written == [7]);
 }

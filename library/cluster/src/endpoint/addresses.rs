@@ -29,8 +29,8 @@ impl AddressBook {
         Some(contacts.lock().get(&id)?.address.clone())
     }
 
-    /// An address can have several IDs, because a machine that loses its disk comes back with a new
-    /// ID.
+    /// An address can have several IDs, because a new replica may take over the machine of an old
+    /// one.
     pub(super) fn ids_at(&self, address: &Address) -> Vec<ReplicaID> {
         let AddressBook::Tcp(contacts) = self else { return Vec::from_iter(address.as_id()) };
         contacts.lock().iter().filter(|(_, it)| it.address == *address).map(|(id, _)| *id).collect()

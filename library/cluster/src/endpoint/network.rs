@@ -14,8 +14,7 @@ use std::collections::BTreeSet;
 use std::{fmt, io};
 
 /// A network between processes, over TCP unless you choose another [`Transport`]. You choose the
-/// IDs here, and must never reuse the ID of a replica whose disk was lost. A [`Host`](crate::Host)
-/// takes care of that for you.
+/// IDs here, whereas a [`Host`](crate::Host) does that for you.
 ///
 /// ```
 /// use little_raft_cluster::endpoint::TcpNetwork;

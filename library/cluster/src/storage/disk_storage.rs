@@ -71,9 +71,6 @@ impl<T, D> DiskStorage<T, D> {
     /// Call this at every start, with the same list at every replica, including those that join later.
     /// The order does not matter, and neither do later changes of the members.
     ///
-    /// Without this call, editing the list can destroy your data: if the new, empty replicas are a
-    /// quorum of the new list, they elect a leader, which overwrites this replica's log.
-    ///
     /// You can add the call to an existing service. It then checks the list against the first entry of
     /// the log. If that entry has been compacted, it has to trust the first list that it gets.
     ///
