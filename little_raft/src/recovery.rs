@@ -33,7 +33,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let may_found = others.remove(&self.id) && self.log.last().term == 0;
         let spare = may_found.then_some(if has_storage { 0 } else { others.len() / 2 });
         // A sole voter has nobody to ask, so it gives any members that it has added time to call.
-        self.election_at = if others.is_empty() { *self.election_timeout.end() } else { self.now };
+        let patience = self.election_timeout.end().saturating_mul(2);
+        self.election_at = if others.is_empty() { patience } else { self.now };
         self.role = Role::Recovering { nonce: self.random.random(), awaited: others, spare };
     }
 
@@ -83,10 +84,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let Role::Leader { peers, .. } = &mut self.role else { return };
         let Some(peer) = peers.get_mut(&from) else { return };
         // For a new nonce, the floor is our next entry, and we append an empty one right away.
-        let floor = *peer.floors.entry(nonce).or_insert(LogId { index: last.index + 1, ..last });
-        match floor {
-            _ if floor > last => _ = self.propose(Arc::default()),
-            _ if floor.index <= self.commit => self.send(from, Body::Recovered { nonce, floor }),
+        match *peer.floors.entry(nonce).or_insert(LogId { index: last.index + 1, ..last }) {
+            it if it > last => _ = self.propose(Arc::default()),
+            it if it.index <= self.commit => self.send(from, Body::Recovered { nonce, floor: it }),
             _ => {}
         }
     }

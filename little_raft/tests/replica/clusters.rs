@@ -118,7 +118,7 @@ fn replicas_with_different_initial_states_all_get_that_of_the_first_leader() {
     let new_user = |id| {
         let state =
             Snapshot { last_included_index: 0, last_included_term: 0, data: vec![100 + id] };
-        User { first_snapshot: Some(state).filter(|_| id != 3), ..User::default() }
+        User { first_snapshot: (id != 3).then_some(state), ..User::default() }
     };
     let cluster: Replicas = ReplicaCluster::start(3, Write(NOOP), new_user);
     while !write(&cluster, 7) {}

@@ -8,7 +8,7 @@ use super::Endpoint;
 use super::wire::{Content, Envelope, read_trailer};
 use crate::api::address::Address;
 use crate::util::subjects::MEMBERS;
-use little_raft::{Body, LogId, Message, Role, Status, Term};
+use little_raft::{Body, LogId, Message, Role, Status};
 use std::time::Duration;
 
 impl Endpoint {
@@ -32,14 +32,15 @@ impl Endpoint {
         is_empty && self.may_found() && read_trailer(rest) != Some(self.initial_state)
     }
 
-    /// Turns a packet from a cluster with other initial members into a message that keeps the core from
-    /// founding its own. That cluster has had an election, and counts on a replica with our ID and our
-    /// address, so our list has been edited.
+    /// For a packet that the core never sees, returns a message that keeps it from founding a cluster,
+    /// if the packet shows that ours runs already. Either that cluster has removed us, or it has had
+    /// an election and counts on us, although our list of initial members has been edited.
     pub(super) fn veto<T, D>(&self, envelope: &Envelope<&[u8]>) -> Option<Message<T, D>> {
-        let Content::Raft(Message { term: 1..=Term::MAX, .. }) = envelope.content else {
-            return None;
+        let is_running = match &envelope.content {
+            Content::Raft(message) => message.term > 0,
+            content => matches!(content, Content::RemovalConfirmation { .. }),
         };
-        let is_due = envelope.to_id == self.id() && self.may_found();
+        let is_due = is_running && envelope.to_id == self.id() && self.may_found();
         is_due.then(|| Message::new(envelope.from_id, self.id(), 0, Body::NewerTerm))
     }
 

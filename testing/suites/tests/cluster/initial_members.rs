@@ -387,7 +387,7 @@ fn with_a_storage_a_new_cluster_says_which_initial_member_it_waits_for() {
     keep_warnings();
     let mut service = Service::stopped(NO_SNAPSHOTS);
     service.start_all(&[1, 2], &[1, 2, 77]);
-    wait_until("the warning", || !warnings_with("waits for the replicas {77}").is_empty());
+    wait_until("the warning", || warnings_with("waits for the replicas {77}") > 0);
     service.start(77, &[1, 2, 77]).unwrap();
     service.assert_serves(0);
 }
@@ -401,7 +401,7 @@ fn endpoints_refuse_to_found_a_cluster_with_different_initial_states() {
         service.initial_states.extend([(1, backup.clone()), (2, backup.clone())]);
         service.initial_states.extend(odd_one.map(|state| (3, state)));
         service.start_all(&[1, 2, 3], &[1, 2, 3]);
-        wait_until("the warning", || !warnings_with("has another initial state").is_empty());
+        wait_until("the warning", || warnings_with("has another initial state") > 0);
         service.wait_until_awaits(1, &[3]);
         service.wait_until_awaits(3, &[1, 2]);
 
