@@ -125,7 +125,8 @@ impl Validator<'_> {
 
     fn restart(&mut self, id: Replica, record: &Record) -> Conformance {
         // Whoever bootstraps the group has written its initial term along with the initial state.
-        if self.state.node(id).term == 0 && record.last.index == 1 {
+        // Any other replica begins in term 1.
+        if self.state.node(id).term == 0 && (record.last.index == 1 || record.term == 1) {
             self.step(id, Step::EnterTerm { term: record.term })?;
             self.step(id, Step::BeginWrite)?;
         }
