@@ -20,13 +20,14 @@ fn one_notification_is_enough_for_any_number_of_transitions() {
 #[test]
 fn one_notification_is_enough_for_any_number_of_messages() {
     let replica = Running::follower();
+    let before = replica.user().count("receive_messages");
     for index in 0..1000 {
         let message = Message::new(2, 1, 1, append(1, index, &[index], index + 1));
         replica.user().inbox.push(message);
     }
     replica.notify_message.send(()).unwrap();
     replica.wait_until("all numbers", |user| user.written.len() == 1000);
-    assert_eq!(replica.user().count("receive_messages"), 1);
+    assert_eq!(replica.user().count("receive_messages"), before + 1);
 }
 
 #[test]
