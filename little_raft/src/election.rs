@@ -86,7 +86,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// When the election timer expires, we start with a pre-vote, and only increment our term if we
     /// win that (thesis §9.6).
     pub fn tick(&mut self) {
-        let is_due = self.now >= self.election_at;
+        let is_due = self.now >= self.deadline();
         if is_due && let Role::Recovering { .. } = self.role {
             self.ask_for_floor();
         } else if is_due && !matches!(self.role, Role::Leader { .. }) {
@@ -141,11 +141,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     pub(crate) fn on_vote(&mut self, from: ReplicaID, is_pre_vote: bool) {
         let Role::Candidate { pre_vote, ref mut votes } = self.role else { return };
         votes.extend((pre_vote == is_pre_vote).then_some(from));
-        let has_quorum = self.log.membership().reached_by_quorum(|id| votes.contains(&id));
-        let is_won = has_quorum && !self.is_recovering();
-        if is_won && pre_vote {
+        let is_won = self.log.membership().reached_by_quorum(|id| votes.contains(&id));
+        if is_won && pre_vote && !self.is_recovering() {
             self.campaign(/* pre_vote */ false, self.suspects());
-        } else if is_won {
+        } else if is_won && !self.is_recovering() {
             ::log::info!("{} is the leader for term {}", self.name, self.term);
             // The others get the initial state from the first leader, so they all have the same.
             if let Some(snapshot) = self.initial.take() {

@@ -34,17 +34,17 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let spare = may_found.then_some(if has_storage { 0 } else { others.len() / 2 });
         // A sole voter has nobody to ask, so it gives any members that it has added time to call.
         let patience = self.election_timeout.end().saturating_mul(2);
-        self.election_at = if others.is_empty() { patience } else { self.now };
+        self.heartbeat_at = if others.is_empty() { patience } else { self.now };
         self.role = Role::Recovering { nonce: self.random.random(), awaited: others, spare };
     }
 
     /// Founds the cluster if enough replicas are empty, and otherwise asks the rest again.
     pub(crate) fn ask_for_floor(&mut self) {
         let Role::Recovering { nonce, awaited, spare } = self.role.clone() else { return };
-        // The pause is random, because a founder campaigns at its end.
-        self.election_at = self.now + self.heartbeat_timeout.mul_f64(self.random.random());
-        // If anybody has a term, there has been an election, and a majority no longer proves much.
-        match spare.is_some_and(|spare| awaited.len() <= if self.term == 0 { spare } else { 0 }) {
+        self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
+        // A majority is only enough if the rest has had time to tell us of an election, and has not.
+        let is_quiet = self.term == 0 && self.now >= self.heartbeat_timeout;
+        match spare.is_some_and(|spare| awaited.len() <= if is_quiet { spare } else { 0 }) {
             true => self.resume(LogId::default()),
             false => awaited.into_iter().for_each(|id| self.send(id, Body::Recover { nonce })),
         }
@@ -53,6 +53,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Handles a message while we have no floor.
     pub(crate) fn await_floor(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Role::Recovering { nonce: ours, awaited, .. } = &mut self.role else { return };
+        // The message may be the last answer, or show that a leader is ready to give one.
+        self.heartbeat_at = self.now;
         match body {
             Body::Recovered { nonce, .. } if nonce != *ours => {}
             Body::Recovered { floor, .. } if floor.term == 0 => _ = awaited.remove(&from),

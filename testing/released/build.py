@@ -100,6 +100,9 @@ def _port(release: Release, tree: Path) -> None:
         if edit.old not in text:
             raise Failure(f"breaks.toml: {edit.file} of {release.version} has no {edit.old!r}")
         (tree / edit.file).write_text(text.replace(edit.old, edit.new))
+    # These two are written against `little_raft::raft`, which is no part of the API.
+    for example in ("lab", "model_check"):
+        shutil.rmtree(tree / "examples" / example)
     _add_tutorials(tree)
     _add_library_examples(tree)
     _make_workspace(release, tree, ["examples/*", "library_examples", "tutorials"])

@@ -74,8 +74,8 @@ pub struct Budget {
     /// Crashes. Each one loses everything that is not persisted.
     #[arg(long, default_value_t = 1)]
     pub crashes: u8,
-    /// Lost disks. The replica comes back empty, and each time that it asks the others again takes
-    /// one of the `--heartbeats`.
+    /// Lost disks. The replica comes back empty, and if it has to ask again after a silence, that
+    /// takes one of the `--heartbeats`.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=1))]
     pub wipes: u8,
     /// Transitions that are proposed.

@@ -33,7 +33,7 @@ pub(crate) fn properties<M: Bounded>(model: &M) -> Vec<Property<M>> {
     if budget.crashes > 0 {
         properties.push(Property::sometimes("a leader is elected after a crash", has_new_leader));
     }
-    if budget.wipes > 0 && budget.heartbeats >= model.bounds().servers.min(3) {
+    if budget.wipes > 0 && budget.heartbeats > 0 {
         properties.push(Property::sometimes("a replica has recovered its log", has_recovered));
     }
     if usize::from(budget.crashes) >= model.bounds().replicas() {

@@ -140,8 +140,9 @@ fn a_leader_asks_for_nothing_while_too_many_transitions_wait_and_loses_no_notifi
     let user: Arc<Mutex<User>> = Arc::default();
     // Within this time, the leader does not step down for its lack of a quorum.
     let election = (DEADLINE, DEADLINE);
-    let replica =
+    let mut replica =
         Replica::new(1, vec![2], user.clone(), user.clone(), Write(NOOP), HEARTBEAT, election);
+    replica.raft.election_at = Duration::ZERO;
     let replica = Running::start(&user, replica.with_snapshots(2));
     replica.admit(&[2]);
     for (term, pre_vote) in [(0, true), (1, false)] {

@@ -117,7 +117,7 @@ fn the_log_is_compacted_although_the_replica_restarts_often() {
         let mut replica = new_replica(&user).with_storage(storage.clone()).with_snapshots(DELTA);
         replica.load().unwrap();
         while replica.raft.leader.is_none() {
-            replica.raft.election_at = Duration::ZERO;
+            replica.raft.now = replica.raft.now.max(replica.raft.deadline());
             replica.iterate(false, || false, &alarm).unwrap();
         }
         lock(&user).pending.extend((1..=WRITES_PER_START).map(Write));

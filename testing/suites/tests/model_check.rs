@@ -66,18 +66,17 @@ fn crash() {
 }
 
 #[test]
-fn lost_disk() {
-    let budget = Budget { wipes: 1, heartbeats: 3, ..ONE_TIMEOUT };
-    visit_all(cluster(Network::Instant, budget), 28_900);
+fn one_of_two_disks_is_lost() {
     let budget = Budget { wipes: 1, heartbeats: 2, timeouts: 2, ..ONE_TIMEOUT };
-    visit_all(Bounds { servers: 2, ..cluster(Network::Ordered, budget) }, 4_058);
+    visit_all(Bounds { servers: 2, ..cluster(Network::Ordered, budget) }, 7_836);
 }
 
 #[test]
 #[ignore = "takes long: run scripts/long-tests"]
-fn election_after_a_lost_disk() {
-    let budget = Budget { wipes: 1, timeouts: 2, proposals: 1, ..ONE_TIMEOUT };
-    visit_all(cluster(Network::Instant, budget), 63_953);
+fn one_of_three_disks_is_lost() {
+    let budget = Budget { wipes: 1, ..ONE_TIMEOUT };
+    visit_all(cluster(Network::Instant, Budget { heartbeats: 1, ..budget }), 51_101);
+    visit_all(cluster(Network::Instant, Budget { timeouts: 2, ..budget }), 497_227);
 }
 
 #[test]

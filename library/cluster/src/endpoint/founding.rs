@@ -46,11 +46,10 @@ impl Endpoint {
 
     fn may_found(&self) -> bool {
         let latest = self.status.latest.lock();
-        // The first status only comes after the first messages.
         latest
             .status
             .as_ref()
-            .is_none_or(|status| matches!(status.role, Role::Recovering { spare: Some(_), .. }))
+            .is_some_and(|status| matches!(status.role, Role::Recovering { spare: Some(_), .. }))
     }
 
     /// Says whom an empty replica is waiting for.

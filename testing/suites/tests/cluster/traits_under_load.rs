@@ -155,6 +155,18 @@ impl Group {
         self.nodes.push(Node { id, control, highest, queue, notify });
     }
 
+    /// Founds the group, and then takes the third replica away. It will come back empty.
+    fn start_two(&mut self) {
+        for _ in 0..3 {
+            self.start_next(|_| {});
+        }
+        self.write(&text(1));
+        self.wait_until_all_have_applied();
+        let third = self.nodes.pop().unwrap();
+        third.control.halt();
+        wait_until("its end", || third.control.status().is_none());
+    }
+
     fn term(&self) -> usize {
         let statuses = self.nodes.iter().filter_map(|node| node.control.status());
         statuses.map(|status| status.term).max().unwrap_or(0)
@@ -223,8 +235,7 @@ fn only_the_first_slow_snapshots_can_cause_an_election() {
 fn a_follower_that_is_slow_to_store_a_snapshot_needs_no_second_one() {
     const DELTA: usize = 10;
     let mut group = Group { snapshot_delta: DELTA, ..Group::default() };
-    group.start_next(|_| {});
-    group.start_next(|_| {});
+    group.start_two();
     // The leader is going to take its next snapshot after eight times as many writes again.
     let has_compacted = |group: &Group| group.writes > (1 + 8 + 8) * DELTA;
     while !has_compacted(&group) {
@@ -253,8 +264,7 @@ fn a_follower_that_is_slow_to_store_a_snapshot_needs_no_second_one() {
 #[test]
 fn a_follower_that_lacks_more_than_a_queue_holds_catches_up_from_the_log() {
     let mut group = Group::default();
-    group.start_next(|_| {});
-    group.start_next(|_| {});
+    group.start_two();
     let value = text(MB);
     for _ in 0..40 {
         group.write(&value);
@@ -366,6 +376,7 @@ fn a_transition_that_cannot_be_sent_costs_its_leader_the_office_and_the_group_go
         group.start_next(|_| {});
     }
     group.write(&text(1));
+    group.wait_until_all_have_applied();
     let term = group.term();
     for node in &group.nodes {
         node.offer(Put { number: 0, value: nested(200) });
