@@ -98,7 +98,7 @@ impl LatestStatus {
         self.reported_at = now;
     }
 
-    fn longest_election_timeout(&self) -> Duration {
+    fn max_election_timeout(&self) -> Duration {
         self.election_timeout.saturating_mul(2).min(CENTURY)
     }
 
@@ -537,7 +537,7 @@ impl Control {
         self.with_callers(|desk, _| desk.depart());
         let mut latest = self.latest.lock();
         latest.is_stopping = true;
-        let election = latest.longest_election_timeout();
+        let election = latest.max_election_timeout();
         drop(latest);
         depart(self, timeout.min(CENTURY), election);
         self.halt();
@@ -587,7 +587,7 @@ impl Departing for Control {
 }
 
 fn begin_handover(status: &Status, latest: &LatestStatus) -> Handover {
-    Handover::new(status, latest.longest_election_timeout() / PATIENCE_FRACTION, system::now())
+    Handover::new(status, latest.max_election_timeout() / PATIENCE_FRACTION, system::now())
 }
 
 /// The next step of a call at a leader that has handed over while the members were `basis`.

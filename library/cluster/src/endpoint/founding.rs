@@ -9,7 +9,6 @@ use super::wire::{Content, Envelope, read_trailer};
 use crate::api::address::Address;
 use crate::util::subjects::MEMBERS;
 use little_raft::{Body, LogId, Message, Role, Status};
-use std::time::Duration;
 
 impl Endpoint {
     /// Sends a `Body::Recovered`, followed by the digest of our initial state.
@@ -19,10 +18,7 @@ impl Endpoint {
             return;
         };
         let message = Message::new(from_id, to_id, term, Body::Recovered { nonce, floor });
-        let envelope = Envelope::new(from_id, to_id, Duration::ZERO, Content::Raft(message));
-        if let Ok(packet) = envelope.to_packet(self.group_id, self.initial_state) {
-            let _ = self.sender.send_packet(address, packet);
-        }
+        self.tell_with(to_id, address, Content::Raft(message), self.initial_state);
     }
 
     /// Whether a message invites us to found a cluster with a replica that has another initial state.
