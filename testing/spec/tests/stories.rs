@@ -47,7 +47,8 @@ impl Story {
     /// Sends the leader's whole log to the followers.
     fn replicate(&mut self, leader: Replica, followers: &[Replica]) -> Option<()> {
         let node = self.state.node(leader);
-        let (prev, entries) = (node.log.id(0), node.log.entries.clone());
+        let prev = node.log.id(0);
+        let entries = node.log.entries.clone();
         let last = entries.len();
         let body = Body::Append { prev, entries, commit: 0, stamp: 0 };
         let append = Message { from: leader, term: node.term, body };

@@ -320,7 +320,6 @@ fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
 /// answers, after checking that no learner is left.
 fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
     let mut raft = Raft::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
-    let addresses = Addresses::from([LEADER, 4].map(|id| (id, Address::of(id))));
     let mut reconfigurer = Reconfigurer::default();
     let mut output = Output::default();
     for (number, oldest, change) in changes {
@@ -331,18 +330,7 @@ fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
         }
         let id = ChangeID { incarnation: 7, number };
         reconfigurer.on_change_request(ChangeRequest { caller: FOLLOWER, id, oldest, change });
-        let (status, health) = (raft.status(), Default::default());
-        reconfigurer.on_status(
-            &status,
-            &addresses,
-            &health,
-            Duration::ZERO,
-            Instant::now(),
-            &mut output,
-        );
-        if let Some(request) = reconfigurer.request() {
-            reconfigurer.on_request_result(raft.request(request), &mut output);
-        }
+        reconfigure(&mut reconfigurer, &mut raft, &mut output);
     }
     assert!(raft.status().membership.learners.is_empty());
     output
@@ -368,7 +356,6 @@ fn a_whole_list_is_refused_if_another_change_was_under_way_when_it_arrived() {
     let list = (2, list);
     for rounds in [[vec![&add, &list], vec![]], [vec![&add], vec![&list]]] {
         let mut raft = Raft::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
-        let addresses = Addresses::from([LEADER, 4].map(|id| (id, Address::of(id))));
         let mut reconfigurer = Reconfigurer::default();
         let mut output = Output::default();
         for (round, changes) in rounds.into_iter().chain([vec![&list]]).enumerate() {
@@ -382,18 +369,7 @@ fn a_whole_list_is_refused_if_another_change_was_under_way_when_it_arrived() {
                 let asked = ChangeRequest { caller: FOLLOWER, id, oldest: 1, change };
                 reconfigurer.on_change_request(asked);
             }
-            let (status, health) = (raft.status(), Default::default());
-            reconfigurer.on_status(
-                &status,
-                &addresses,
-                &health,
-                Duration::ZERO,
-                Instant::now(),
-                &mut output,
-            );
-            if let Some(request) = reconfigurer.request() {
-                reconfigurer.on_request_result(raft.request(request), &mut output);
-            }
+            reconfigure(&mut reconfigurer, &mut raft, &mut output);
         }
         assert_eq!(raft.status().membership.learners, [4].into());
         let Some((_, PeerMessage::Changed { id, result })) = output.messages.pop() else {
@@ -411,4 +387,15 @@ fn a_late_message_for_a_forgotten_change_is_ignored() {
         (1, 1, Change::Add(newcomer(4))),
     ]);
     assert!(output.messages.is_empty());
+}
+
+/// Shows the reconfigurer the leader's status, and passes its request on to the core.
+fn reconfigure(reconfigurer: &mut Reconfigurer, raft: &mut Raft<()>, output: &mut Output) {
+    let addresses = Addresses::from([LEADER, 4].map(|id| (id, Address::of(id))));
+    let health = Default::default();
+    let now = Instant::now();
+    reconfigurer.on_status(&raft.status(), &addresses, &health, Duration::ZERO, now, output);
+    if let Some(request) = reconfigurer.request() {
+        reconfigurer.on_request_result(raft.request(request), output);
+    }
 }

@@ -260,7 +260,8 @@ fn a_leader_that_loses_its_quorum_before_its_first_read_tells_nobody_to_give_up(
         cluster.crash(follower);
     }
     cluster.wait_for("the leader to step down", || {
-        let (read, write) = (callers.read_barrier(), callers.submit(8));
+        let read = callers.read_barrier();
+        let write = callers.submit(8);
         assert_eq!(read.wait(), Err(Error::Timeout));
         assert_ne!(write.wait().unwrap_err().advice(), Advice::GiveUp);
         cluster.control(leader).status().filter(|status| status.leader.is_none())
@@ -290,7 +291,8 @@ fn callers_that_lack_the_endpoint_or_the_notifications_say_so() {
             "`Endpoint::with_callers`" => (endpoint, callers.notifications()),
             _ => (endpoint.with_callers(&callers), crossbeam_channel::never()),
         };
-        let (control, recv_msg) = (endpoint.control(), endpoint.notifications());
+        let control = endpoint.control();
+        let recv_msg = endpoint.notifications();
         let list = Arc::new(Mutex::new(list));
         let replica = endpoint.into_replica([1], list, Attempt::NOOP, HEARTBEAT);
         let thread = thread::spawn(move || replica.start(recv_msg, recv_transition));

@@ -1,12 +1,12 @@
 //! How a replica on the two traits hands over, leaves the cluster, and gets through a rollout.
 
 use crate::support::{DEADLINE, keep_warnings, wait_until, wait_until_eq, warnings_with};
-use little_raft::{LogUpdate, ReadState, ReplicaID, Role, StateMachine, Storage, TransitionState};
-use little_raft_cluster::Error;
+use little_raft::{LogUpdate, ReplicaID, Role, StateMachine, Storage};
 use little_raft_cluster::endpoint::{Attempt, Callers, Control, ControlError};
 use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::testing::ReplicaCluster;
 use little_raft_cluster::transport::ChannelNetwork;
+use little_raft_cluster::{Error, delegate_to_callers};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
@@ -38,35 +38,13 @@ impl<R> Counter<R> {
 }
 
 impl<R: Request> StateMachine<Attempt<R>> for Counter<R> {
-    fn apply_transition(&mut self, attempt: Attempt<R>) {
+    delegate_to_callers!(R, self.callers, |_| {
         if self.is_slow.load(SeqCst) {
             thread::sleep(Duration::from_millis(50));
         }
-        self.callers.apply_transition(attempt, |_| {
-            self.count += 1;
-            self.count
-        });
-    }
-
-    fn get_pending_transitions(&mut self) -> Vec<Attempt<R>> {
-        self.callers.get_pending_transitions()
-    }
-
-    fn register_transition_state(&mut self, id: u64, state: TransitionState) {
-        self.callers.register_transition_state(id, state);
-    }
-
-    fn register_applied_index(&mut self, index: usize, term: usize) {
-        self.callers.register_applied_index(index, term);
-    }
-
-    fn get_pending_reads(&mut self) -> Vec<u64> {
-        self.callers.get_pending_reads()
-    }
-
-    fn register_read_state(&mut self, id: u64, state: ReadState) {
-        self.callers.register_read_state(id, state);
-    }
+        self.count += 1;
+        self.count
+    });
 }
 
 /// Stores nothing. Once the trap is set, the next replica to vote for itself crashes instead.
