@@ -75,6 +75,13 @@ pub trait Cluster<T, D = Vec<u8>> {
     /// states apart, as `Endpoint` does. Otherwise, the first leader's state wins.
     fn register_initial_state(&mut self, _state: &D) {}
 
+    /// Removes from `pending` the transitions that you could not send, and returns them. They are
+    /// abandoned with [`ConflictWithLeader`](crate::TransitionAbandonedReason::ConflictWithLeader).
+    /// Called before transitions enter the log, where such a transition would hold up all later ones.
+    fn refuse_transitions(&mut self, _pending: &mut Vec<T>) -> Vec<T> {
+        Vec::new()
+    }
+
     /// Returns the bytes of the entries that you have sent or received in this iteration, in any form
     /// that your storage knows. The replica passes them to
     /// [`Storage::register_encodings`](crate::Storage::register_encodings), so that an entry need not

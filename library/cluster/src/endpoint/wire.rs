@@ -206,9 +206,9 @@ pub(super) fn estimate_size<T: Serialize>(entry: &Entry<T>) -> usize {
 /// [`DiskStorage`](crate::storage::DiskStorage) can store it. Returns the most bytes that the
 /// transition takes on the network or on disk.
 ///
-/// Call this before you queue a transition that a client has had a say in. The core cannot take back
-/// what you have proposed, so a transition that cannot be encoded makes its leader lose the
-/// leadership or stop. Use the size to limit your queue, and what you hand over at a time.
+/// An endpoint [refuses](little_raft::Cluster::refuse_transitions) any other transition, and logs why.
+/// Call this yourself to tell a client the reason, or to use the size: it lets you limit your queue,
+/// and what you hand over at a time.
 ///
 /// ```
 /// use little_raft_cluster::endpoint::check_transition;

@@ -58,6 +58,12 @@ impl Encodings {
 }
 
 impl Proposed {
+    /// Whether these are exactly our requests, which have all been encoded.
+    pub(crate) fn covers(&self, transitions: &[impl Any]) -> bool {
+        let ids = self.requests.iter().map(|(id, _)| Some(*id));
+        transitions.iter().map(|transition| (self.id_of)(transition)).eq(ids)
+    }
+
     fn take(&mut self, transition: &impl Any) -> Option<Bytes> {
         let id = (self.id_of)(transition)?;
         self.requests.pop_front_if(|(next, _)| *next == id).map(|(_, bytes)| bytes)

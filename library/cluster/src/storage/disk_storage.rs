@@ -38,9 +38,9 @@ use std::path::{Path, PathBuf};
 /// variant, and add a field that has a default. Once a transition has been compacted, it is never
 /// decoded again, so you can delete it from your program.
 ///
-/// A transition that cannot be encoded stops the leader that has proposed it, and leaves the log
-/// intact. Use [`check_transition`](crate::endpoint::check_transition) to refuse such a transition
-/// beforehand.
+/// An `Endpoint` refuses a transition that cannot be encoded. In a `Cluster` of your own, call
+/// [`check_transition`](crate::endpoint::check_transition) from `refuse_transitions`. Otherwise such
+/// a transition stops the leader that has proposed it, and leaves the log intact.
 #[derive(Debug)]
 pub struct DiskStorage<T, D = Vec<u8>> {
     wal: Wal<Bytes, Bytes>,

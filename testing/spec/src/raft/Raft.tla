@@ -84,7 +84,7 @@ Senders(messages) == {m.from : m \in messages}
 (* raft.rs: memory and disk *)
 
 \* A replica that has lost its data first asks for a floor, and then catches up with it. The section
-\* on recovery.rs has the steps.
+\* on members.rs has the steps.
 Done == [phase |-> "done", awaited |-> {}, barrier |-> NoEntry, floor |-> NoEntry]
 Asking(awaited) == [Done EXCEPT !.phase = "asking", !.awaited = awaited]
 CatchingUp(floor) == [Done EXCEPT !.phase = "catching up", !.floor = floor]
@@ -315,7 +315,7 @@ EndChange(i) ==
 
 ---------------------------------------------------------------------------
 (*
-recovery.rs, after §4.3 of "Viewstamped Replication Revisited"
+members.rs, after §4.3 of "Viewstamped Replication Revisited"
 
 A replica that has lost its data takes no part until it has a floor: an entry that covers all that
 it may have acknowledged. A nonce ties each answer to the start that has asked for it, and a replica

@@ -6,7 +6,8 @@ use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use little_raft::{
     Body, Cluster, Entry, LogUpdate, Message, Replica, ReplicaID, Role, Snapshot, StateMachine,
 };
-use little_raft::{StateMachineTransition, Status, Storage, TransitionState};
+use little_raft::{StateMachineTransition, Status, Storage};
+use little_raft::{TransitionAbandonedReason, TransitionState};
 use little_raft_cluster::endpoint::{Control, check_transition};
 use little_raft_cluster::storage::{DiskStorage, MemoryStorage};
 use little_raft_cluster::transport::ChannelNetwork;
@@ -27,6 +28,22 @@ const MB: usize = 1_000_000;
 enum Value {
     Text(Arc<str>),
     List(Vec<Value>),
+    #[serde(serialize_with = "fail_in_the_log")]
+    Unsendable(()),
+}
+
+thread_local! {
+    /// Whether this thread's replica has accepted the transitions that it was last given.
+    static HAS_ACCEPTED: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Passes the endpoint's check, and fails afterwards, as an entry of over 1 GiB would.
+fn fail_in_the_log<S: Serializer>((): &(), to: S) -> Result<S::Ok, S::Error> {
+    if HAS_ACCEPTED.get() {
+        Err(serde::ser::Error::custom("too late"))
+    } else {
+        to.serialize_unit()
+    }
 }
 
 fn text(bytes: usize) -> Value {
@@ -55,17 +72,25 @@ impl StateMachineTransition for Put {
 struct Machine {
     highest: Arc<AtomicUsize>,
     queue: Receiver<Put>,
+    refusals: Sender<usize>,
 }
 
 impl StateMachine<Put, usize> for Machine {
-    fn register_transition_state(&mut self, _number: usize, _state: TransitionState) {}
+    fn register_transition_state(&mut self, number: usize, state: TransitionState) {
+        HAS_ACCEPTED.set(true);
+        if state == TransitionState::Abandoned(TransitionAbandonedReason::ConflictWithLeader) {
+            let _ = self.refusals.send(number);
+        }
+    }
 
     fn apply_transition(&mut self, put: Put) {
         self.highest.fetch_max(put.number, SeqCst);
     }
 
     fn get_pending_transitions(&mut self) -> Vec<Put> {
-        self.queue.try_iter().collect()
+        let pending = Vec::from_iter(self.queue.try_iter());
+        HAS_ACCEPTED.set(pending.is_empty());
+        pending
     }
 
     fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<usize> {
@@ -102,6 +127,7 @@ struct Node {
     control: Control,
     highest: Arc<AtomicUsize>,
     queue: Sender<Put>,
+    refused: Receiver<usize>,
     notify: Sender<()>,
 }
 
@@ -141,7 +167,9 @@ impl Group {
         let recv_msg = endpoint.notifications();
         let (queue, queued) = unbounded();
         let highest = Arc::<AtomicUsize>::default();
-        let machine = Arc::new(Mutex::new(Machine { highest: highest.clone(), queue: queued }));
+        let (refusals, refused) = unbounded();
+        let machine = Machine { highest: highest.clone(), queue: queued, refusals };
+        let machine = Arc::new(Mutex::new(machine));
         let voters = if self.has_one_voter { 0..1 } else { 0..3 };
         let peers = voters.clone().filter(|peer| *peer != id).collect();
         let cluster = Arc::new(Mutex::new(endpoint));
@@ -152,7 +180,7 @@ impl Group {
         let replica = if voters.contains(&id) { replica } else { replica.joining() };
         let (notify, recv_transition) = bounded(1);
         thread::spawn(move || replica.start(recv_msg, recv_transition).unwrap());
-        self.nodes.push(Node { id, control, highest, queue, notify });
+        self.nodes.push(Node { id, control, highest, queue, refused, notify });
     }
 
     /// Founds the group, and then takes the third replica away. It will come back empty.
@@ -370,7 +398,22 @@ fn append_as_one_entry<T>(transitions: Vec<T>) -> Message<T> {
 }
 
 #[test]
-fn a_transition_that_cannot_be_sent_costs_its_leader_the_office_and_the_group_goes_on() {
+fn a_transition_that_cannot_be_sent_is_refused_and_its_neighbors_are_not() {
+    let mut group = Group { has_one_voter: true, ..Group::default() };
+    group.start_next(|_| {});
+    group.start_next(|_| {});
+    group.write(&text(1));
+    let leader = &group.nodes[0];
+    leader.control.change_members(&[0], &[1], DEADLINE).unwrap();
+    leader.queue.send(Put { number: 100, value: nested(200) }).unwrap();
+    // The learner can only get this write if no entry before it is stuck.
+    group.write(&text(1));
+    group.wait_until_all_have_applied();
+    assert_eq!(Vec::from_iter(group.nodes[0].refused.try_iter()), [100]);
+}
+
+#[test]
+fn an_entry_that_cannot_be_sent_costs_its_leader_the_office_and_the_group_goes_on() {
     let mut group = Group::default();
     for _ in 0..3 {
         group.start_next(|_| {});
@@ -379,7 +422,7 @@ fn a_transition_that_cannot_be_sent_costs_its_leader_the_office_and_the_group_go
     group.wait_until_all_have_applied();
     let term = group.term();
     for node in &group.nodes {
-        node.offer(Put { number: 0, value: nested(200) });
+        node.offer(Put { number: 0, value: Value::Unsendable(()) });
     }
     group.write(&text(1));
     group.wait_until_all_have_applied();
@@ -393,7 +436,7 @@ fn a_learner_gets_past_a_transition_that_the_only_voter_cannot_send() {
     group.start_next(|_| {});
     group.write(&text(1));
     group.nodes[0].control.change_members(&[0], &[1], DEADLINE).unwrap();
-    group.write(&nested(200));
+    group.write(&Value::Unsendable(()));
     for _ in 0..40 {
         group.write(&text(1));
     }

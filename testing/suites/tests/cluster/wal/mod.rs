@@ -163,6 +163,8 @@ fn only_the_owner_can_read_the_files() {
     for count in 0..40 {
         storage.persist(changes::next_update(&changes::persisted_after(count))).unwrap();
     }
+    // While the storage is open, another thread deletes its old files.
+    drop(storage);
     let paths = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
     for path in paths.chain([dir.clone()]) {
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();
