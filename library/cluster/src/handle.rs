@@ -633,7 +633,7 @@ impl<S: Store> Handle<S> {
             let group = move || shared.status.read(|status| status.group_id).map(GroupID);
             let Some(turns) = &self.shared.copy_turns else {
                 return self
-                    .with_view(move |writer| write_from(&file, group(), writer, encoder, &meters));
+                    .with_view(encoder, move |writer| write_from(&file, group(), writer, &meters));
             };
             // We encode the copy in memory, so that a slow target does not make our turn longer.
             let turn = turns.join();
@@ -641,19 +641,20 @@ impl<S: Store> Handle<S> {
                 self.read_barrier().wait().map_err(io::Error::other)?;
             }
             let meter = meters.start(SnapshotTask::BackingUp, None);
-            let encoded = self.with_view(move |writer| encode_in_memory(writer, encoder, meter));
+            let encoded = self.with_view(encoder, move |writer| encode_in_memory(writer, meter));
             drop(turn);
             self.shared.mailbox.wake();
-            write_from(&file, group(), encoded?, encoder, &meters)
+            write_from(&file, group(), encoded?, &meters)
         })?;
         self.shared.confirm_backup().map_err(io::Error::other)
     }
 
     /// Takes a view of the latest state, and passes it to `write` on a thread with a large stack.
     fn with_view<R: Send + 'static>(
-        &self, write: impl FnOnce(SnapshotWriter) -> io::Result<R> + Send + 'static,
+        &self, encoder: Encoder,
+        write: impl FnOnce(SnapshotWriter) -> io::Result<R> + Send + 'static,
     ) -> io::Result<R> {
-        let view = self.read(S::snapshot);
+        let view = self.read(move |store| store.snapshot_with(encoder));
         let work = move || write(view.wait().map_err(io::Error::other)?.map_err(to_io)?);
         self.shared.copiers.run_and_wait(work)?
     }

@@ -20,6 +20,11 @@ impl Blocks {
         self.blocks.iter().map(VecDeque::len).sum()
     }
 
+    pub(crate) fn copy_to(&self, to: &mut dyn Write) -> io::Result<()> {
+        let mut slices = self.blocks.iter().map(VecDeque::as_slices);
+        slices.try_for_each(|(front, back)| to.write_all(front).and_then(|()| to.write_all(back)))
+    }
+
     /// Puts these bytes before all others, without copying either.
     pub fn push_front(&mut self, bytes: Vec<u8>) {
         self.blocks.push_front(bytes.into());

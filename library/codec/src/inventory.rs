@@ -11,7 +11,7 @@
 //! cover.
 
 use crate::byte_list::{as_byte, is_byte, sum_of_bytes};
-use crate::measure::{Measure, keeps_order, names_a_lock};
+use crate::measure::{Measure, keeps_order};
 use crate::places::{Count, Inventory, Kind, Name, Place, PlaceID, ROOT, Tally};
 use crate::structure::{Between, mix, mix_bytes, structure_of};
 use crate::values::MAX_DEPTH;
@@ -20,66 +20,102 @@ use serde::de::value::Error;
 use serde::ser::{self, SerializeSeq, Serializer};
 use std::any::type_name;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
-
-/// A search for locks looks at this many entries of each collection, and this many levels deep, so
-/// that its cost does not grow with the value. Both numbers are arbitrary.
-const SAMPLED_ENTRIES: u64 = 8;
-const SAMPLED_LEVELS: u32 = 32;
 
 const ONCE: Count = Count { written: 1, skipped: 0 };
 
-/// For each place, the entries of its ordered lists, plus 2³² for each byte in a list of bytes.
-pub(crate) type OrderedLists = BTreeMap<PlaceID, u64>;
-
 /// Takes the inventory of a value, whose depth must have been checked.
 pub(crate) fn inventory_of(value: &impl Serialize, measure: Measure) -> Result<Inventory, String> {
-    Ok(Walk::over(value, measure)?.places.into_inner().finish())
+    Ok(walk(value, measure, measure.of_none())?.sums)
 }
 
-/// Takes the inventory for [`Measure::Arrangement`]. Also returns a number for each place that has
-/// lists whose order has counted. Two sums are only comparable if the same lists were ordered.
-pub(crate) fn arrangement_of(value: &impl Serialize) -> Result<(Inventory, OrderedLists), String> {
-    let walk = Walk::over(value, Measure::Arrangement)?;
-    Ok((walk.places.into_inner().finish(), walk.ordered.into_inner()))
+/// Like [`Measure::Content`], but a `None` adds nothing, because a new release may have added it.
+pub(crate) fn content_of(value: &impl Serialize) -> Result<Inventory, String> {
+    Ok(walk(value, Measure::Content, 0)?.sums)
 }
 
-/// Whether a value has a lock or an atomic. We miss one that only few entries of a collection have,
-/// unless the collection's type names it, and one that a handwritten `Serialize` hides.
-pub(crate) fn has_lock(value: &impl Serialize) -> bool {
-    Walk::over(value, Measure::Locks).is_ok_and(|walk| walk.has_lock.get())
+/// Takes the inventory for a measure that follows order.
+pub(crate) fn arrangement_of(
+    value: &impl Serialize, order: Measure,
+) -> Result<Arrangement, String> {
+    walk(value, order, order.of_none())
+}
+
+/// An inventory, and what has counted as ordered in it. Two sums of a place are only comparable if the
+/// same things were ordered in all places [around](Self::around) it.
+pub(crate) struct Arrangement {
+    pub(crate) sums: Inventory,
+    ordered: BTreeMap<PlaceID, u64>,
+    recursions: BTreeSet<Recursion>,
+}
+
+/// A type that began in the place `outer` occurs again in the place `inner`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Recursion {
+    outer: PlaceID,
+    inner: PlaceID,
+}
+
+impl Arrangement {
+    /// The entries of a place's ordered lists, plus 2³² for each byte in a list of bytes.
+    pub(crate) fn ordered_in(&self, id: PlaceID) -> u64 {
+        self.ordered.get(&id).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn is_recursive(&self) -> bool {
+        !self.recursions.is_empty()
+    }
+
+    /// A place, and all places whose lists may contain it.
+    pub(crate) fn around(&self, place: &Place) -> BTreeSet<PlaceID> {
+        let ancestry = |id| self.sums.get(id).into_iter().flat_map(|it| self.sums.ancestry(it));
+        let mut around = BTreeSet::from([ROOT]);
+        let mut next = Some(place.id);
+        while let Some(id) = next {
+            around.extend(ancestry(id).map(|it| it.id).chain([id]));
+            let is_new =
+                |it: &&Recursion| around.contains(&it.outer) && !around.contains(&it.inner);
+            next = self.recursions.iter().find(is_new).map(|it| it.inner);
+        }
+        around
+    }
 }
 
 struct Walk {
     measure: Measure,
+    /// What each `None` adds.
+    none: u64,
     places: RefCell<Tally>,
-    has_lock: Cell<bool>,
-    ordered: RefCell<OrderedLists>,
+    ordered: RefCell<BTreeMap<PlaceID, u64>>,
+    recursions: RefCell<BTreeSet<Recursion>>,
 }
 
-impl Walk {
-    #[inline]
-    fn over(value: &impl Serialize, measure: Measure) -> Result<Walk, String> {
-        let places = RefCell::new(Tally::new());
-        let walk =
-            Walk { measure, places, has_lock: Cell::new(false), ordered: RefCell::default() };
-        let sum = &Cell::new(0);
-        let cursor = Cursor { path: 0, place: ROOT };
-        let salt = u64::from(measure != Measure::Names);
-        let root = Context { walk: &walk, cursor, outer: None, sum, salt, level: 0, rust_type: "" };
-        root.visit(value).map_err(|error| error.to_string())?;
-        root.record(ROOT, Name::default(), Kind::Field, ONCE, sum.get());
-        Ok(walk)
-    }
+#[inline]
+fn walk(value: &impl Serialize, measure: Measure, none: u64) -> Result<Arrangement, String> {
+    let places = RefCell::new(Tally::new());
+    let walk =
+        Walk { measure, none, places, ordered: RefCell::default(), recursions: RefCell::default() };
+    let sum = &Cell::new(0);
+    let cursor = Cursor { path: 0, place: ROOT };
+    let salt = u64::from(measure != Measure::Names);
+    let root = Context { walk: &walk, cursor, outer: None, sum, salt, rust_type: "" };
+    root.visit(value).map_err(|error| error.to_string())?;
+    root.record(ROOT, Name::default(), Kind::Field, ONCE, sum.get());
+    Ok(Arrangement {
+        sums: walk.places.into_inner().finish(),
+        ordered: walk.ordered.into_inner(),
+        recursions: walk.recursions.into_inner(),
+    })
 }
 
 /// A struct or an enum that we are inside of.
 #[derive(Clone, Copy)]
 struct Enclosing<'a> {
-    /// Serde's name of the type, and Rust's. Serde's name lacks the module, and Rust's may name a
-    /// wrapper such as a `Box`.
-    names: [&'static str; 2],
+    /// Serde's name of the type, which lacks the module.
+    name: &'static str,
+    /// Rust's name, which may be that of a wrapper such as a `Box`.
+    rust_type: &'static str,
     began_at: Cursor,
     outer: Option<&'a Enclosing<'a>>,
 }
@@ -104,7 +140,6 @@ struct Context<'a> {
     /// sum changes if two keys swap their values. It is 1 unless the measure follows keys, and 0
     /// if the measure has no sums.
     salt: u64,
-    level: u32,
     /// The type of the value that is being serialized.
     rust_type: &'static str,
 }
@@ -130,17 +165,7 @@ type Done = Result<(), Error>;
 impl<'a> Context<'a> {
     #[inline]
     fn visit<V: Serialize + ?Sized>(self, value: &V) -> Done {
-        let inside = Context { rust_type: type_name::<V>(), level: self.level + 1, ..self };
-        if self.walk.measure != Measure::Locks {
-            return value.serialize(inside);
-        }
-        if names_a_lock(inside.rust_type) {
-            self.walk.has_lock.set(true);
-        } else if inside.level <= SAMPLED_LEVELS {
-            // An error is our only way to leave a collection early.
-            let _ = value.serialize(inside);
-        }
-        Ok(())
+        value.serialize(Context { rust_type: type_name::<V>(), ..self })
     }
 
     #[inline]
@@ -151,6 +176,9 @@ impl<'a> Context<'a> {
     #[inline]
     fn add_text(self, text: &[u8]) {
         self.add(self.walk.measure.of_text(text, self.rust_type));
+        if self.walk.measure == Measure::Order && keeps_order(self.rust_type) {
+            self.count_ordered(text.len() as u64);
+        }
     }
 
     /// The name of a type may be all that tells two variants of an `untagged` enum apart.
@@ -185,10 +213,17 @@ impl<'a> Context<'a> {
         if name.is_empty() {
             return None;
         }
-        let names = [name, self.rust_type];
-        let Some(itself) = iter::successors(self.outer, |it| it.outer).find(|it| it.names == names)
-        else {
-            return Some(Enclosing { names, began_at: self.cursor, outer: self.outer });
+        let enclosing = iter::successors(self.outer, |it| it.outer);
+        let mut namesakes = enclosing.filter(|it| it.name == name);
+        if self.walk.measure.follows_order()
+            && let Some(outermost) = namesakes.clone().last()
+        {
+            let recursion = Recursion { outer: outermost.began_at.place, inner: self.cursor.place };
+            self.walk.recursions.borrow_mut().insert(recursion);
+        }
+        let Context { rust_type, cursor, outer, .. } = *self;
+        let Some(itself) = namesakes.find(|it| it.rust_type == rust_type) else {
+            return Some(Enclosing { name, rust_type, began_at: cursor, outer });
         };
         self.cursor = itself.began_at;
         None
@@ -270,13 +305,9 @@ impl Parts<'_> {
 
     /// Counts an entry of a list or a map.
     #[inline]
-    fn begin_entry(&mut self) -> Done {
+    fn begin_entry(&mut self) {
         self.count += 1;
-        if self.context.walk.measure == Measure::Locks && self.count > SAMPLED_ENTRIES {
-            return Err(ser::Error::custom("the sample is complete"));
-        }
         self.context.add(1);
-        Ok(())
     }
 
     #[inline]
@@ -360,7 +391,7 @@ impl<'a> Serializer for Context<'a> {
     #[inline]
     fn serialize_none(self) -> Done {
         // Without a salt, a seal can tell how many `None`s another version leaves out.
-        Context { salt: 1, ..self }.add(self.walk.measure.of_none());
+        Context { salt: 1, ..self }.add(self.walk.none);
         Ok(())
     }
 
@@ -474,7 +505,7 @@ impl SerializeSeq for Parts<'_> {
     end!();
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
-        self.begin_entry()?;
+        self.begin_entry();
         if self.is_ordered {
             return self.context.salted(self.count).visit(value);
         }
@@ -539,7 +570,7 @@ impl ser::SerializeMap for Parts<'_> {
         if let Some(variant) = self.is_flattened.then(|| as_tag(key)).flatten() {
             self.context.variant(variant.into());
         }
-        self.begin_entry()?;
+        self.begin_entry();
         if self.context.walk.measure.follows_keys() {
             let key = structure_of(key, Between::Replicas, MAX_DEPTH);
             self.key = key.map_err(ser::Error::custom)?.digest;

@@ -2,12 +2,13 @@
 
 // `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make
 // sure that a reader with other types knows all names, and reads through `lenient`. `snapshot` adds
-// a `seal` to a whole state. `measure` says what an inventory adds up, and `places` holds
+// a `seal` to a whole state, and `digests` compares two states. `measure` says what an inventory adds up, and `places` holds
 // the result. `byte_list` speeds up the hashing of a `Vec<u8>`. `outline` tells a test where two values differ. `blocks`
 // holds a large encoded value.
 
 mod blocks;
 mod byte_list;
+mod digests;
 mod inventory;
 mod lenient;
 mod measure;
@@ -23,11 +24,10 @@ pub mod structure;
 mod values;
 
 pub use blocks::Blocks;
-pub use named::{
-    CodecError, Encoded, decode, decode_exactly, encode, encode_command, encode_names, encode_state,
-};
-pub use named::{FieldDigests, decode_and_compare, digest_of_state, digests_in_order, loaded_copy};
-pub use named::{StateDigest, digest, digest_exactly, digest_in_any_order, digest_of_loaded_copy};
+pub use digests::{FieldDigests, Fields, StateDigest, digest_of_state, digest_without};
+pub use digests::{digest, digest_exactly, digest_in_any_order, digest_in_order};
+pub use digests::{digests_in_order, field_of, varying_fields};
+pub use named::{CodecError, Encoded, decode, decode_and_compare, decode_exactly};
+pub use named::{encode, encode_command, encode_names, encode_state};
 pub use outline::Outline;
-pub use places::is_unchecked;
-pub use snapshot::{detached_copy, encode_and_drop, encode_large, encode_snapshot};
+pub use snapshot::{Draft, Loadable, detached_copy, encode_large, encode_snapshot};

@@ -22,8 +22,6 @@ pub(crate) enum Measure {
     /// Like `Order`, but for all that may have an order: each string, and each list that is written
     /// from a type that keeps its order. A seal has these sums too.
     Arrangement,
-    /// Nothing. We only look at the types of a few entries of each collection.
-    Locks,
 }
 
 /// What each byte adds to the sum of a list, where each entry also counts as 1.
@@ -74,7 +72,7 @@ impl Measure {
         match self {
             Measure::Names => 0,
             Measure::Values => mix_bytes(text),
-            Measure::Shape | Measure::Locks => u64::from(!text.is_empty()),
+            Measure::Shape => u64::from(!text.is_empty()),
             _ if text.is_empty() => 0,
             Measure::Arrangement => mix_bytes(text),
             Measure::Order if keeps_order(rust_type) => mix_bytes(text),
@@ -110,7 +108,8 @@ impl Measure {
 }
 
 /// Whether a value that was declared with this type has an order of its own. Serde cannot tell a
-/// list from a set, nor a text from a set that writes itself as one.
+/// list from a set, nor a text from a set that writes itself as one. This is only a hint: two sums are
+/// not compared if it has been different for them.
 pub(crate) fn keeps_order(rust_type: &str) -> bool {
     const POINTERS: [&str; 5] =
         ["&", "alloc::boxed::Box<", "alloc::sync::Arc<", "alloc::borrow::Cow<", "'_, "];
@@ -120,12 +119,4 @@ pub(crate) fn keeps_order(rust_type: &str) -> bool {
         Some(target) => keeps_order(target),
         None => ORDERED.iter().any(|name| rust_type.starts_with(name)),
     }
-}
-
-/// Whether this type names something that can change behind a shared reference. None of these
-/// implements `Clone`, so the clones of a state most likely share it.
-pub(crate) fn names_a_lock(rust_type: &str) -> bool {
-    ["Mutex<", "RwLock<", "::Atomic", "DashMap<", "ArcSwapAny<"]
-        .iter()
-        .any(|name| rust_type.contains(name))
 }

@@ -17,14 +17,13 @@ use crate::inventory::inventory_of;
 use crate::lenient::Lenient;
 use crate::measure::Measure;
 use crate::places::{Count, Inventory, Kind, Place};
-use crate::seal::{self, Seal};
-use crate::structure::{Between, Structure, structure_of};
+use crate::seal::{self, Reader, Seal};
+use crate::structure::{Between, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
 use crate::values::{read_ron, write_value};
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fmt;
 
 /// About how many bytes one place takes in a footer.
@@ -155,125 +154,6 @@ fn encode_with<V: Serialize + DeserializeOwned>(
     Ok((Encoded { bytes, is_lossy: true }, None))
 }
 
-/// Hashes a value in the same way in all releases of a program. The names of types, the order of
-/// fields and of maps, and fields that are empty, 0 or `None` make no difference.
-///
-/// # Errors
-/// If the value cannot be serialized, or is nested too deeply.
-pub fn digest(value: &impl Serialize) -> Result<u64, CodecError> {
-    Ok(structure_of(value, Between::Versions, MAX_DEPTH)?.digest)
-}
-
-/// Hashes a value for comparing it within one release. Unlike [`digest`], this notices the names of
-/// types, the order of fields, and default values. It still ignores the order of maps.
-///
-/// # Errors
-/// As for [`digest`].
-pub fn digest_exactly(value: &impl Serialize) -> Result<u64, CodecError> {
-    Ok(structure_of(value, Between::SameProgram, MAX_DEPTH)?.digest)
-}
-
-/// Like [`digest_exactly`], but also ignores the order of lists, because a `HashSet` looks like
-/// a list to serde.
-///
-/// # Errors
-/// As for [`digest`].
-pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, CodecError> {
-    Ok(digest_of(value)?)
-}
-
-/// What a simulation compares of two states, also across releases.
-#[derive(Clone, Copy, Debug)]
-pub struct StateDigest {
-    /// A digest that ignores the order within lists and strings, because a `HashSet` may be written
-    /// as either.
-    pub in_any_order: u64,
-    /// A digest in which order counts. It is `None` if nobody has asked for it, or if we have seen
-    /// that the order is arbitrary, which we cannot always see.
-    pub in_order: Option<u64>,
-    /// About how many bytes the encoded state has, if we know that. Equal states may have different
-    /// sizes.
-    pub encoded_bytes: Option<usize>,
-}
-
-impl StateDigest {
-    /// Whether two states agree in their order too. If not, they very likely differ.
-    pub fn matches_in_order(self, other: StateDigest) -> bool {
-        self.in_any_order == other.in_any_order
-            && self.in_order.zip(other.in_order).is_none_or(|(own, other)| own == other)
-    }
-}
-
-impl From<u64> for StateDigest {
-    fn from(hash: u64) -> StateDigest {
-        StateDigest { in_any_order: hash, in_order: None, encoded_bytes: None }
-    }
-}
-
-/// Hashes a value in one pass, so that replicas can compare their states.
-///
-/// # Errors
-/// As for [`digest`].
-pub fn digest_of_state(value: &impl Serialize) -> Result<StateDigest, CodecError> {
-    let Structure { digest, size, .. } = structure_of(value, Between::Replicas, MAX_DEPTH)?;
-    Ok(StateDigest { in_any_order: digest, in_order: None, encoded_bytes: Some(size as usize) })
-}
-
-/// Like [`digest_of_state`], but ignores whatever the value loses when it is stored, because only
-/// some of the replicas may have loaded it. That costs several times as much, and makes no
-/// difference for most values. Only tests compare the order of lists, which takes another pass.
-///
-/// # Errors
-/// If the value cannot be written to MessagePack and read back.
-pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(
-    value: V, with_order: bool,
-) -> Result<StateDigest, CodecError> {
-    let in_order = structure_of(&value, Between::Releases, MAX_DEPTH)?.digest;
-    let (copy, encoded_bytes) = reload(value)?;
-    let keeps_order =
-        with_order && structure_of(&copy, Between::Releases, MAX_DEPTH)?.digest == in_order;
-    let in_any_order = structure_of(&copy, Between::Replicas, MAX_DEPTH)?.digest;
-    let in_order = keeps_order.then_some(in_order);
-    Ok(StateDigest { in_any_order, in_order, encoded_bytes: Some(encoded_bytes) })
-}
-
-/// Returns the copy that [`digest_of_loaded_copy`] hashes.
-///
-/// # Errors
-/// As for that function.
-pub fn loaded_copy<V: Serialize + DeserializeOwned>(value: V) -> Result<V, CodecError> {
-    digest_of(&value)?;
-    let (copy, _) = reload(value)?;
-    Ok(copy)
-}
-
-/// Writes a value whose depth has been checked, and returns its copy and its size.
-fn reload<V: Serialize + DeserializeOwned>(value: V) -> Result<(V, usize), String> {
-    let written = write_value(&value, Format::MessagePack, BytesMode::Normal)?;
-    drop(value);
-    let copy = read_message_pack(rmp_serde::Deserializer::from_read_ref(&written[1..]))?;
-    Ok((copy, written.len()))
-}
-
-/// A digest for each field that is not empty, by its path.
-pub type FieldDigests = BTreeMap<String, u64>;
-
-/// Hashes each field, so that the order counts in a `Vec`, a `VecDeque` and a `String`. A set that
-/// a handwritten `Serialize` turns into one of those can make equal values differ.
-///
-/// # Errors
-/// As for [`digest`].
-pub fn digests_in_order(value: &impl Serialize) -> Result<FieldDigests, CodecError> {
-    digest_of(value)?;
-    let inventory = inventory_of(value, Measure::Order)?;
-    let mut digests = FieldDigests::new();
-    for place in inventory.0.iter().filter(|place| place.sum != 0) {
-        let digest = digests.entry(inventory.path_of(place)).or_default();
-        *digest = digest.wrapping_add(place.sum);
-    }
-    Ok(digests)
-}
-
 /// Decodes a value, and makes sure that `V` knows all its fields and variants. A
 /// [snapshot](crate::encode_snapshot) must also have the content that its writer read back.
 ///
@@ -330,16 +210,19 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     let (footer, seal): (Footer, _) = postcard::take_from_bytes(footer).map_err(|_| malformed())?;
     let seal = (!seal.is_empty()).then(|| postcard::from_bytes::<Seal>(seal));
     let seal = seal.transpose().map_err(|_| malformed())?;
-    if !has_same_digest {
+    let names = &footer.inventory;
+    if !has_same_digest && (seal.is_none() || compared == Measure::Values) {
         let ours = inventory_of(&value, compared)?;
-        check_names(&footer.inventory, &ours, unchecked)?;
-        if compared == Measure::Values {
-            check_values(&footer.inventory, &ours, unchecked)?;
+        if seal.is_none() {
+            check_names(names, &ours, unchecked, |_| false)?;
         }
-        seal.as_ref().map_or(Ok(()), |seal| seal.check(&value, unchecked))?;
+        if compared == Measure::Values {
+            check_values(names, &ours, unchecked)?;
+        }
     }
     let Some(seal) = seal else { return Ok((value, has_same_digest)) };
-    Ok((seal.check_order(value, || read(written), unchecked)?, has_same_digest))
+    let reader = Reader { seal, names, unchecked, reload: &|| read(written) };
+    Ok((reader.check(value, has_same_digest)?, has_same_digest))
 }
 
 impl Footer {
@@ -371,9 +254,11 @@ impl Footer {
 
 /// Fails if the reader has lost a field or a variant. We compare counts, because one variant of an
 /// `untagged` enum may have a field that another one lacks.
-fn check_names(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
+pub(crate) fn check_names(
+    written: &Inventory, read: &Inventory, unchecked: &[&str], has_moved: impl Fn(&Place) -> bool,
+) -> Result<(), String> {
     let known = |id| read.get(id).map_or(0, |ours| ours.count.known());
-    let is_lost = |theirs: &Place| known(theirs.id) < theirs.count.known();
+    let is_lost = |theirs: &Place| known(theirs.id) < theirs.count.known() && !has_moved(theirs);
     let Some((path, place)) = written.find(unchecked, is_lost) else { return Ok(()) };
     Err(match place.kind {
         Kind::Field => format!("it has a field `{path}` that this program lacks"),
@@ -412,7 +297,7 @@ pub(crate) fn shape_of(value: &impl Serialize) -> Result<u64, String> {
     Ok(structure_of(value, Between::Shapes, MAX_DEPTH)?.digest)
 }
 
-fn read<V: DeserializeOwned>(written: &[u8]) -> Result<V, String> {
+pub(crate) fn read<V: DeserializeOwned>(written: &[u8]) -> Result<V, String> {
     match written.split_first() {
         Some((&format, bytes)) if format == Format::MessagePack as u8 => {
             read_message_pack(rmp_serde::Deserializer::from_read_ref(bytes))

@@ -79,7 +79,7 @@ impl Inventory {
     }
 
     /// A place, and the fields around it from the inside out.
-    fn ancestry<'a>(&'a self, place: &'a Place) -> impl Iterator<Item = &'a Place> {
+    pub(crate) fn ancestry<'a>(&'a self, place: &'a Place) -> impl Iterator<Item = &'a Place> {
         let parent = |place: &&Place| self.get(place.parent).filter(|parent| parent.id != ROOT);
         // The limit only matters if a faulty writer has sent us a cycle.
         iter::successors(Some(place), parent).take(MAX_DEPTH)
@@ -87,7 +87,7 @@ impl Inventory {
 }
 
 /// Whether a path is one of the `unchecked` fields, or lies within one.
-pub fn is_unchecked(path: &str, unchecked: &[&str]) -> bool {
+pub(crate) fn is_unchecked(path: &str, unchecked: &[&str]) -> bool {
     let mut rests = unchecked.iter().filter_map(|field| path.strip_prefix(field));
     rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
 }

@@ -6,23 +6,26 @@
 //! that copy. The reader computes the same sums, and refuses a field that has changed.
 //! `testing/findings/fixedbitset-patch-release.sh` shows a real dependency that misreads its data.
 //!
-//! Order needs more care, because a `HashSet` may be written as a list or as a string. So if only
-//! the order of a field differs, the reader loads the snapshot again. A set gives itself away by
-//! coming back in yet another order, whereas a misreading is always the same.
+//! Not every difference is a misreading. A `HashSet` may be written as a list or as a string, and some
+//! types write their own address. So the reader loads the snapshot again. Such a field gives itself
+//! away by coming back in yet another form, whereas a misreading is always the same. If the writer has
+//! seen a field vary, it leaves that field out of the seal.
 //!
 //! The seal follows the footer, within the footer's length. Release 0.3 ignores it.
 
+use crate::digests::Fields;
 use crate::inventory::{arrangement_of, inventory_of};
 use crate::measure::Measure;
-use crate::places::{Place, PlaceID};
+use crate::named::check_names;
+use crate::places::{Inventory, Place, PlaceID};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The last byte of a seal. A footer ends in a varint, whose last byte is below 128.
 pub(crate) const END: u8 = 0xff;
 
-/// How often we load a snapshot again before we refuse its order. A set of two entries keeps the
-/// wrong order throughout once in eight billion times.
+/// How often we load a snapshot again before we refuse it. A set of two entries keeps the wrong order
+/// throughout once in eight billion times.
 const RELOADS: usize = 32;
 
 #[derive(Serialize, Deserialize)]
@@ -41,15 +44,16 @@ struct Sealed {
 }
 
 impl Seal {
-    pub(crate) fn of(copy: &impl Serialize) -> Result<Seal, String> {
-        let inventory = inventory_of(copy, Measure::Content)?;
-        let (arrangement, lists) = arrangement_of(copy)?;
-        let places = inventory.0.into_iter().map(|Place { id, count, sum, .. }| Sealed {
+    pub(crate) fn of(copy: &impl Serialize, exempt: &Fields) -> Result<Seal, String> {
+        let content = inventory_of(copy, Measure::Content)?;
+        let arrangement = arrangement_of(copy, Measure::Arrangement)?;
+        let sealed = content.0.iter().filter(|place| !exempt.contains(&content.path_of(place)));
+        let places = sealed.map(|&Place { id, count, sum, .. }| Sealed {
             id,
             written: count.written,
             sum: sum as u32,
-            arrangement: arrangement.get(id).map_or(0, |place| place.sum as u32),
-            ordered_lists: lists.get(&id).copied().unwrap_or(0),
+            arrangement: arrangement.sums.get(id).map_or(0, |place| place.sum as u32),
+            ordered_lists: arrangement.ordered_in(id),
         });
         Ok(Seal { places: places.collect() })
     }
@@ -57,56 +61,99 @@ impl Seal {
     fn place(&self, id: PlaceID) -> Option<&Sealed> {
         self.places.get(self.places.binary_search_by_key(&id, |it| it.id).ok()?)
     }
+}
 
-    /// Fails if `loaded` has other content in a field that the writer had too.
-    pub(crate) fn check(&self, loaded: &impl Serialize, unchecked: &[&str]) -> Result<(), String> {
-        let inventory = inventory_of(loaded, Measure::Content)?;
-        let changed = inventory.find(unchecked, |ours| {
-            let Some(theirs) = self.place(ours.id) else { return false };
-            let difference = theirs.sum.wrapping_sub(ours.sum as u32);
-            // One of the two versions may leave a field out if it is `None`.
-            let left_out = theirs.written.wrapping_sub(ours.count.written);
-            let nones = left_out.wrapping_mul(Measure::Content.of_none());
-            difference != 0 && difference != nones as u32
-        });
-        changed.map_or(Ok(()), |(path, _)| Err(refusal(&path, "as another value")))
+/// Holds a loaded snapshot against its seal.
+pub(crate) struct Reader<'a, V> {
+    pub(crate) seal: Seal,
+    /// The footer's inventory, which has the names of the sealed places.
+    pub(crate) names: &'a Inventory,
+    pub(crate) unchecked: &'a [&'a str],
+    pub(crate) reload: &'a dyn Fn() -> Result<V, String>,
+}
+
+impl<V: Serialize> Reader<'_, V> {
+    /// Returns `loaded`, or a later load of the same bytes, unless it lacks a name or misreads a field.
+    pub(crate) fn check(&self, mut loaded: V, has_same_digest: bool) -> Result<V, String> {
+        let order = arrangement_of(&loaded, Measure::Arrangement)?;
+        // Another pointer or container changes the level at which a recursive type starts over. Its
+        // data then falls into other places, but those have the same names, and the same total.
+        let has_moved = |place: &Place, ours: &Inventory, measure| {
+            let theirs = self.names.0.iter().filter(|it| it.name == place.name);
+            let ours = ours.0.iter().filter(|it| it.name == place.name);
+            order.is_recursive()
+                && total_count(theirs.clone()) == total_count(ours.clone())
+                && agree(theirs.filter_map(|it| self.seal.place(it.id)), ours, measure)
+        };
+        let differs = |place: &Place, ours: &Inventory, measure| {
+            self.seal.place(place.id).is_some_and(|theirs| !agree([theirs], [place], measure))
+                && !has_moved(place, ours, measure)
+        };
+        if !has_same_digest {
+            let measure = Measure::Content;
+            let ours = &inventory_of(&loaded, measure)?;
+            check_names(self.names, ours, self.unchecked, |it| has_moved(it, ours, measure))?;
+            loaded = self.confirm(loaded, ours, measure, |it| differs(it, ours, measure))?;
+        }
+        // This version may have turned a list into a set, or the like, which changes the sums within it.
+        let has_same_lists =
+            |id| self.seal.place(id).is_none_or(|it| it.ordered_lists == order.ordered_in(id));
+        self.confirm(loaded, &order.sums, Measure::Arrangement, |place| {
+            differs(place, &order.sums, Measure::Arrangement)
+                && order.around(place).into_iter().all(has_same_lists)
+        })
     }
 
-    /// Returns `loaded`, or what `reload` returns in its place, unless a field always comes back in
-    /// another order than it did for the writer.
-    pub(crate) fn check_order<V: Serialize>(
-        &self, mut loaded: V, reload: impl Fn() -> Result<V, String>, unchecked: &[&str],
+    /// Fails if a place of the `first` load that `is_suspect` comes back the same in all later loads.
+    fn confirm(
+        &self, mut loaded: V, first: &Inventory, measure: Measure,
+        is_suspect: impl Fn(&Place) -> bool,
     ) -> Result<V, String> {
-        let (first, lists) = arrangement_of(&loaded)?;
-        let has_other_lists = |place: &Place| {
-            let ordered_lists = lists.get(&place.id).copied().unwrap_or(0);
-            self.place(place.id).is_some_and(|it| it.ordered_lists != ordered_lists)
-        };
-        // This version has turned a list into a set, or the like, which changes the sums within it.
-        if first.0.iter().any(has_other_lists) {
-            return Ok(loaded);
-        }
-        let differs =
-            |ours: &&Place| self.place(ours.id).is_some_and(|it| it.arrangement != ours.sum as u32);
-        let suspects = first.0.iter().filter(differs);
+        let suspects = first.0.iter().filter(|place| is_suspect(place));
         let mut suspects = BTreeMap::from_iter(suspects.map(|ours| (ours.id, ours.sum)));
         let mut reloads = 0;
-        while let Some((path, _)) = first.find(unchecked, |it| suspects.contains_key(&it.id)) {
+        while let Some((path, _)) = first.find(self.unchecked, |it| suspects.contains_key(&it.id)) {
             if reloads == RELOADS {
-                return Err(refusal(&path, "in another order"));
+                return Err(refusal(&path, measure));
             }
+            // Memory may not have room for two copies, so we first try with one. But a new copy may get
+            // the old one's address, which would hide a field that holds it.
+            let _earlier = (reloads > 0).then_some(loaded);
+            loaded = (self.reload)()?;
             reloads += 1;
-            // Memory may not have room for two copies.
-            drop(loaded);
-            loaded = reload()?;
-            let (again, _) = arrangement_of(&loaded)?;
+            let again = inventory_of(&loaded, measure)?;
             suspects.retain(|id, sum| again.get(*id).is_some_and(|place| place.sum == *sum));
         }
         Ok(loaded)
     }
 }
 
-fn refusal(path: &str, how: &str) -> String {
+fn total_count<'a>(places: impl Iterator<Item = &'a Place>) -> u64 {
+    places.fold(0, |total, place| total.wrapping_add(place.count.known()))
+}
+
+/// Whether some of the writer's places add up to the same as some of ours.
+fn agree<'a>(
+    theirs: impl IntoIterator<Item = &'a Sealed>, ours: impl IntoIterator<Item = &'a Place>,
+    measure: Measure,
+) -> bool {
+    let mut difference = 0_u32;
+    let mut left_out = 0_u64;
+    for place in theirs {
+        let sum = if measure == Measure::Content { place.sum } else { place.arrangement };
+        difference = difference.wrapping_add(sum);
+        left_out = left_out.wrapping_add(place.written);
+    }
+    for place in ours {
+        difference = difference.wrapping_sub(place.sum as u32);
+        left_out = left_out.wrapping_sub(place.count.written);
+    }
+    // One of the two versions may leave a field out if it is `None`.
+    difference == 0 || difference == left_out.wrapping_mul(measure.of_none()) as u32
+}
+
+fn refusal(path: &str, measure: Measure) -> String {
+    let how = if measure == Measure::Content { "as another value" } else { "in another order" };
     if path.is_empty() {
         return format!("this program loads it {how} than its writer did");
     }

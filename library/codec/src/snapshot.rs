@@ -2,20 +2,19 @@
 //! value, a snapshot must not drop anything, and it gets a [`Seal`].
 
 use crate::blocks::Blocks;
-use crate::inventory::{has_lock, inventory_of};
+use crate::digests::{Fields, varying_fields};
+use crate::inventory::inventory_of;
 use crate::measure::Measure;
 use crate::named::{CodecError, Encoded, Footer, decode, encode_and_copy, split_footer};
-use crate::named::{digest_of, read_message_pack, shape_of};
+use crate::named::{digest_of, read, read_message_pack, shape_of};
 use crate::places::Place;
 use crate::seal::{self, Seal};
-use crate::values::{Format, write_message_pack};
+use crate::values::{Format, write_message_pack, write_value};
 use rmp_serde::config::BytesMode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
-
-/// Serde reads and writes a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
-const BUFFER_BYTES: usize = 64 << 10;
+use std::io::{self, ErrorKind, Write};
+use std::marker::PhantomData;
 
 /// Like [`encode_state`](crate::encode_state), but [`decode`] refuses to read the result as another
 /// value.
@@ -27,7 +26,19 @@ pub fn encode_snapshot<V: Serialize + DeserializeOwned>(
     value: &V, unchecked: &[&str],
 ) -> Result<Encoded, CodecError> {
     let (Encoded { bytes, is_lossy }, copy) = encode_without_loss(value, unchecked)?;
-    Ok(Encoded { bytes: sealed(bytes, &Seal::of(&copy)?), is_lossy })
+    let varying =
+        if is_lossy { varying_fields(&copy, &decode(&bytes, unchecked)?)? } else { Fields::new() };
+    Ok(Encoded { bytes: sealed(bytes, &Seal::of(&copy, &varying)?), is_lossy })
+}
+
+/// Returns a copy that shares nothing with the original, as a clone might.
+///
+/// # Errors
+/// As for [`encode_snapshot`].
+pub fn detached_copy<V: Serialize + DeserializeOwned>(
+    value: &V, unchecked: &[&str],
+) -> Result<V, CodecError> {
+    encode_without_loss(value, unchecked).map(|(_, copy)| copy)
 }
 
 /// Also returns the copy that we have read back.
@@ -43,81 +54,88 @@ fn encode_without_loss<V: Serialize + DeserializeOwned>(
     Ok((encoded, copy))
 }
 
-/// Like [`encode_snapshot`], but for a large value that you want to keep. The check uses up the bytes
-/// while it builds its copy, and then we write the bytes again, so that memory never holds both the
-/// bytes and the copy.
+/// The quick first part of [`encode_snapshot`], which is the only part that needs the value. The check
+/// then uses up the bytes while it builds its copy, so that memory never holds both.
 ///
-/// That only works for a value which comes back unchanged from our first format. Any other value
-/// takes as much memory as in [`encode_snapshot`].
+/// That only works for a value which comes back unchanged from our first format, as nearly all do.
+#[derive(Debug)]
+pub struct Draft<V> {
+    blocks: Blocks,
+    digest: u64,
+    value: PhantomData<fn() -> V>,
+}
+
+impl<V: Serialize + DeserializeOwned> Draft<V> {
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] if you have to use [`encode_snapshot`].
+    pub fn of(value: &V) -> io::Result<Draft<V>> {
+        let digest = digest_of(value).map_err(unsupported)?;
+        Ok(Draft { blocks: blocks_of(value).map_err(unsupported)?, digest, value: PhantomData })
+    }
+
+    /// Writes the snapshot.
+    ///
+    /// # Errors
+    /// If `to` fails, and otherwise as for [`of`](Self::of).
+    pub fn write(self, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&[Format::MessagePack as u8])?;
+        self.blocks.copy_to(to)?;
+        to.write_all(&self.into_footer().map_err(unsupported)?)
+    }
+
+    fn into_footer(self) -> Result<Vec<u8>, String> {
+        let copy: V = read_message_pack(rmp_serde::Deserializer::new(self.blocks))?;
+        if digest_of(&copy)? != self.digest {
+            return Err("it would come back changed".into());
+        }
+        let footer = Footer::new(self.digest, inventory_of(&copy, Measure::Values)?);
+        Ok(sealed(footer.append_to(Vec::new()), &Seal::of(&copy, &Fields::new())?))
+    }
+}
+
+fn unsupported(reason: String) -> io::Error {
+    io::Error::new(ErrorKind::Unsupported, reason)
+}
+
+fn blocks_of(value: &impl Serialize) -> Result<Blocks, String> {
+    let mut blocks = Blocks::default();
+    write_message_pack(value, BytesMode::ForceIterables, &mut blocks).map(|()| blocks)
+}
+
+/// Like [`encode_snapshot`], but saves memory by checking a [`Draft`], and writing the bytes again.
 ///
 /// # Errors
 /// As for [`encode_snapshot`].
 pub fn encode_large<V: Serialize + DeserializeOwned>(
     value: &V, unchecked: &[&str],
 ) -> Result<Blocks, CodecError> {
-    let write = || {
-        let mut blocks = Blocks::default();
-        write_message_pack(value, BytesMode::ForceIterables, &mut blocks).map(|()| blocks)
-    };
-    let digest = digest_of(value)?;
-    let copy = write().and_then(|it| read_message_pack::<V>(rmp_serde::Deserializer::new(it)));
-    let seal = copy.ok().filter(|copy| digest_of(copy) == Ok(digest)).map(|copy| Seal::of(&copy));
-    let Some(seal) = seal.transpose()? else {
+    let Ok(Ok(footer)) = Draft::of(value).map(Draft::into_footer) else {
         return encode_snapshot(value, unchecked).map(|encoded| encoded.bytes.into());
     };
-    let mut blocks = write()?;
+    let mut blocks = blocks_of(value)?;
     blocks.push_front(vec![Format::MessagePack as u8]);
-    blocks.push_back(sealed(footer_of(digest, value)?, &seal));
+    blocks.push_back(footer);
     Ok(blocks)
 }
 
-/// Like [`encode_snapshot`], but for a large value that you don't need any more. It goes straight
-/// into `file`, from the current position on, and is dropped before the check, which saves memory.
-///
-/// # Errors
-/// If the file fails, and otherwise as for [`encode`](crate::encode). It also fails if the value does
-/// not come back unchanged, because there is no value left with which to try another format. Use
-/// [`encode_snapshot`] then.
-pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
-    value: V, file: &mut (impl Read + Write + Seek),
-) -> io::Result<()> {
-    let digest = digest_of(&value).map_err(io::Error::other)?;
-    let start = file.stream_position()?;
-    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &mut *file);
-    writer.write_all(&[Format::MessagePack as u8])?;
-    write_message_pack(&value, BytesMode::ForceIterables, &mut writer).map_err(io::Error::other)?;
-    writer.into_inner().map_err(|error| error.into_error())?;
-    let footer = footer_of(digest, &value).map_err(io::Error::other)?;
-    drop(value);
-
-    file.seek(SeekFrom::Start(start + 1))?;
-    let from = rmp_serde::Deserializer::new(BufReader::with_capacity(BUFFER_BYTES, &mut *file));
-    let copy: V = read_message_pack(from).map_err(io::Error::other)?;
-    if digest_of(&copy) != Ok(digest) {
-        return Err(io::Error::other("it would come back changed"));
-    }
-    file.seek(SeekFrom::End(0))?;
-    file.write_all(&sealed(footer, &Seal::of(&copy).map_err(io::Error::other)?))
+/// A value's bytes, from which we can load copies while the value changes.
+#[derive(Debug)]
+pub struct Loadable<V> {
+    bytes: Vec<u8>,
+    value: PhantomData<fn() -> V>,
 }
 
-/// Returns a copy that does not change with the original. That is a clone, unless the value has
-/// something like an `Arc<Mutex<_>>`, which its clones share. Such a value is encoded and decoded.
-///
-/// # Errors
-/// As for [`encode_snapshot`].
-pub fn detached_copy<V: Clone + Serialize + DeserializeOwned>(
-    value: &V, unchecked: &[&str],
-) -> Result<V, CodecError> {
-    if !has_lock(value) {
-        return Ok(value.clone());
+impl<V: Serialize + DeserializeOwned> Loadable<V> {
+    /// Writes a value whose depth has been checked. Returns `None` if MessagePack cannot hold it.
+    pub fn of(value: &V) -> Option<Loadable<V>> {
+        let bytes = write_value(value, Format::MessagePack, BytesMode::Normal).ok()?;
+        Some(Loadable { bytes, value: PhantomData })
     }
-    Ok(encode_without_loss(value, unchecked)?.1)
-}
 
-/// The footer of a value that comes back unchanged.
-fn footer_of(digest: u64, value: &impl Serialize) -> Result<Vec<u8>, String> {
-    let inventory = inventory_of(value, Measure::Values)?;
-    Ok(Footer::new(digest, inventory).append_to(Vec::new()))
+    /// Returns `None` if the value cannot be read from MessagePack.
+    pub fn load(&self) -> Option<V> {
+        read(&self.bytes).ok()
+    }
 }
 
 /// Adds a seal to the footer at the end of `bytes`.

@@ -14,6 +14,7 @@
 //! The same walk also notices anything that MessagePack would change.
 
 use crate::byte_list::{is_byte, sum_of_bytes};
+use crate::measure::keeps_order;
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
 use std::sync::LazyLock;
@@ -80,13 +81,6 @@ impl Between {
     fn is_between_states(self) -> bool {
         matches!(self, Between::Replicas | Between::Releases)
     }
-}
-
-/// Whether a collection is known to keep its order. Serde itself cannot tell a list from a set.
-fn is_list(type_name: &str) -> bool {
-    let name = type_name.split('<').next().unwrap_or_default();
-    name.starts_with("&[")
-        || ["::Vec", "::VecDeque", "::LinkedList"].iter().any(|it| name.ends_with(it))
 }
 
 /// Walks a value that may be nested at most `depth` levels deep.
@@ -423,7 +417,7 @@ impl ser::Serializer for Hasher {
             return Ok(Structure::new(parts.structure.digest.wrapping_add(sum)));
         }
         parts.is_ordered |=
-            self.between == Between::Releases && is_list(std::any::type_name::<I>());
+            self.between == Between::Releases && keeps_order(std::any::type_name::<I>());
         for entry in list {
             parts.serialize_element(&entry)?;
         }

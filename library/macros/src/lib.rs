@@ -36,7 +36,8 @@ use syn::{
 /// self, version: u32) -> StoreResult<()>`.
 ///
 /// `unchecked_fields = ["users.nickname"]` lists the fields that you have removed on purpose, like
-/// `State::UNCHECKED_FIELDS`.
+/// `State::UNCHECKED_FIELDS`. `clones_are_independent` shortens the pauses of a large state, like
+/// `State::CLONES_ARE_INDEPENDENT`.
 ///
 /// Use `#[replicated(sqlite = MIGRATIONS)]` for a struct whose only field is
 /// `db: little_raft_sqlite::Database`. This makes each call a transaction, and uses the number of
@@ -79,6 +80,7 @@ struct Options {
     sqlite: Option<Expr>,
     extensions: Option<Expr>,
     unchecked_fields: Option<Expr>,
+    clones_are_independent: bool,
 }
 
 fn read_options(arguments: Tokens) -> Result<Options> {
@@ -97,9 +99,12 @@ fn read_options(arguments: Tokens) -> Result<Options> {
             options.extensions = Some(option.value()?.parse()?);
         } else if option.path.is_ident("unchecked_fields") {
             options.unchecked_fields = Some(option.value()?.parse()?);
+        } else if option.path.is_ident("clones_are_independent") {
+            options.clones_are_independent = true;
         } else {
             let known = "the options are `version = 2`, `migrate = Self::migrate`, \
-                         `sqlite = MIGRATIONS`, `extensions = extend` and `unchecked_fields = […]`";
+                         `sqlite = MIGRATIONS`, `extensions = extend`, `unchecked_fields = […]` and \
+                         `clones_are_independent`";
             return Err(option.error(known));
         }
         if options.version == 0 {
@@ -491,6 +496,7 @@ fn service(
     let query = queries.iter().map(|method| arm(method));
     let kind = if options.is_durable { quote!(OnDisk) } else { quote!(InMemory) };
     let unchecked_fields = options.unchecked_fields.iter();
+    let clones_are_independent = options.clones_are_independent;
     let list = methods.iter().map(listed);
     let has_timers = methods.iter().any(|method| method.called_at.is_some());
     let timers = has_timers.then(|| timers(methods, options));
@@ -509,6 +515,7 @@ fn service(
             const VERSION: u32 = #version;
             #migrate
             #(const UNCHECKED_FIELDS: &'static [&'static str] = &#unchecked_fields;)*
+            const CLONES_ARE_INDEPENDENT: bool = #clones_are_independent;
             type Client = #client;
             type Kind = ::little_raft_methods::macros::#kind;
 

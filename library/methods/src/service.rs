@@ -1,6 +1,6 @@
 //! The trait through which a node calls the user's methods by name.
 
-use crate::state::Kind;
+use crate::state::{Kind, Options};
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::store::CodecError;
 use serde::Serialize;
@@ -53,6 +53,17 @@ pub trait Service: Sized + Send + 'static {
     /// See `State::UNCHECKED_FIELDS`.
     #[doc(hidden)]
     const UNCHECKED_FIELDS: &'static [&'static str] = &[];
+
+    /// See `State::CLONES_ARE_INDEPENDENT`.
+    #[doc(hidden)]
+    const CLONES_ARE_INDEPENDENT: bool = false;
+
+    /// The two constants above.
+    #[doc(hidden)]
+    const OPTIONS: Options = Options {
+        unchecked: Self::UNCHECKED_FIELDS,
+        clones_are_independent: Self::CLONES_ARE_INDEPENDENT,
+    };
 
     /// One checksum for each cluster version, starting with version 1, which covers the migrations
     /// that lead to that version. The list is empty unless the migrations are data, such as SQL.

@@ -2,8 +2,8 @@
 
 use crate::console::Console;
 use little_raft_cluster::StoreResult;
-use little_raft_cluster::store::{Scan, outdated};
-use little_raft_codec::{decode, detached_copy, digest_exactly, encode_snapshot};
+use little_raft_cluster::store::{Encoder, Scan, outdated};
+use little_raft_codec::{Draft, decode, detached_copy, digest_exactly, encode_snapshot};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -156,6 +156,13 @@ pub trait KeyTable {
 
 type Fields = &'static [&'static str];
 
+/// What the user has said about a state in memory.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    pub(crate) unchecked: Fields,
+    pub(crate) clones_are_independent: bool,
+}
+
 const NO_PLAIN_FILES: &str = "the state of this program has no file format other than its backups";
 
 /// What we need from either kind of state. See [`Durable`] for most of these methods. A state in
@@ -174,7 +181,7 @@ pub trait Kind<S> {
     /// Makes a new state from a snapshot.
     fn load(dir: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S>;
 
-    fn snapshot(state: &S, unchecked: Fields) -> StoreResult<WriteSnapshot>;
+    fn snapshot(state: &S, options: Options, encoder: Encoder) -> StoreResult<WriteSnapshot>;
 
     /// As for [`Durable::files`].
     fn files(_state: &S) -> Vec<PathBuf> {
@@ -209,7 +216,7 @@ pub trait Kind<S> {
     fn digest_for_tests(state: &S) -> Option<u64>;
 
     /// The scan that nodes compare with each other. It includes `header`, the header's digest.
-    fn scan(state: &S, header: u64, unchecked: Fields) -> StoreResult<Scan>;
+    fn scan(state: &S, header: u64, options: Options) -> StoreResult<Scan>;
 
     fn key_table(_state: &S) -> Option<&dyn KeyTable> {
         None
@@ -257,9 +264,22 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
         decode(&bytes, unchecked).map_err(outdated)
     }
 
-    fn snapshot(state: &S, unchecked: Fields) -> StoreResult<WriteSnapshot> {
-        let copy = detached_copy(state, unchecked)?;
-        Ok(Box::new(move |to| Ok(to.write_all(&encode_snapshot(&copy, unchecked)?.bytes)?)))
+    fn snapshot(state: &S, options: Options, encoder: Encoder) -> StoreResult<WriteSnapshot> {
+        let encode = move |state: &S| -> StoreResult<WriteSnapshot> {
+            if encoder == Encoder::Streaming {
+                let draft = Draft::of(state)?;
+                return Ok(Box::new(|to| Ok(draft.write(to)?)));
+            }
+            let encoded = encode_snapshot(state, options.unchecked)?;
+            Ok(Box::new(move |to| Ok(to.write_all(&encoded.bytes)?)))
+        };
+        if options.clones_are_independent {
+            let copy = state.clone();
+            return Ok(Box::new(move |to| encode(&copy)?(to)));
+        }
+        // As with a clone, an error only fails the snapshot.
+        let encoded = encode(state);
+        Ok(Box::new(|to| encoded?(to)))
     }
 
     fn view(state: &S, unchecked: Fields) -> StoreResult<S> {
@@ -270,8 +290,12 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
         digest_exactly(state).ok()
     }
 
-    fn scan(state: &S, header: u64, unchecked: Fields) -> StoreResult<Scan> {
-        Ok(Scan::of_value((header, detached_copy(state, unchecked)?)))
+    fn scan(state: &S, header: u64, options: Options) -> StoreResult<Scan> {
+        if options.clones_are_independent {
+            let copy = state.clone();
+            return Ok(Scan::later(move || Scan::of_live_value(&copy, Some(header))));
+        }
+        Ok(Scan::of_live_value(state, Some(header)))
     }
 }
 
@@ -293,7 +317,7 @@ impl<S: Durable> Kind<S> for OnDisk {
         Ok(state)
     }
 
-    fn snapshot(state: &S, _: Fields) -> StoreResult<WriteSnapshot> {
+    fn snapshot(state: &S, _: Options, _: Encoder) -> StoreResult<WriteSnapshot> {
         state.snapshot()
     }
 
@@ -329,7 +353,7 @@ impl<S: Durable> Kind<S> for OnDisk {
         state.digest(&|| false).ok()
     }
 
-    fn scan(state: &S, header: u64, _: Fields) -> StoreResult<Scan> {
+    fn scan(state: &S, header: u64, _: Options) -> StoreResult<Scan> {
         let view = state.view()?;
         Ok(Scan::new(move |is_cancelled| Ok(header ^ view.digest(is_cancelled)?)))
     }

@@ -3,8 +3,9 @@
 use crate::engine::os::scheduler::Report;
 use crate::plan::{BadRelease, Plan, Release, Service, StoreService, erase};
 use crate::seeds::{self, Failure};
+use little_raft_cluster::store::Scan;
 use little_raft_cluster::{Config, Handle, State, Store, StoreResult};
-use little_raft_codec::{Outline, StateDigest, digest, digest_of_loaded_copy};
+use little_raft_codec::{Outline, StateDigest, digest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Debug};
@@ -49,9 +50,8 @@ where
 
 impl<R: 'static, S: Clone + Serialize + DeserializeOwned + 'static> Simulation<R, S> {
     pub(crate) fn of_value(service: impl Service + 'static) -> Self {
-        let mut simulation = Self::new(service, |state| {
-            Ok(digest_of_loaded_copy(state.clone(), /* with_order */ true)?)
-        });
+        let mut simulation =
+            Self::new(service, |state| Scan::of_live_value(state, None).run_with_order());
         simulation.latest_release().outline = erase(Outline::of::<S>);
         simulation
     }

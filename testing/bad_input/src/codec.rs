@@ -2,8 +2,9 @@
 //! raise no false alarm.
 
 use crate::input::Input;
+use little_raft_cluster::store::Scan;
 use little_raft_codec::{decode, decode_exactly, encode_state};
-use little_raft_codec::{digest_in_any_order, digest_of_loaded_copy, digest_of_state};
+use little_raft_codec::{digest_in_any_order, digest_of_state};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -136,8 +137,7 @@ fn round_trip(bytes: &[u8]) -> bool {
     let [value, twin] = [(); 2].map(|()| any_value(&Input::new(bytes)));
     trace!("{value:?}");
     let direct = |value: &Value| digest_of_state(value).map(|it| it.in_any_order);
-    let reloaded =
-        |value: &Value| digest_of_loaded_copy(value.clone(), false).map(|it| it.in_any_order);
+    let reloaded = |value: &Value| Scan::of_live_value(value, None).run(&|| false).ok();
     assert_eq!(direct(&value), direct(&twin));
     assert_eq!(digest_in_any_order(&value), digest_in_any_order(&twin));
     let encoded = match encode_state(&value) {
@@ -160,6 +160,6 @@ fn round_trip(bytes: &[u8]) -> bool {
         assert_eq!(value, copy, "a change has gone unnoticed");
     }
     let digest = reloaded(&value).expect("a state that can be stored can be compared");
-    assert_eq!(Ok(digest), reloaded(&copy), "a replica that has restarted would differ");
+    assert_eq!(Some(digest), reloaded(&copy), "a replica that has restarted would differ");
     true
 }

@@ -4,8 +4,8 @@
 //! library only sees a [`DynStore`], whose commands are bytes, and whose outcomes are boxed.
 
 use super::error::{StoreResult, to_io};
-use super::scan::{Scan, Scanning};
-use super::snapshot_writer::SnapshotWriter;
+use super::scan::{Order, Scan};
+use super::snapshot_writer::{Encoder, SnapshotWriter};
 use super::store::{AnyOutcome, Batch, CommandSource, Owner, Position, Store};
 use bytes::Bytes;
 use little_raft::{LogId, Term};
@@ -18,6 +18,7 @@ use std::slice;
 pub(crate) trait DynStore: Any + Send + Sync {
     fn apply(&mut self, source: &mut dyn CommandSource) -> io::Result<()>;
     fn snapshot(&self) -> io::Result<SnapshotWriter>;
+    fn snapshot_with(&self, encoder: Encoder) -> io::Result<SnapshotWriter>;
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
     fn restore_backup(&mut self, from: &mut dyn Read) -> io::Result<()>;
     fn committed(&self) -> io::Result<Option<Position>>;
@@ -27,7 +28,8 @@ pub(crate) trait DynStore: Any + Send + Sync {
     fn maintain(&self) -> io::Result<bool>;
     fn digest(&self) -> io::Result<Option<u64>>;
     fn scan(&self) -> io::Result<Option<Scan>>;
-    fn scan_directly(&self, scanning: Scanning) -> io::Result<Option<Scan>>;
+    fn scan_directly(&self, order: Order) -> io::Result<Option<Scan>>;
+    fn digest_of_value(&self, in_order: bool) -> Option<u64>;
     /// Whether the store is a [`State`](crate::State).
     fn is_value(&self) -> bool;
     fn is_in_memory(&self) -> bool;
@@ -41,6 +43,10 @@ impl<S: Store> DynStore for S {
 
     fn snapshot(&self) -> io::Result<SnapshotWriter> {
         Store::snapshot(self).map_err(to_io)
+    }
+
+    fn snapshot_with(&self, encoder: Encoder) -> io::Result<SnapshotWriter> {
+        Store::snapshot_with(self, encoder).map_err(to_io)
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -67,8 +73,12 @@ impl<S: Store> DynStore for S {
         Store::scan(self).map_err(to_io)
     }
 
-    fn scan_directly(&self, scanning: Scanning) -> io::Result<Option<Scan>> {
-        Store::scan_directly(self, scanning).map_err(to_io)
+    fn scan_directly(&self, order: Order) -> io::Result<Option<Scan>> {
+        Store::scan_directly(self, order).map_err(to_io)
+    }
+
+    fn digest_of_value(&self, in_order: bool) -> Option<u64> {
+        Store::digest_of_value(self, in_order)
     }
 
     fn files(&self) -> Vec<PathBuf> {

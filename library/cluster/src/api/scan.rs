@@ -2,10 +2,9 @@
 
 use super::error::{StoreResult, to_io};
 use super::snapshot_writer::SnapshotWriter;
-use super::state::State;
 use super::view_thread::{Freeze, ViewThread};
-use little_raft_codec::{FieldDigests, StateDigest, digests_in_order};
-use little_raft_codec::{digest_of_loaded_copy, digest_of_state, loaded_copy};
+use little_raft_codec::{FieldDigests, Fields, Loadable, StateDigest, field_of, varying_fields};
+use little_raft_codec::{digest_in_order, digest_of_state, digest_without, digests_in_order};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt;
 use std::io::{self, Write};
@@ -26,23 +25,14 @@ pub struct Scan {
 
 type Run = dyn FnOnce(&dyn Fn() -> bool, Order) -> StoreResult<Scanned> + Send;
 
-/// Not part of the public API. Says how to hash a [`State`].
-#[derive(Clone, Copy, Debug)]
-pub struct Scanning {
-    /// Whether to hash the state right away, which needs no clone.
-    pub(crate) is_in_place: bool,
-    pub(crate) compares_order: bool,
-}
-
-impl Scanning {
-    pub(crate) const IN_PLACE: Scanning = Scanning { is_in_place: true, compares_order: false };
-}
-
 /// Who wants to know the order of a value's lists and strings. The digest itself ignores it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Order {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Order {
+    /// A routine round.
     Ignored,
-    ForCheck,
+    /// A round that the operator has asked for, which leaves out these unchecked fields.
+    ForCheck(&'static [&'static str]),
+    /// A simulation, which is stricter than a replica.
     ForSimulation,
 }
 
@@ -50,17 +40,62 @@ pub(crate) struct Scanned {
     pub(crate) digest: StateDigest,
     /// Empty unless the order was asked for, and the store is a value.
     pub(crate) order: FieldDigests,
+    /// The fields that the digest leaves out, because two loads of the same bytes differ in them.
+    pub(crate) varying: Fields,
 }
 
 impl From<StateDigest> for Scanned {
     fn from(digest: StateDigest) -> Scanned {
-        Scanned { digest, order: FieldDigests::new() }
+        Scanned { digest, order: FieldDigests::new(), varying: Fields::new() }
     }
 }
 
-fn hash_value(value: &impl Serialize, compares_order: bool) -> StoreResult<Scanned> {
-    let order = if compares_order { digests_in_order(value)? } else { FieldDigests::new() };
-    Ok(Scanned { digest: digest_of_state(value)?, order })
+/// What we hash of a value. A service with methods also has a header, which we know by its digest.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Hashed<'a, V> {
+    Alone(&'a V),
+    WithHeader(u64, &'a V),
+}
+
+fn hashed<V>(header: Option<u64>, value: &V) -> Hashed<'_, V> {
+    header.map_or(Hashed::Alone(value), |header| Hashed::WithHeader(header, value))
+}
+
+pub(crate) fn hash_value(value: &impl Serialize, order: Order) -> StoreResult<Scanned> {
+    let mut scanned = Scanned::from(digest_of_state(value)?);
+    if let Order::ForCheck(unchecked) = order {
+        scanned.order = digests_in_order(value, unchecked)?;
+    }
+    Ok(scanned)
+}
+
+/// Hashes what a replica would have after it has loaded a value whose own digest is `original`.
+fn hash_loaded<V: Serialize + DeserializeOwned>(
+    bytes: Option<Loadable<V>>, header: Option<u64>, original: StateDigest, order: Order,
+) -> StoreResult<Scanned> {
+    let load = || bytes.as_ref()?.load();
+    // Such a value is stored in another format, if at all.
+    let Some(copy) = load() else { return Ok(original.into()) };
+    let copy = &hashed(header, &copy);
+    let mut scanned = hash_value(copy, order)?;
+    let has_changed = scanned.digest.in_any_order != original.in_any_order;
+    if !has_changed && order != Order::ForSimulation {
+        return Ok(scanned);
+    }
+    let second = load().ok_or("the same bytes can only be loaded once")?;
+    let second = &hashed(header, &second);
+    if has_changed {
+        scanned.varying = varying_fields(copy, second)?;
+    }
+    if !scanned.varying.is_empty() {
+        scanned.digest.in_any_order = digest_without(copy, &scanned.varying)?;
+        scanned.order.retain(|key, _| !scanned.varying.contains(field_of(key)));
+    } else if order == Order::ForSimulation {
+        let in_order = digest_in_order(copy)?;
+        scanned.digest.in_order = (digest_in_order(second)? == in_order).then_some(in_order);
+    }
+    Ok(scanned)
 }
 
 impl Scan {
@@ -102,38 +137,46 @@ impl Scan {
     /// Hashes a copy of your data, whatever the order of its maps and sets. The copy is encoded and
     /// decoded first, so anything that a snapshot would lose does not affect the hash.
     pub fn of_value<V: Serialize + DeserializeOwned + Send + 'static>(copy: V) -> Scan {
-        let run = |_: &dyn Fn() -> bool, order| match order {
-            Order::ForCheck => hash_value(&loaded_copy(copy)?, true),
-            _ => Ok(digest_of_loaded_copy(copy, order == Order::ForSimulation)?.into()),
+        Scan::later(move || Scan::of_live_value(&copy, None))
+    }
+
+    /// Not part of the public API. Like [`of_value`](Self::of_value), but encodes the value right now.
+    #[doc(hidden)]
+    pub fn of_live_value<V: Serialize + DeserializeOwned + 'static>(
+        value: &V, header: Option<u64>,
+    ) -> Scan {
+        let frozen = digest_of_state(&hashed(header, value)).map(|it| (it, Loadable::of(value)));
+        let run = move |_: &dyn Fn() -> bool, order| {
+            let (original, bytes) = frozen?;
+            hash_loaded(bytes, header, original, order)
         };
         Scan { run: Box::new(run) }
     }
 
-    /// Hashes a copy of a `State` as it is.
-    pub(crate) fn of_copy(copy: impl State) -> Scan {
-        Scan { run: Box::new(move |_, order| hash_value(&copy, order == Order::ForCheck)) }
+    /// Not part of the public API. Calls `freeze` on the scan's own thread. Whatever `freeze` owns
+    /// lives until the scan ends, so that no loaded copy can have its address.
+    #[doc(hidden)]
+    pub fn later(freeze: impl Fn() -> Scan + Send + 'static) -> Scan {
+        Scan { run: Box::new(move |is_cancelled, order| (freeze().run)(is_cancelled, order)) }
     }
 
-    /// Hashes a `State` right now, and so needs no copy.
-    pub(crate) fn in_place(state: &impl State, compares_order: bool) -> Scan {
-        let result = hash_value(state, compares_order);
+    pub(crate) fn finished(result: StoreResult<Scanned>) -> Scan {
         Scan { run: Box::new(move |_, _| result) }
     }
 
     /// Not part of the public API.
     #[doc(hidden)]
     pub fn run(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<u64> {
-        Ok(self.run_for_round(is_cancelled, false)?.digest.in_any_order)
+        Ok(self.run_for_round(is_cancelled, Order::Ignored)?.digest.in_any_order)
     }
 
     pub(crate) fn run_for_round(
-        self, is_cancelled: &dyn Fn() -> bool, compares_order: bool,
+        self, is_cancelled: &dyn Fn() -> bool, order: Order,
     ) -> io::Result<Scanned> {
-        let order = if compares_order { Order::ForCheck } else { Order::Ignored };
         (self.run)(is_cancelled, order).map_err(to_io)
     }
 
-    /// Not part of the public API. A simulation is stricter than a replica.
+    /// Not part of the public API.
     #[doc(hidden)]
     pub fn run_with_order(self) -> StoreResult<StateDigest> {
         Ok((self.run)(&|| false, Order::ForSimulation)?.digest)

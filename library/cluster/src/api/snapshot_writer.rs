@@ -5,8 +5,7 @@ use super::loss_mark::LOSS_MARK;
 use super::state::State;
 use super::view_thread::{Freeze, ViewThread};
 use little_raft_codec::structure::hash_in_any_order;
-use little_raft_codec::{Encoded, encode_and_drop, encode_snapshot};
-use little_raft_codec::{decode_exactly, digest_in_any_order, encode};
+use little_raft_codec::{Draft, Encoded, decode_exactly, encode_snapshot};
 use std::fmt;
 use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 
@@ -35,16 +34,17 @@ type WriteView = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 
 enum Data {
     Stream(WriteView),
-    /// The clone of a `State`. Unlike a stream, a value can be inspected and read back.
-    Value(Box<dyn Value>),
+    /// Returns a `State` that has been encoded, or encodes its clone.
+    Value(Box<dyn FnOnce() -> io::Result<Box<dyn EncodedState>> + Send>),
 }
 
 /// How to write a [`State`]. Both encoders also check that their output can be decoded again.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Encoder {
-    /// Needs little memory, but fails with [`ErrorKind::Unsupported`] for a few unusual types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoder {
+    /// Checks its output while the commands go on, and needs little memory. It fails with
+    /// [`ErrorKind::Unsupported`] for a few unusual types.
     Streaming,
-    /// Also handles the types that `Streaming` cannot.
+    /// Also handles the types that `Streaming` cannot, but needs the state until it has checked them.
     Buffered,
 }
 
@@ -133,15 +133,22 @@ impl SnapshotWriter {
         Ok((checksum.size, checksum.hasher.finalize()))
     }
 
-    pub(crate) fn of_value(state: impl State) -> SnapshotWriter {
-        SnapshotWriter::of(Data::Value(Box::new(state)))
+    /// Encodes a state right now, unless its clone is known to keep what the state has now.
+    pub(crate) fn of_value<S: State>(state: &S, encoder: Encoder) -> SnapshotWriter {
+        if S::CLONES_ARE_INDEPENDENT {
+            let copy = state.clone();
+            return SnapshotWriter::of(Data::Value(Box::new(move || encode(&copy, encoder))));
+        }
+        let encoded = encode(state, encoder);
+        SnapshotWriter::of(Data::Value(Box::new(|| encoded)))
     }
 
-    /// Writes the data from the current position on.
-    pub(crate) fn write(self, to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>> {
+    /// Not part of the public API.
+    #[doc(hidden)]
+    pub fn write(self, to: &mut dyn Write) -> io::Result<Option<Loss>> {
         match self.data {
             Data::Stream(write) => write_buffered(write, to).map(|()| None),
-            Data::Value(value) => value.write(to, encoder, self.inherits_loss),
+            Data::Value(encode) => encode()?.write(to, self.inherits_loss),
         }
     }
 
@@ -149,21 +156,9 @@ impl SnapshotWriter {
     /// Fails if the data cannot be written. Not part of the public API.
     #[doc(hidden)]
     pub fn fingerprint(self) -> io::Result<u64> {
-        match self.data {
-            Data::Stream(write) => {
-                let mut fingerprint = Fingerprint::default();
-                write_buffered(write, &mut fingerprint)?;
-                Ok(fingerprint.sum)
-            }
-            Data::Value(value) => value.fingerprint(),
-        }
-    }
-
-    /// For a [`State`], a hash that depends on the order of its lists, and so of its `HashSet`s.
-    #[cfg(feature = "testing")]
-    pub(crate) fn ordered_digest_of_value(&self) -> Option<u64> {
-        let Data::Value(value) = &self.data else { return None };
-        value.ordered_digest()
+        let mut fingerprint = Fingerprint::default();
+        self.write(&mut fingerprint)?;
+        Ok(fingerprint.sum)
     }
 }
 
@@ -173,48 +168,42 @@ fn write_buffered(write: WriteView, to: &mut dyn Write) -> io::Result<()> {
     to.flush()
 }
 
-/// A [`State`] whose type we no longer know.
-trait Value: Send {
-    fn write(
-        self: Box<Self>, to: &mut dyn Medium, encoder: Encoder, inherits_loss: bool,
-    ) -> io::Result<Option<Loss>>;
-
-    fn fingerprint(&self) -> io::Result<u64>;
-
-    #[cfg(feature = "testing")]
-    fn ordered_digest(&self) -> Option<u64>;
+fn encode<S: State>(state: &S, encoder: Encoder) -> io::Result<Box<dyn EncodedState>> {
+    if encoder == Encoder::Streaming {
+        return Ok(Box::new(Draft::of(state)?));
+    }
+    let encoded = encode_snapshot(state, S::UNCHECKED_FIELDS).map_err(io::Error::other)?;
+    let find_loss = |bytes: &[u8]| decode_exactly::<S>(bytes, S::UNCHECKED_FIELDS).err();
+    Ok(Box::new(Checked { encoded, find_loss }))
 }
 
-impl<S: State> Value for S {
-    fn write(
-        self: Box<S>, mut to: &mut dyn Medium, encoder: Encoder, inherits_loss: bool,
-    ) -> io::Result<Option<Loss>> {
-        if encoder == Encoder::Streaming {
-            if inherits_loss {
-                to.write_all(&LOSS_MARK)?;
-            }
-            // If it is the medium that has failed, `Metered` reports that error instead of ours.
-            let unsupported = |error| io::Error::new(ErrorKind::Unsupported, error);
-            return encode_and_drop(*self, &mut to).map(|()| None).map_err(unsupported);
-        }
-        let encoded = encode_snapshot(&*self, S::UNCHECKED_FIELDS);
-        let Encoded { bytes, is_lossy } = encoded.map_err(io::Error::other)?;
-        drop(self);
-        if is_lossy || inherits_loss {
+/// The bytes of a [`State`] whose type we no longer know.
+trait EncodedState: Send {
+    fn write(self: Box<Self>, to: &mut dyn Write, inherits_loss: bool) -> io::Result<Option<Loss>>;
+}
+
+impl<S: State> EncodedState for Draft<S> {
+    fn write(self: Box<Self>, to: &mut dyn Write, inherits_loss: bool) -> io::Result<Option<Loss>> {
+        if inherits_loss {
             to.write_all(&LOSS_MARK)?;
         }
-        to.write_all(&bytes)?;
-        Ok(is_lossy.then(|| decode_exactly::<S>(&bytes, S::UNCHECKED_FIELDS).err()).flatten())
+        Draft::write(*self, to).map(|()| None)
     }
+}
 
-    fn fingerprint(&self) -> io::Result<u64> {
-        encode(self).map_err(io::Error::other)?;
-        digest_in_any_order(self).map_err(io::Error::other)
-    }
+struct Checked {
+    encoded: Encoded,
+    find_loss: fn(&[u8]) -> Option<Loss>,
+}
 
-    #[cfg(feature = "testing")]
-    fn ordered_digest(&self) -> Option<u64> {
-        little_raft_codec::digest_exactly(self).ok()
+impl EncodedState for Checked {
+    fn write(self: Box<Self>, to: &mut dyn Write, inherits_loss: bool) -> io::Result<Option<Loss>> {
+        let Encoded { bytes, is_lossy } = &self.encoded;
+        if *is_lossy || inherits_loss {
+            to.write_all(&LOSS_MARK)?;
+        }
+        to.write_all(bytes)?;
+        Ok(if *is_lossy { (self.find_loss)(bytes) } else { None })
     }
 }
 

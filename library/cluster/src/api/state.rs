@@ -9,18 +9,16 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Replicas [compare](crate::Config::consistency_check_interval) their states, and a replica that
 /// differs from a quorum refuses calls.
 ///
-/// A snapshot begins with a clone of the value, and the replica cannot apply anything until the
-/// clone is done. A consistency check causes a similar pause. If cloning takes too long, keep the
-/// large parts in a persistent collection, such as `imbl::OrdMap`. Clones share whatever is in an
-/// `Arc<Mutex<_>>`, so a value with a lock or an atomic is encoded and decoded instead, which takes
-/// far longer.
+/// Commands wait while a snapshot encodes the value, and while a consistency check hashes it. If that
+/// takes too long, keep the large parts in a persistent collection, such as `imbl::OrdMap`, and set
+/// [`CLONES_ARE_INDEPENDENT`](Self::CLONES_ARE_INDEPENDENT).
 ///
 /// A snapshot fails if the value would lose a field or a variant when it is loaded, as a variant of
 /// an `untagged` enum does whose fields fit an earlier one. The log then keeps the data, and grows
 /// until you correct the type. We cannot notice that if serde writes both variants just alike.
 ///
 /// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 127
-/// levels, and at about 100,000 the clone overflows the stack at every replica.
+/// levels, and at about 100,000 a clone or a drop overflows the stack at every replica.
 ///
 /// # Changing your types
 ///
@@ -72,6 +70,13 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// each with the fields that lead to it, as in `users.address.street`. A replica reads these
     /// fields as your `Deserialize` sees fit, a snapshot may drop them, and `check` ignores their order.
     const UNCHECKED_FIELDS: &[&str] = &[];
+
+    /// Your promise that no command can change a clone of the value. That holds unless the value has a
+    /// lock or an atomic behind a shared pointer, which Rust gives us no way to find out.
+    ///
+    /// Snapshots and consistency checks then only pause for a clone, and read it while the commands go
+    /// on. **If the promise is false, a snapshot may have later commands, which are applied twice.**
+    const CLONES_ARE_INDEPENDENT: bool = false;
 
     /// Applies a committed command. This must be deterministic. It must not panic either, because
     /// the command is in the log, so it would panic again at every replica and after every restart.

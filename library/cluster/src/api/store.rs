@@ -3,12 +3,12 @@
 use super::command::Encode;
 use super::error::{Error, StoreError, StoreResult};
 use super::loss_mark::without_loss_mark;
-use super::scan::{Scan, Scanning};
-use super::snapshot_writer::SnapshotWriter;
+use super::scan::{Order, Scan, hash_value};
+use super::snapshot_writer::{Encoder, SnapshotWriter};
 use super::state::State;
 use bytes::Bytes;
 use little_raft::{LogId, ReplicaID, Term};
-use little_raft_codec::{decode, detached_copy};
+use little_raft_codec::{decode, digest_exactly, digest_in_any_order};
 use serde::{Deserialize, Serialize};
 use std::any::Any;
 use std::fmt::{self, Display};
@@ -125,6 +125,12 @@ pub trait Store: Send + Sync + 'static {
     /// Every release that runs in your group has to be able to restore the result.
     fn snapshot(&self) -> StoreResult<SnapshotWriter>;
 
+    /// Not part of the public API. Unlike `snapshot`, this may use the streaming encoder.
+    #[doc(hidden)]
+    fn snapshot_with(&self, _encoder: Encoder) -> StoreResult<SnapshotWriter> {
+        self.snapshot()
+    }
+
     /// Replaces **all** data with the content of a snapshot, which has passed its checksum. You may
     /// do that in several transactions. If the restore is interrupted, nobody sees the store until
     /// another restore has succeeded.
@@ -217,8 +223,15 @@ pub trait Store: Send + Sync + 'static {
 
     /// Not part of the public API. Unlike `scan`, this hashes a [`State`] as it is, in one pass.
     #[doc(hidden)]
-    fn scan_directly(&self, _scanning: Scanning) -> StoreResult<Option<Scan>> {
+    fn scan_directly(&self, _order: Order) -> StoreResult<Option<Scan>> {
         self.scan()
+    }
+
+    /// Not part of the public API. Hashes a [`State`] so that even the names of its types count. With
+    /// `in_order`, so does the order of its lists, and therefore of its `HashSet`s.
+    #[doc(hidden)]
+    fn digest_of_value(&self, _in_order: bool) -> Option<u64> {
+        None
     }
 
     /// What to call a command when we tell the operator that it is stuck, or kills its replica.
@@ -305,7 +318,11 @@ impl<S: State> Store for S {
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
-        Ok(SnapshotWriter::of_value(copy_of(self)?))
+        self.snapshot_with(Encoder::Buffered)
+    }
+
+    fn snapshot_with(&self, encoder: Encoder) -> StoreResult<SnapshotWriter> {
+        Ok(SnapshotWriter::of_value(self, encoder))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
@@ -317,20 +334,23 @@ impl<S: State> Store for S {
     }
 
     fn scan(&self) -> StoreResult<Option<Scan>> {
-        Ok(Some(Scan::of_value(copy_of(self)?)))
-    }
-
-    fn scan_directly(&self, scanning: Scanning) -> StoreResult<Option<Scan>> {
-        if scanning.is_in_place {
-            return Ok(Some(Scan::in_place(self, scanning.compares_order)));
+        if S::CLONES_ARE_INDEPENDENT {
+            return Ok(Some(Scan::of_value(self.clone())));
         }
-        Ok(Some(Scan::of_copy(copy_of(self)?)))
+        Ok(Some(Scan::of_live_value(self, None)))
     }
-}
 
-/// A copy that another thread can read while the commands go on.
-fn copy_of<S: State>(state: &S) -> StoreResult<S> {
-    Ok(detached_copy(state, <S as State>::UNCHECKED_FIELDS)?)
+    fn scan_directly(&self, order: Order) -> StoreResult<Option<Scan>> {
+        if S::CLONES_ARE_INDEPENDENT {
+            let copy = self.clone();
+            return Ok(Some(Scan::later(move || Scan::finished(hash_value(&copy, order)))));
+        }
+        Ok(Some(Scan::finished(hash_value(self, order))))
+    }
+
+    fn digest_of_value(&self, in_order: bool) -> Option<u64> {
+        if in_order { digest_exactly(self).ok() } else { digest_in_any_order(self).ok() }
+    }
 }
 
 /// The error for [`Store::apply`] or [`Store::restore`] if a later release has written something

@@ -62,20 +62,18 @@ pub(super) fn write_store(
     target: BackupTarget, store: &dyn DynStore, group: Option<GroupID>,
 ) -> io::Result<()> {
     store.check_complete()?;
-    let written = Encoder::try_both(|encoder| {
-        let writer = store.snapshot()?;
-        with_large_stack(|| write_from(&target.file, group, writer, encoder, &Meters::default()))?
-    });
+    let write = |encoder| {
+        write_from(&target.file, group, store.snapshot_with(encoder)?, &Meters::default())
+    };
+    let written = with_large_stack(|| Encoder::try_both(write)).flatten();
     written.map_err(|error| target.explain(error))?;
     target.finish()
 }
 
 /// Returns a writer with the same bytes, which no longer holds the view.
-pub(crate) fn encode_in_memory(
-    writer: SnapshotWriter, encoder: Encoder, meter: Meter,
-) -> io::Result<SnapshotWriter> {
+pub(crate) fn encode_in_memory(writer: SnapshotWriter, meter: Meter) -> io::Result<SnapshotWriter> {
     let version = writer.version;
-    let (data, _) = write_to_memory(writer, encoder, meter)?;
+    let (data, _) = write_to_memory(writer, meter)?;
     let mut encoded =
         SnapshotWriter::new(move |to| Ok(io::copy(&mut data.reader(0), to).map(drop)?));
     encoded.version = version;
@@ -85,7 +83,7 @@ pub(crate) fn encode_in_memory(
 /// Replaces the file's content. The calling thread needs a large stack, unless the view is encoded
 /// already.
 pub(crate) fn write_from(
-    file: &File, group: Option<GroupID>, writer: SnapshotWriter, encoder: Encoder, meters: &Meters,
+    file: &File, group: Option<GroupID>, writer: SnapshotWriter, meters: &Meters,
 ) -> io::Result<()> {
     let meter = meters.start(SnapshotTask::BackingUp, None);
     let header = Header::new(group, writer.version).encode()?;
@@ -94,7 +92,7 @@ pub(crate) fn write_from(
     to.rewind()?;
     to.write_all(&header)?;
     let check = || check_reserve(file.space());
-    write_to_file(writer, encoder, meter, &mut Paced::new(&mut to, &check)).map(drop)
+    write_to_file(writer, meter, &mut Paced::new(&mut to, &check)).map(drop)
 }
 
 /// Reads the first bytes of a backup. A wrong file may be of any size, so check them before you copy

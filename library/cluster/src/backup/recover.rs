@@ -13,7 +13,7 @@ use crate::api::address::check_group_name;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult, to_io};
 use crate::api::progress::Meters;
-use crate::api::scan::Scanning;
+use crate::api::scan::Order;
 use crate::api::store::{Owner, Position, Store};
 use crate::protocol::check::{CheckResult, Finding, Hashing};
 use crate::protocol::commands::queued_size;
@@ -276,7 +276,7 @@ fn is_unchanged_since(log: &Log, round: Index, position: Position) -> bool {
 /// Fails unless the store has the agreed digest, or has no digests at all.
 fn compare(store: &dyn DynStore, agreed: CheckResult) -> io::Result<()> {
     let digest = if store.is_value() && agreed.hashing == Hashing::Direct {
-        store.scan_directly(Scanning::IN_PLACE)?.map(|scan| scan.run(&|| false)).transpose()?
+        store.scan_directly(Order::Ignored)?.map(|scan| scan.run(&|| false)).transpose()?
     } else {
         store.digest_or_scan()?
     };

@@ -2,7 +2,7 @@
 
 use crate::protocol::check::{DigestOutcome, DigestReport, Finding, OrderDifference};
 use little_raft::{Membership, ReplicaID};
-use little_raft_codec::FieldDigests;
+use little_raft_codec::{FieldDigests, field_of};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Sums up the reports that the leader has so far.
@@ -34,17 +34,18 @@ pub(super) fn finding_of(
 }
 
 /// Finds the outermost field whose order differs between two members. A field that only one of them
-/// has may be new, or unchecked.
+/// has may be new, unchecked, or in another container.
 pub(super) fn order_difference(
     orders: &BTreeMap<ReplicaID, FieldDigests>,
 ) -> Option<OrderDifference> {
     let mut first_seen = BTreeMap::new();
     let mut differences = Vec::new();
     for (&id, fields) in orders {
-        for (field, digest) in fields {
-            let (other, expected) = *first_seen.entry(field).or_insert((id, digest));
+        for (key, digest) in fields {
+            let (other, expected) = *first_seen.entry(key).or_insert((id, digest));
             if digest != expected {
-                differences.push(OrderDifference { field: field.clone(), members: [other, id] });
+                differences
+                    .push(OrderDifference { field: field_of(key).into(), members: [other, id] });
             }
         }
     }

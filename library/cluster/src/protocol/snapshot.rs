@@ -13,7 +13,7 @@
 use crate::api::health::SnapshotTask;
 use crate::api::loss_mark::LOSS_MARK;
 use crate::api::progress::{Meter, Metered, Meters};
-use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotWriter};
+use crate::api::snapshot_writer::{BUFFER_BYTES, Loss, Medium, SnapshotWriter};
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
 use little_raft_system::files::File;
@@ -170,23 +170,23 @@ impl SnapshotData {
 
 /// Writes a snapshot to memory.
 pub(crate) fn write_to_memory(
-    writer: SnapshotWriter, encoder: Encoder, meter: Meter,
+    writer: SnapshotWriter, meter: Meter,
 ) -> io::Result<(SnapshotData, Option<Loss>)> {
     let mut memory = Cursor::new(Vec::new());
     let mut metered = Metered::new(&mut memory, meter);
-    let result = writer.write(&mut metered, encoder);
+    let result = writer.write(&mut metered);
     let loss = metered.finish(result)?;
     Ok((SnapshotData::in_memory(memory.into_inner()), loss))
 }
 
 /// Writes a snapshot and its checksum from the current position on. We hash what the file returns
-/// afterwards, because an encoder may seek and write again.
+/// afterwards.
 pub(crate) fn write_to_file(
-    writer: SnapshotWriter, encoder: Encoder, meter: Meter, file: &mut dyn Medium,
+    writer: SnapshotWriter, meter: Meter, file: &mut dyn Medium,
 ) -> io::Result<Option<Loss>> {
     let start = file.stream_position()?;
     let mut file = Metered::new(file, meter);
-    let result = writer.write(&mut file, encoder).and_then(|loss| {
+    let result = writer.write(&mut file).and_then(|loss| {
         file.seek(SeekFrom::Start(start))?;
         let checksum = hash(&mut file)?.finalize();
         file.write_all(&checksum.to_le_bytes())?;

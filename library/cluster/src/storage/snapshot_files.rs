@@ -15,7 +15,7 @@ use super::paced::{BeforeStep, Paced, STEP};
 use super::space::check_room;
 use super::wal::identity::check_owner;
 use crate::api::progress::{Meter, Meters};
-use crate::api::snapshot_writer::{Encoder, Loss, SnapshotWriter};
+use crate::api::snapshot_writer::{Loss, SnapshotWriter};
 use crate::protocol::entry::{Transition, contains, snapshot_at};
 use crate::protocol::snapshot::{SnapshotData, hash, write_to_file};
 use little_raft::{LogId, LogUpdate, Snapshot};
@@ -59,28 +59,27 @@ impl SnapshotFiles {
     /// Writes a durable file with the state after the entry `last`. `Paced` does the fsync in small
     /// steps, so that it does not hold up the log's fsyncs.
     pub(crate) fn create(
-        &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
+        &self, last: LogId, writer: SnapshotWriter, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
-        self.write(last, writer, encoder, meter, &|| Ok(()))
+        self.write(last, writer, meter, &|| Ok(()))
     }
 
     /// Like [`create`](Self::create), for a clean stop. A snapshot at a stop frees no space, so it
     /// must leave room for the log.
     pub(crate) fn create_at_stop(
-        &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
+        &self, last: LogId, writer: SnapshotWriter, meter: Meter,
     ) -> io::Result<()> {
-        self.write(last, writer, encoder, meter, &|| check_room(&self.dir.path)).map(drop)
+        self.write(last, writer, meter, &|| check_room(&self.dir.path)).map(drop)
     }
 
     fn write(
-        &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
-        check: BeforeStep<'_>,
+        &self, last: LogId, writer: SnapshotWriter, meter: Meter, check: BeforeStep<'_>,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
         self.check_dir()?;
         let path = &self.path(last);
         let written = write_atomically(path, |file, _| {
             file.write_all(self.header(last).as_bytes())?;
-            let loss = write_to_file(writer, encoder, meter, &mut Paced::new(file, check))?;
+            let loss = write_to_file(writer, meter, &mut Paced::new(file, check))?;
             Ok((open_patiently(|| file.try_clone())?, loss))
         });
         let (file, loss) = written.map_err(|error| explain(error, "write", path))?;
@@ -107,12 +106,12 @@ impl SnapshotFiles {
 
     /// Writes a snapshot that only has to last for as long as we are sending it.
     pub(crate) fn create_scratch(
-        &self, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
+        &self, writer: SnapshotWriter, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
         let mut file = self.scratch_file()?;
         let check = || check_room(&self.dir.path);
         let mut paced = Paced::new(&mut file, &check);
-        let loss = write_to_file(writer, encoder, meter, &mut paced)?;
+        let loss = write_to_file(writer, meter, &mut paced)?;
         Ok((self.data_at(file, &self.dir.path, 0)?, loss))
     }
 

@@ -10,7 +10,6 @@ use crate::api::config::Config;
 use crate::api::dyn_store::DynStore;
 use crate::api::health::SnapshotTask;
 use crate::api::progress::Meters;
-use crate::api::snapshot_writer::Encoder;
 use crate::api::store::Store;
 use crate::endpoint::Endpoint;
 use crate::handle::Handle;
@@ -96,7 +95,7 @@ fn create_initial_member(
     let mut log = GroupStorage::open(dir.log_dir(&member_meta), config.snapshot_bytes)?;
     log.begin(&member_meta, |files| {
         let meter = Meters::default().start(SnapshotTask::Writing, None);
-        let write = || files.create(ORIGIN, store.snapshot()?, Encoder::Buffered, meter);
+        let write = || files.create(ORIGIN, store.snapshot()?, meter);
         let (data, _) = with_large_stack(write)?.map_err(cannot_store)?;
         Ok(data)
     })?;

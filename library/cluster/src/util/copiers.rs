@@ -102,10 +102,6 @@ impl Copiers {
     pub(crate) fn on_copied(&self, bytes: u64) {
         self.inner.threads.lock().has_large_state |= bytes >= LARGE_STATE_BYTES.get() as u64;
     }
-
-    pub(crate) fn has_running_job(&self) -> bool {
-        self.inner.threads.lock().running_jobs > 0
-    }
 }
 
 impl Drop for Copiers {
@@ -166,7 +162,6 @@ mod tests {
         let (release, released) = channel::<()>();
         copiers.run(move || released.recv(), drop).unwrap();
         assert_ne!(next_thread(), lasting);
-        assert!(copiers.has_running_job());
         drop(release);
     }
 }

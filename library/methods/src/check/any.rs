@@ -12,6 +12,7 @@ use crate::service_store::ServiceStore;
 use crate::state::{Kind, Records, WriteSnapshot};
 use crate::state_dir::StateDir;
 use crate::timers::{first_due, try_timers};
+use little_raft_cluster::store::Encoder;
 use little_raft_cluster::{Position, StoreResult};
 use std::any::type_name;
 use std::cell::RefCell;
@@ -149,7 +150,7 @@ impl<S: Service> AnyState for Held<S> {
 
     fn snapshot(&self) -> StoreResult<WriteSnapshot> {
         self.checkpoint()?;
-        S::Kind::snapshot(&self.state.borrow(), S::UNCHECKED_FIELDS)
+        S::Kind::snapshot(&self.state.borrow(), S::OPTIONS, Encoder::Buffered)
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {

@@ -30,7 +30,7 @@ use crate::state::{Kind, Shrinking};
 use crate::state_dir::StateDir;
 use crate::timers::Timers;
 use crate::undo::{Call, Undo};
-use little_raft_cluster::store::{Scan, differs, outdated, without_loss_mark};
+use little_raft_cluster::store::{Encoder, Scan, differs, outdated, without_loss_mark};
 use little_raft_cluster::{Batch, Error, Position, SnapshotWriter, Store, StoreResult, Term};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
@@ -290,10 +290,14 @@ impl<S: Service> Store for ServiceStore<S> {
     }
 
     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
+        self.snapshot_with(Encoder::Buffered)
+    }
+
+    fn snapshot_with(&self, encoder: Encoder) -> StoreResult<SnapshotWriter> {
         let mut inner = self.inner.lock();
         self.save_for_reader(&mut inner)?;
         let own = inner.own.clone();
-        let write_state = S::Kind::snapshot(&inner.state, S::UNCHECKED_FIELDS)?;
+        let write_state = S::Kind::snapshot(&inner.state, S::OPTIONS, encoder)?;
         let writer = SnapshotWriter::new(move |to| {
             own.write(to)?;
             write_state(to)
@@ -328,7 +332,7 @@ impl<S: Service> Store for ServiceStore<S> {
     fn scan(&self) -> StoreResult<Option<Scan>> {
         let mut inner = self.inner.lock();
         self.save_for_reader(&mut inner)?;
-        S::Kind::scan(&inner.state, inner.own.header.digest(), S::UNCHECKED_FIELDS).map(Some)
+        S::Kind::scan(&inner.state, inner.own.header.digest(), S::OPTIONS).map(Some)
     }
 }
 

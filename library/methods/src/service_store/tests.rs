@@ -253,7 +253,8 @@ impl<S: Service> Log<S> {
         let inner = self.store.inner.lock();
         let mut bytes = Vec::new();
         inner.own.write(&mut bytes).unwrap();
-        S::Kind::snapshot(&inner.state, &[]).unwrap()(&mut bytes).unwrap();
+        S::Kind::snapshot(&inner.state, S::OPTIONS, Encoder::Buffered).unwrap()(&mut bytes)
+            .unwrap();
         bytes
     }
 }

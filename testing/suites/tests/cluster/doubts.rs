@@ -5,9 +5,10 @@ use little_raft_cluster::store::Scan;
 use little_raft_cluster::{
     Batch, Error, Handle, SnapshotWriter, State, Store, StoreResult, backup,
 };
-use little_raft_codec::{CodecError, decode, detached_copy, digests_in_order, encode_snapshot};
+use little_raft_codec::{CodecError, decode, digests_in_order, encode_snapshot};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -244,20 +245,130 @@ fn a_snapshot_that_would_drop_a_field_is_refused_and_the_log_keeps_the_data() {
 }
 
 #[test]
-fn a_snapshot_of_a_state_with_a_lock_lacks_the_commands_after_it() {
-    let bank = Bank { accounts: vec![Bank { accounts: Arc::new(Mutex::new(1)) }] };
-    let copy = detached_copy(&bank, &[]).unwrap();
-    let frozen = Store::snapshot(&bank).unwrap();
-    let before = Store::snapshot(&bank).unwrap().fingerprint().unwrap();
-    *bank.accounts[0].accounts.lock().unwrap() += 1;
-    assert_eq!(*copy.accounts[0].accounts.lock().unwrap(), 1);
-    assert_eq!(frozen.fingerprint().unwrap(), before);
+fn a_list_that_becomes_a_set_leaves_the_order_of_other_fields_checked() {
+    #[derive(Serialize, Deserialize)]
+    struct Shop<Tags, Queue> {
+        tags: Tags,
+        queue: Queue,
+    }
+    let old = Shop { tags: vec![2_u32, 1], queue: vec![1_u32, 2, 3] };
+    load_as::<Shop<BTreeSet<u32>, Vec<u32>>>(&old, &[]).unwrap();
+    let error = load_as::<Shop<BTreeSet<u32>, Misread<Vec<u32>>>>(&old, &[]).err().unwrap();
+    assert!(error.to_string().contains("`queue` in another order"), "{error}");
+}
+
+macro_rules! comments {
+    ($($module:ident: $text:ty, $replies:ty;)*) => {$(
+        mod $module {
+            use super::*;
+
+            #[derive(Serialize, Deserialize)]
+            pub(super) struct Comment {
+                text: $text,
+                replies: $replies,
+            }
+        }
+    )*};
+}
+
+comments! {
+    plain: String, Vec<Comment>;
+    shared: Arc<str>, Vec<Arc<Comment>>;
+    linked: Box<str>, std::collections::LinkedList<Comment>;
+    misread: Misread<String>, Vec<Comment>;
+}
+
+fn forum<V: DeserializeOwned>(levels: usize) -> Bank<BTreeMap<u8, V>> {
+    let mut replies = json!([]);
+    for level in 0..levels {
+        let comment = |name| json!({"text": format!("{name} {level}"), "replies": replies});
+        replies = json!([comment("Ann"), comment("Bob")]);
+    }
+    serde_json::from_value(json!({"accounts": {"1": replies[0], "2": replies[1]}})).unwrap()
+}
+
+#[test]
+fn another_pointer_or_container_around_the_same_tree_passes_the_seal_and_the_check() {
+    fn assert_same<Old, New>(levels: usize)
+    where
+        Old: Serialize + DeserializeOwned,
+        New: Serialize + DeserializeOwned,
+    {
+        let old = forum::<Old>(levels);
+        let new: Bank<BTreeMap<u8, New>> = load_as(&old, &[]).unwrap();
+        load_as::<Bank<BTreeMap<u8, Old>>>(&new, &[]).unwrap();
+        let ours = digests_in_order(&new, &[]).unwrap();
+        for (key, theirs) in digests_in_order(&old, &[]).unwrap() {
+            assert!(ours.get(&key).is_none_or(|ours| *ours == theirs), "{key}");
+        }
+    }
+    for levels in 1..=4 {
+        assert_same::<plain::Comment, Arc<plain::Comment>>(levels);
+        assert_same::<plain::Comment, shared::Comment>(levels);
+        assert_same::<plain::Comment, linked::Comment>(levels);
+        assert_same::<Box<shared::Comment>, linked::Comment>(levels);
+        let old = forum::<plain::Comment>(levels);
+        assert!(load_as::<Bank<BTreeMap<u8, Arc<misread::Comment>>>>(&old, &[]).is_err());
+    }
+}
+
+/// Writes its own address, as `CardinalityEstimator` of cardinality-estimator 1.0.3 does.
+#[derive(Default)]
+struct Address(Box<u8>);
+
+impl Serialize for Address {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        (&raw const *self.0).addr().serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Address {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Address, D::Error> {
+        usize::deserialize(from).map(|_| Address::default())
+    }
+}
+
+#[test]
+fn a_field_that_differs_from_load_to_load_is_exempt_and_no_other_is() {
+    #[derive(Serialize, Deserialize)]
+    struct Site<A, N> {
+        estimator: A,
+        visits: N,
+    }
+    let site = Site { estimator: Address::default(), visits: 21_u64 };
+    load_as::<Site<Address, u64>>(&site, &[]).unwrap();
+    // Only the writer sees the field vary.
+    load_as::<Site<Misread<u64>, u64>>(&site, &[]).unwrap();
+    // Only the reader does, as with a snapshot of 0.4.
+    let fixed = Site { estimator: 1_usize, visits: 21_u64 };
+    load_as::<Site<Address, u64>>(&fixed, &[]).unwrap();
+    let error = load_as::<Site<Address, Misread<u64>>>(&fixed, &[]).err().unwrap();
+    assert!(error.to_string().contains("`visits`"), "{error}");
+
+    let digest = |visits: u64| {
+        let site = Site { estimator: Address::default(), visits };
+        Scan::of_value(site).run(&|| false).unwrap()
+    };
+    assert_eq!(digest(21), digest(21));
+    assert_ne!(digest(21), digest(22));
+}
+
+#[test]
+fn whatever_can_be_saved_can_be_scanned() {
+    fn assert_is_scanned<V: Serialize + DeserializeOwned + 'static>(value: V) {
+        encode_snapshot(&value, &[]).unwrap();
+        Scan::of_live_value(&value, Some(7)).run(&|| false).unwrap();
+    }
+    let nested = |levels| (0..levels).fold(json!(1), |value, _| json!([value]));
+    let deepest = (0..200).rev().find(|levels| encode_snapshot(&nested(*levels), &[]).is_ok());
+    assert_is_scanned(nested(deepest.unwrap()));
+    assert_is_scanned(vec![Some(None), Some(Some(1))]);
 }
 
 #[test]
 fn order_counts_in_lists_and_strings_but_not_in_sets() {
     fn differ<T: Serialize>(one: T, other: T) -> bool {
-        let digests = |accounts| digests_in_order(&Bank { accounts }).unwrap();
+        let digests = |accounts| digests_in_order(&Bank { accounts }, &[]).unwrap();
         digests(one) != digests(other)
     }
     assert!(differ(vec![1_u8, 2], vec![2, 1]));

@@ -29,6 +29,7 @@ mod releases;
 mod replica_clusters;
 mod rows;
 mod secrets;
+mod sharing;
 mod stored;
 mod stores;
 mod streams;

@@ -2,13 +2,12 @@
 
 use crate::support::is_default;
 use little_raft_cluster::store::Encode;
-use little_raft_codec::{CodecError, decode, decode_exactly, encode, encode_and_drop};
+use little_raft_codec::{CodecError, Draft, decode, decode_exactly, encode};
 use rust_decimal::Decimal;
 use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::io::Cursor;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
@@ -479,7 +478,7 @@ fn a_program_reads_its_own_value_even_if_names_get_lost_in_it() {
     let forgetful = || Forgetful { cache: vec![OLD] };
     assert!(read_as::<Forgetful>(&forgetful()).is_ok());
     assert_names(read_exactly_as::<Forgetful>(&forgetful()), "cache");
-    assert!(encode_and_drop(forgetful(), &mut Cursor::new(Vec::new())).is_err());
+    assert!(Draft::of(&forgetful()).unwrap().write(&mut Vec::new()).is_err());
 }
 
 /// serde_with 3.25.0's `StringWithSeparator` stores a `HashSet` in this way.
@@ -550,7 +549,7 @@ fn an_unknown_variant_of_an_optional_flattened_enum_is_not_taken_for_none() {
 #[test]
 fn truncated_bytes_are_an_error() {
     let mut bytes = Vec::new();
-    encode_and_drop(BTreeMap::from([(1, NEW)]), &mut Cursor::new(&mut bytes)).unwrap();
+    Draft::of(&BTreeMap::from([(1, NEW)])).unwrap().write(&mut bytes).unwrap();
     assert_eq!(decode(&bytes, &[]), Ok(BTreeMap::from([(1, OLD)])));
     assert_eq!(decode(&bytes, &[]), Ok(BTreeMap::from([(1, NEW)])));
     for length in 0..bytes.len() {

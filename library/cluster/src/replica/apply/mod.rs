@@ -6,6 +6,5 @@
 
 pub(crate) mod applier;
 pub(crate) mod batch;
-mod copy_costs;
 pub(crate) mod snapshot_policy;
 pub(crate) mod worker;

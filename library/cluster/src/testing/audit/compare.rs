@@ -36,7 +36,7 @@ impl Hashes {
     fn of(store: &mut dyn DynStore, with_snapshot: bool) -> StoreResult<Hashes> {
         if store.is_value() {
             let fingerprint = run_scan(store.scan()?).unwrap_or_default();
-            let ordered = store.snapshot()?.ordered_digest_of_value();
+            let ordered = store.digest_of_value(/* in_order */ true);
             return Ok(Hashes { fingerprint, ordered, ..Hashes::default() });
         }
         Ok(Hashes {
@@ -153,7 +153,7 @@ impl<'a> Comparer<'a> {
         let mut copy = self.stores.new_store()?;
         for _ in 0..RELOADS {
             copy.restore(&live.saved)?;
-            if copy.store.snapshot()?.ordered_digest_of_value() != live.look.hashes.ordered {
+            if copy.store.digest_of_value(/* in_order */ true) != live.look.hashes.ordered {
                 return Ok(false);
             }
         }

@@ -5,7 +5,7 @@ use crate::api::dyn_store::DynStore;
 use crate::api::error::StoreResult;
 use crate::api::health::SnapshotTask;
 use crate::api::progress::Meters;
-use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
+use crate::api::snapshot_writer::SnapshotWriter;
 use crate::api::store::{AnyOutcome, Owner, Position};
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use crate::testing::files::Image;
@@ -150,7 +150,7 @@ impl Spare {
 /// Fails if the snapshot cannot be written, or if a state would come back changed.
 pub(super) fn write(writer: SnapshotWriter) -> StoreResult<SnapshotData> {
     let meter = Meters::default().start(SnapshotTask::Writing, None);
-    let reason = match write_to_memory(writer, Encoder::Buffered, meter) {
+    let reason = match write_to_memory(writer, meter) {
         Ok((data, None)) => return Ok(data),
         Ok((_, Some(loss))) => loss.to_string(),
         Err(error) => error.to_string(),

@@ -1,0 +1,147 @@
+//! The hashes by which we compare commands, results and states.
+
+use crate::inventory::{arrangement_of, content_of};
+use crate::measure::Measure;
+use crate::named::{CodecError, digest_of};
+use crate::places::{Inventory, Place, is_unchecked};
+use crate::structure::{Between, Structure, mix, structure_of};
+use crate::values::MAX_DEPTH;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A state is hashed together with its header, which takes one more level.
+const MAX_STATE_DEPTH: usize = MAX_DEPTH + 1;
+
+/// Hashes a value in the same way in all releases of a program. The names of types, the order of
+/// fields and of maps, and fields that are empty, 0 or `None` make no difference.
+///
+/// # Errors
+/// If the value cannot be serialized, or is nested too deeply.
+pub fn digest(value: &impl Serialize) -> Result<u64, CodecError> {
+    Ok(structure_of(value, Between::Versions, MAX_DEPTH)?.digest)
+}
+
+/// Hashes a value for comparing it within one release. Unlike [`digest`], this notices the names of
+/// types, the order of fields, and default values. It still ignores the order of maps.
+///
+/// # Errors
+/// As for [`digest`].
+pub fn digest_exactly(value: &impl Serialize) -> Result<u64, CodecError> {
+    Ok(structure_of(value, Between::SameProgram, MAX_DEPTH)?.digest)
+}
+
+/// Like [`digest_exactly`], but also ignores the order of lists, because a `HashSet` looks like
+/// a list to serde.
+///
+/// # Errors
+/// As for [`digest`].
+pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, CodecError> {
+    Ok(digest_of(value)?)
+}
+
+/// What a simulation compares of two states, also across releases.
+#[derive(Clone, Copy, Debug)]
+pub struct StateDigest {
+    /// A digest that ignores the order within lists and strings, because a `HashSet` may be written
+    /// as either.
+    pub in_any_order: u64,
+    /// A digest in which order counts. It is `None` if nobody has asked for it, or if we have seen
+    /// that the order is arbitrary, which we cannot always see.
+    pub in_order: Option<u64>,
+    /// About how many bytes the encoded state has, if we know that. Equal states may have different
+    /// sizes.
+    pub encoded_bytes: Option<usize>,
+}
+
+impl StateDigest {
+    /// Whether two states agree in their order too. If not, they very likely differ.
+    pub fn matches_in_order(self, other: StateDigest) -> bool {
+        self.in_any_order == other.in_any_order
+            && self.in_order.zip(other.in_order).is_none_or(|(own, other)| own == other)
+    }
+}
+
+impl From<u64> for StateDigest {
+    fn from(hash: u64) -> StateDigest {
+        StateDigest { in_any_order: hash, in_order: None, encoded_bytes: None }
+    }
+}
+
+/// Hashes a value in one pass, so that replicas can compare their states.
+///
+/// # Errors
+/// As for [`digest`].
+pub fn digest_of_state(value: &impl Serialize) -> Result<StateDigest, CodecError> {
+    let Structure { digest, size, .. } = structure_of(value, Between::Replicas, MAX_STATE_DEPTH)?;
+    Ok(StateDigest { in_any_order: digest, in_order: None, encoded_bytes: Some(size as usize) })
+}
+
+/// Like [`digest_of_state`], but order counts in strings, and in the lists of the standard library.
+///
+/// # Errors
+/// As for [`digest`].
+pub fn digest_in_order(value: &impl Serialize) -> Result<u64, CodecError> {
+    Ok(structure_of(value, Between::Releases, MAX_STATE_DEPTH)?.digest)
+}
+
+/// Paths of fields, such as `users.address.street`.
+pub type Fields = BTreeSet<String>;
+
+/// The fields in which two values differ, apart from their order. Pass two loads of the same bytes,
+/// to find a part that each copy writes differently, such as its own address.
+///
+/// # Errors
+/// If a value cannot be serialized. Their depths must have been checked.
+pub fn varying_fields<V: Serialize>(one: &V, other: &V) -> Result<Fields, CodecError> {
+    let differences = |one: &Inventory, other: &Inventory| {
+        let differs = |it: &&Place| other.get(it.id).map_or(0, |other| other.sum) != it.sum;
+        Fields::from_iter(one.0.iter().filter(differs).map(|place| one.path_of(place)))
+    };
+    let one = content_of(one)?;
+    let other = content_of(other)?;
+    Ok(&differences(&one, &other) | &differences(&other, &one))
+}
+
+/// Hashes a state without what is directly in the `exempt` fields. That is slower than
+/// [`digest_of_state`], and misses two entries of a list that have swapped a value.
+///
+/// # Errors
+/// As for [`varying_fields`].
+pub fn digest_without(value: &impl Serialize, exempt: &Fields) -> Result<u64, CodecError> {
+    let content = content_of(value)?;
+    let compared = content.0.iter().filter(|place| !exempt.contains(&content.path_of(place)));
+    Ok(compared.fold(0, |sum, place| sum.wrapping_add(place.sum)))
+}
+
+/// A digest for each field that is not empty. Use [`field_of`] to get the path from a key.
+pub type FieldDigests = BTreeMap<String, u64>;
+
+/// Hashes each field, so that the order counts in a `Vec`, a `VecDeque` and a `String`. A set that
+/// a handwritten `Serialize` turns into one of those can make equal values differ.
+///
+/// Another release may keep the same data in other containers, and so hash it differently. Each key
+/// therefore also says what has counted as ordered, in its field and around it.
+///
+/// # Errors
+/// As for [`varying_fields`].
+pub fn digests_in_order(
+    value: &impl Serialize, unchecked: &[&str],
+) -> Result<FieldDigests, CodecError> {
+    let arrangement = arrangement_of(value, Measure::Order)?;
+    let mut digests = FieldDigests::new();
+    for place in arrangement.sums.0.iter().filter(|place| place.sum != 0) {
+        let path = arrangement.sums.path_of(place);
+        let around = arrangement.around(place).into_iter().map(|id| arrangement.ordered_in(id));
+        let layout = around.fold(place.count.known(), mix) as u32;
+        if !is_unchecked(&path, unchecked) {
+            let digest = digests.entry(format!("{path}#{layout:x}")).or_default();
+            *digest = digest.wrapping_add(place.sum);
+        }
+    }
+    Ok(digests)
+}
+
+/// The path in a key of [`FieldDigests`].
+pub fn field_of(key: &str) -> &str {
+    key.rsplit_once('#').map_or(key, |(path, _)| path)
+}
