@@ -27,9 +27,7 @@
 //! candidate whose log has, and cannot be elected. For that long it also persists the term 0, so a
 //! restart begins the recovery again.
 
-use {
-    crate::*, RejectionReason::*, Role::*, raft::*, rand::*, std::collections::*, std::sync::Arc,
-};
+use {crate::*, RejectionReason::*, Role::*, raft::*, rand::*, std::collections::*, std::sync::*};
 
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Starts a membership change or a leadership transfer.
