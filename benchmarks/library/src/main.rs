@@ -40,6 +40,8 @@ impl State for Store {
     type Command = Command;
     type Outcome = ();
 
+    const CLONES_ARE_INDEPENDENT: bool = true;
+
     fn apply(&mut self, command: Command) {
         self.data.apply(command);
     }

@@ -143,6 +143,8 @@ fn a_persistent_map_can_take_the_place_of_a_plain_one() -> Result<()> {
         type Command = String;
         type Outcome = ();
 
+        const CLONES_ARE_INDEPENDENT: bool = true;
+
         fn apply(&mut self, order: String) {
             self.sold.insert(order, self.sold.len() + 1);
         }

@@ -58,10 +58,11 @@ impl Encodings {
 }
 
 impl Proposed {
-    /// Whether these are exactly our requests, which have all been encoded.
-    pub(crate) fn covers(&self, transitions: &[impl Any]) -> bool {
-        let ids = self.requests.iter().map(|(id, _)| Some(*id));
-        transitions.iter().map(|transition| (self.id_of)(transition)).eq(ids)
+    /// Returns a function that says whether a transition is one of our requests, and so has been
+    /// encoded. Pass it the transitions in order.
+    pub(crate) fn recognizer(&self) -> impl FnMut(&dyn Any) -> bool {
+        let mut ids = self.requests.iter().map(|(id, _)| *id).peekable();
+        move |transition| (self.id_of)(transition).is_some_and(|id| ids.next_if_eq(&id).is_some())
     }
 
     fn take(&mut self, transition: &impl Any) -> Option<Bytes> {

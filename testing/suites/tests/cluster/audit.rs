@@ -83,23 +83,24 @@ fn hash_maps_and_sets_pass() {
 
 #[test]
 #[should_panic = "data that clones share"]
-fn clones_that_share_their_data() {
-    /// The library would notice a lock that serde gets to see, and would not clone the state.
-    #[derive(Clone, Default, Deserialize)]
-    #[serde(transparent)]
-    struct Hidden(Arc<std::sync::RwLock<BTreeSet<u8>>>);
+fn a_false_promise_that_clones_are_independent() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Shared(Arc<std::sync::RwLock<BTreeSet<u8>>>);
 
-    impl Serialize for Hidden {
-        fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-            self.0.read().unwrap().serialize(to)
+    impl State for Shared {
+        type Command = Edit;
+        type Outcome = ();
+
+        const CLONES_ARE_INDEPENDENT: bool = true;
+
+        fn apply(&mut self, edit: Edit) {
+            let mut set = self.0.write().unwrap();
+            match edit {
+                Edit::Add(key) => set.insert(key),
+                Edit::Remove(key) => set.remove(&key),
+            };
         }
     }
-
-    state!(
-        Shared { set: Hidden },
-        |it, key| it.set.0.write().unwrap().insert(key),
-        it.set.0.write().unwrap().remove(&key)
-    );
     test_state::<Shared>();
 }
 

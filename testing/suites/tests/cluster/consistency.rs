@@ -345,6 +345,8 @@ impl State for Gated {
     type Command = ();
     type Outcome = ();
 
+    const CLONES_ARE_INDEPENDENT: bool = true;
+
     fn apply(&mut self, (): ()) {
         self.0 = [vec![None; 100], vec![Some(Gate(1))]].concat();
     }

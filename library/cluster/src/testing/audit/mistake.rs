@@ -117,7 +117,7 @@ impl Mistake {
                 "a clone has changed along with its original, so a snapshot would have commands \
                  that are then applied again",
                 "data that clones share, as in an `Arc<Mutex<_>>`: use `Arc::make_mut`, or \
-                 implement `Store`",
+                 don't set `CLONES_ARE_INDEPENDENT`",
             ),
             Mistake::Late => (
                 "a snapshot has a command that was applied after `snapshot` had returned",
