@@ -21,7 +21,6 @@ const MAX_AGE: Duration = Duration::from_secs(2);
 /// A recent note.
 pub(crate) struct Heard {
     pub(crate) note: Note,
-    pub(crate) is_confirmed: bool,
     age: Duration,
 }
 
@@ -32,9 +31,18 @@ impl Database {
         let recent = notes.into_iter().filter(|(_, note)| note.age <= MAX_AGE);
         let decoded = recent.filter_map(|(replica, it)| {
             let note = Note::decode(&it.bytes[..]).ok()?;
-            Some((replica, Heard { note, is_confirmed: it.is_confirmed, age: it.age }))
+            Some((replica, Heard { note, age: it.age }))
         });
         decoded.collect()
+    }
+
+    /// Whether all members are responding, and understand this version.
+    pub(super) fn do_all_understand(&self, version: u32) -> bool {
+        let understands = |bytes: &[u8]| Note::decode(bytes).is_ok_and(|it| it.release >= version);
+        let Some(status) = self.node_status() else { return false };
+        let members = Vec::from_iter(status.replicas.iter().map(|member| member.replica));
+        self.replica.with(|handle| handle.have_upgraded(&members, MAX_AGE, understands))
+            == Some(true)
     }
 
     /// The cluster time in milliseconds. A follower goes by the leader's latest note.

@@ -103,19 +103,14 @@ pub(super) async fn maintain_store(database: Arc<Database>) {
         if needs_stamp {
             let call = Call::batch(Vec::new(), retention(&database.config));
             let _ = database.replica.call(|handle| handle.submit_essential(call)).await;
-        } else if version < database.config.release
-            && let Some(common) = common_release(&database)
-            && version < common
-        {
+        } else if let Some(common) = newer_common_version(&database, version) {
             database.make_own_call(Action::RaiseVersion(common)).await;
         }
     }
 }
 
-/// The version that all members understand. One that is not responding counts as 0.
-fn common_release(database: &Database) -> Option<u32> {
-    let mut notes = database.notes();
-    notes.retain(|_, heard| heard.is_confirmed);
-    let replicas = database.node_status()?.replicas;
-    replicas.iter().map(|it| notes.get(&it.replica).map_or(0, |heard| heard.note.release)).min()
+/// The highest version that all members understand, if that is above the `current` one.
+fn newer_common_version(database: &Database, current: u32) -> Option<u32> {
+    let mut newer = (current.checked_add(1)?..=database.config.release).rev();
+    newer.find(|version| database.do_all_understand(*version))
 }

@@ -16,6 +16,7 @@ use crate::backup::target::BackupTarget;
 use crate::calls::Calls;
 use crate::calls::writes::Priority;
 use crate::monitor::notes::MAX_NOTE_BYTES;
+use crate::monitor::rollout::find_laggard;
 use crate::protocol::message::Change;
 use crate::protocol::meta::GroupID;
 use crate::protocol::packet::MAX_COMMAND_BYTES;
@@ -595,6 +596,24 @@ impl<S: Store> Handle<S> {
     /// The latest [note](Self::publish_note) that we have of each member, including this replica.
     pub fn notes(&self) -> BTreeMap<ReplicaID, Note> {
         self.shared.notes()
+    }
+
+    /// Whether all these `members` have upgraded, going by what `is_upgraded` finds in their
+    /// [notes](Self::publish_note). If a number can describe your release, use
+    /// [`wait_for_release`](Self::wait_for_release) instead, which follows the same rules.
+    ///
+    /// A silent member may be in the middle of a rollback. So we must have heard from each member
+    /// within `max_silence`, and since the latest start of any of the others. The answer for no
+    /// members is `false`.
+    pub fn have_upgraded(
+        &self, members: &[ReplicaID], max_silence: Duration, is_upgraded: impl Fn(&[u8]) -> bool,
+    ) -> bool {
+        let now = system::now();
+        let notes = self.shared.notes.lock();
+        let sightings = Vec::from_iter(members.iter().map(|id| (id, notes.content_of(*id, now))));
+        drop(notes);
+        let since = now.checked_sub(max_silence);
+        !members.is_empty() && find_laggard(&sightings, since, |note| is_upgraded(note)).is_none()
     }
 
     /// From now on, calls `observe` with the duration of each write to the log, including its

@@ -145,6 +145,53 @@ impl<S: Service> Node<S> {
         }
     }
 
+    /// Like [`write`](Self::write), for a call of a method. `throttle.rs` explains why the call, or
+    /// its answer, may have to wait.
+    pub(crate) fn call_method<F: Fn() -> Command + Send + 'static>(
+        self: &Arc<Self>, method: &'static str, command: F,
+    ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
+        let node = self.clone();
+        let began = system::now();
+        let ticket = self.shared.throttle.lock().admit(method, began);
+        let submitted = match ticket {
+            Some(ticket) => Ok((ticket, self.write(Handle::submit, command))),
+            None => Err(command),
+        };
+        async move {
+            let outcome = match submitted {
+                Ok((_ticket, write)) => write.await?,
+                // The box keeps the future of every other call small.
+                Err(command) => Box::pin(node.write_when_admitted(method, began, command)).await?,
+            };
+            if matches!(outcome, Outcome::Failed(CallError::Panicked)) {
+                let now = system::now();
+                let delay = node.shared.throttle.lock().delay(now);
+                let wait = (now - began + delay).min(node.call_timeout);
+                let is_over = || (system::now() - began >= wait).then_some(());
+                // The outcome stands even if the replica stops.
+                let _ = node.shared.wait_idly_for(is_over).await;
+            }
+            Ok(outcome)
+        }
+    }
+
+    /// We wait for half of the timeout at most, which leaves the write enough time to get an outcome.
+    async fn write_when_admitted(
+        self: &Arc<Self>, method: &str, began: Instant,
+        command: impl Fn() -> Command + Send + 'static,
+    ) -> Result<Outcome, CallError> {
+        let look = || {
+            let now = system::now();
+            if now - began > self.call_timeout / 2 {
+                return Some(Err(Error::Busy));
+            }
+            self.shared.throttle.lock().admit(method, now).map(Ok)
+        };
+        let _ticket = self.shared.wait_idly_for(look).await??;
+        let write = self.write(Handle::submit, command);
+        self.in_time(began, write).await.map_err(|_| Error::OutcomeUnknown)?
+    }
+
     /// Like [`write`](Self::write), as the last step of an operator's call. The timeout counts from
     /// `began`, because the earlier steps have used up part of it.
     pub(crate) async fn write_in_time(

@@ -32,6 +32,7 @@ mod clock;
 mod command;
 mod context;
 mod error;
+mod frozen;
 mod header;
 mod health;
 mod keys;
@@ -47,6 +48,7 @@ mod state;
 mod state_dir;
 #[cfg(feature = "check")]
 mod test_cluster;
+mod throttle;
 mod timers;
 mod undo;
 mod upgrade;

@@ -12,7 +12,7 @@ use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::shared::Shared;
 use crate::state::Kind;
-use crate::upgrade::{Member, Situation};
+use crate::upgrade::{Member, Situation, awaited};
 use little_raft_cluster::health::{Phase, Status};
 use little_raft_cluster::{Error, Handle, Pending, ReplicaID};
 use little_raft_system as system;
@@ -33,6 +33,9 @@ const MAX_NOTE_AGE: Duration = Duration::from_secs(5);
 const LARGE_LEAD: Duration = Duration::from_secs(60);
 /// A snapshot that fails may fill the disk each time, so we don't hurry. The value is arbitrary.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// A start repeats each undo since the latest snapshot. A snapshot takes about as much work as this
+/// many of them.
+const UNDOS_PER_SNAPSHOT: u64 = 5;
 
 /// A later release may only add fields, at the end.
 #[derive(Serialize, Deserialize)]
@@ -90,12 +93,12 @@ pub(crate) struct Maintenance<S: Service> {
     pace: Pace,
     step: Option<Pending<Outcome>>,
     snapshot: Option<SnapshotRequest>,
-    /// The value of `Summary::enables` that our latest snapshot covers.
-    saved_enables: u64,
+    /// How many reasons for a snapshot we had when we asked for our latest one that succeeded.
+    saved_reasons: u64,
 }
 
 struct SnapshotRequest {
-    enables: u64,
+    reasons: u64,
     made_at: Instant,
     /// `None` once the snapshot has finished or failed.
     pending: Option<Pending<()>>,
@@ -139,7 +142,7 @@ impl<S: Service> Maintenance<S> {
             pace: Pace::default(),
             step: None,
             snapshot: None,
-            saved_enables: 0,
+            saved_reasons: 0,
         }
     }
 
@@ -159,11 +162,11 @@ impl<S: Service> Maintenance<S> {
                 break Error::Stopped;
             }
             self.do_what_is_due(has_state, system::now());
-            self.shared.announce();
+            self.shared.announce_tick();
             self.pause();
         };
         let _ = self.shared.stop.set(reason);
-        self.shared.announce();
+        self.shared.announce_tick();
     }
 
     /// Sleeps for a `TICK`. During a backlog of timers, we wake up as soon as our ticks are done.
@@ -212,13 +215,20 @@ impl<S: Service> Maintenance<S> {
         if header.running() != Some(&self.program) || header.rules < RULES {
             self.advance_upgrade(&header, is_leader, members);
         }
-        self.snapshot_after_enable(now);
+        self.snapshot_if_due(now);
         if is_note_due {
             self.publish_warnings(self.warnings(&header, &notes, quorum));
         }
     }
 
-    fn advance_upgrade(&mut self, header: &Header, is_leader: bool, members: Vec<Member>) {
+    fn advance_upgrade(
+        &mut self, header: &Header, is_leader: bool, members: BTreeMap<ReplicaID, Member>,
+    ) {
+        let awaited = awaited(header, &members);
+        let do_all_have = |is_upgraded: &dyn Fn(Note) -> bool| {
+            let decode = |bytes: &[u8]| postcard::from_bytes(bytes).is_ok_and(is_upgraded);
+            self.handle.have_upgraded(&awaited, MAX_NOTE_AGE, decode)
+        };
         let situation = Situation {
             header,
             program: &self.program,
@@ -226,7 +236,9 @@ impl<S: Service> Maintenance<S> {
             incarnation: self.shared.incarnation,
             is_leader,
             trial_result: self.shared.trial_result_for(header),
-            members,
+            all_have_our_program: do_all_have(&|note| note.program == self.own.program),
+            all_have_our_rules: do_all_have(&|note| note.rules >= RULES),
+            members: members.into_values().collect(),
             seed: new_seed(),
         };
         if let Some(step) = situation.next_step()
@@ -238,22 +250,24 @@ impl<S: Service> Maintenance<S> {
     }
 
     /// The entries before an `Enable` need the old rules and timers, which the next release may have
-    /// deleted. A clean stop would save the state too, but we may be killed.
-    fn snapshot_after_enable(&mut self, now: Instant) {
+    /// deleted. A clean stop would save the state too, but we may be killed. The other reason for a
+    /// snapshot is that the log has calls whose panics are slow to undo.
+    fn snapshot_if_due(&mut self, now: Instant) {
         if let Some(request) = &mut self.snapshot
             && let Some(Poll::Ready(result)) = request.pending.as_mut().map(poll_once)
         {
             request.pending = None;
             if result.is_ok() {
-                self.saved_enables = request.enables;
+                self.saved_reasons = request.reasons;
             }
         }
         let enables = self.shared.summary.lock().enables;
+        let reasons = enables + self.shared.throttle.lock().slow_undos() / UNDOS_PER_SNAPSHOT;
         let is_recent =
-            |it: &SnapshotRequest| it.enables == enables && now - it.made_at < SNAPSHOT_RETRY_DELAY;
-        if enables > self.saved_enables && !self.snapshot.as_ref().is_some_and(is_recent) {
+            |it: &SnapshotRequest| it.reasons == reasons && now - it.made_at < SNAPSHOT_RETRY_DELAY;
+        if reasons > self.saved_reasons && !self.snapshot.as_ref().is_some_and(is_recent) {
             let pending = Some(self.handle.snapshot());
-            self.snapshot = Some(SnapshotRequest { enables, made_at: now, pending });
+            self.snapshot = Some(SnapshotRequest { reasons, made_at: now, pending });
         }
     }
 
@@ -270,23 +284,20 @@ impl<S: Service> Maintenance<S> {
 
     fn members(
         &mut self, status: &Status, notes: &BTreeMap<ReplicaID, Note>, now: Instant,
-    ) -> Vec<Member> {
+    ) -> BTreeMap<ReplicaID, Member> {
         let ids = status.membership.members();
         // While we are cut off, the silence of the others means nothing.
         self.known_since.retain(|id, _| ids.contains(id) && status.leader.is_some());
-        let mut members = Vec::new();
+        let mut members = BTreeMap::new();
         for id in ids {
             let known_since = *self.known_since.entry(id).or_insert(now);
-            members.push(match notes.get(&id) {
-                Some(note) if note.is_confirmed => Member::Heard {
-                    incarnation: note.incarnation,
-                    has_our_program: note.program == self.own.program,
-                    has_our_rules: note.rules >= RULES,
-                },
+            let member = match notes.get(&id) {
+                Some(note) if note.is_confirmed => Member::Heard { incarnation: note.incarnation },
                 Some(_) => Member::Awaited,
                 None if now - known_since < MAX_NOTE_AGE => Member::Awaited,
                 None => Member::Silent,
-            });
+            };
+            members.insert(id, member);
         }
         members
     }

@@ -2,6 +2,7 @@
 //! both.
 
 use crate::context::{at_version, describe_panic, migrating_to, take_failure};
+use crate::frozen::Frozen;
 use crate::service::Service;
 use crate::state::Kind;
 use little_raft_cluster::StoreResult;
@@ -65,12 +66,15 @@ fn is_about_data(kind: io::ErrorKind) -> bool {
 pub(crate) fn migrate_on_trial<S: Service>(
     state: &mut S, versions: RangeInclusive<u32>,
 ) -> StoreResult<MigrationResult> {
-    let cannot_try = |error| format!("the migration cannot be tried: {error}");
-    if !S::Kind::IS_DURABLE {
-        let copy = S::Kind::view(state, S::UNCHECKED_FIELDS).map_err(cannot_try);
-        return Ok(copy.and_then(|mut copy| migrate(&mut copy, versions)));
-    }
+    let mut before = Frozen::empty();
+    S::Kind::freeze(state, &mut before);
     let result = migrate(state, versions);
-    S::Kind::roll_back(state)?;
+    if S::Kind::IS_DURABLE {
+        S::Kind::roll_back(state)?;
+    } else if !S::Kind::thaw(&mut before, state, S::UNCHECKED_FIELDS) {
+        let text = "the trial of a migration cannot be undone, because clones of the state share \
+                    data, and the state cannot be loaded. Nothing is lost: restart this node";
+        return Err(text.into());
+    }
     Ok(result)
 }

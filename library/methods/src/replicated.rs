@@ -86,6 +86,7 @@ impl<S: Service> Replicated<S> {
         handle: Handle<ServiceStore<S>>, shared: Arc<Shared>, wall_clock: fn() -> SystemTime,
         call_timeout: Duration,
     ) -> io::Result<Replicated<S>> {
+        shared.throttle.lock().set_call_timeout(call_timeout);
         let for_health = shared.clone();
         let program = Program::of::<S>();
         handle.amend_health(move |health| health::amend(health, &for_health, &program));
@@ -386,7 +387,7 @@ impl<S: Service> Caller<S> {
                  it, and would become outdated: finish the rollback, or upgrade that node"
             )));
         }
-        Ok(node.write(Handle::submit, move || {
+        Ok(node.call_method(method, move || {
             let key = key.as_ref().map(|(text, lifetime)| Key {
                 text,
                 lifetime: lifetime.as_micros().try_into().unwrap_or(u64::MAX),

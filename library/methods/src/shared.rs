@@ -5,6 +5,7 @@ use crate::clock::Clock;
 use crate::header::Header;
 use crate::keys::KeyUsage;
 use crate::migration::MigrationResult;
+use crate::throttle::Throttle;
 use crate::views::Views;
 use event_listener::Event;
 use little_raft_cluster::Error;
@@ -33,6 +34,7 @@ pub(crate) struct Shared {
     pub(crate) lacking: Mutex<BTreeMap<String, String>>,
     pub(crate) clock: Mutex<Clock>,
     pub(crate) views: Mutex<Views>,
+    pub(crate) throttle: Mutex<Throttle>,
     /// Why the state must no longer be used. A read can discover such a failure too, but has to
     /// leave it to the maintenance thread to stop the replica.
     pub(crate) failure: OnceLock<String>,
@@ -44,6 +46,8 @@ pub(crate) struct Shared {
     /// Fires after each log entry, and at each tick of the maintenance thread. The ticks let a call
     /// notice that its time is up, without an async runtime.
     pub(crate) changed: Event,
+    /// Only fires at the ticks.
+    ticked: Event,
 }
 
 /// The store as of its latest entry.
@@ -91,11 +95,13 @@ impl Shared {
             lacking: Mutex::default(),
             clock: Mutex::default(),
             views: Mutex::default(),
+            throttle: Mutex::default(),
             failure: OnceLock::new(),
             stop: OnceLock::new(),
             is_woken: Mutex::default(),
             woken: Condvar::default(),
             changed: Event::new(),
+            ticked: Event::new(),
         }
     }
 
@@ -120,18 +126,33 @@ impl Shared {
         self.changed.notify(usize::MAX);
     }
 
+    pub(crate) fn announce_tick(&self) {
+        self.announce();
+        self.ticked.notify(usize::MAX);
+    }
+
     /// Resolves with the first `Some` that `look` returns. `look` runs again whenever `changed`
     /// fires.
     pub(crate) async fn wait_for<R>(&self, look: impl Fn() -> Option<R>) -> Result<R, Error> {
+        self.wait_on(&self.changed, look).await
+    }
+
+    /// Like [`wait_for`](Self::wait_for), but `look` only runs at each tick, so that many callers
+    /// can wait without slowing the writes down.
+    pub(crate) async fn wait_idly_for<R>(&self, look: impl Fn() -> Option<R>) -> Result<R, Error> {
+        self.wait_on(&self.ticked, look).await
+    }
+
+    async fn wait_on<R>(&self, event: &Event, look: impl Fn() -> Option<R>) -> Result<R, Error> {
         loop {
-            let changed = self.changed.listen();
+            let fired = event.listen();
             if let Some(reason) = self.stop.get() {
                 return Err(reason.clone());
             }
             if let Some(found) = look() {
                 return Ok(found);
             }
-            changed.await;
+            fired.await;
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The two kinds of state: one that lives in memory, and one that stores its own data on disk.
 
 use crate::console::Console;
+use crate::frozen::Frozen;
 use little_raft_cluster::StoreResult;
 use little_raft_cluster::store::{Encoder, Scan, outdated};
 use little_raft_codec::{Draft, decode, detached_copy, digest_exactly, encode_snapshot};
@@ -210,7 +211,18 @@ pub trait Kind<S> {
         Ok(())
     }
 
+    /// A copy for a slow query, which must not change with the state.
     fn view(state: &S, unchecked: Fields) -> StoreResult<S>;
+
+    /// As for `Frozen::renew`. A durable state has transactions instead.
+    fn freeze(_state: &S, _copy: &mut Frozen<S>) -> bool {
+        false
+    }
+
+    /// As for `Frozen::restore`.
+    fn thaw(_copy: &mut Frozen<S>, _state: &mut S, _unchecked: Fields) -> bool {
+        false
+    }
 
     /// What `check` compares.
     fn digest_for_tests(state: &S) -> Option<u64>;
@@ -284,6 +296,14 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
 
     fn view(state: &S, unchecked: Fields) -> StoreResult<S> {
         Ok(detached_copy(state, unchecked)?)
+    }
+
+    fn freeze(state: &S, copy: &mut Frozen<S>) -> bool {
+        copy.renew(state)
+    }
+
+    fn thaw(copy: &mut Frozen<S>, state: &mut S, unchecked: Fields) -> bool {
+        copy.restore(state, unchecked)
     }
 
     fn digest_for_tests(state: &S) -> Option<u64> {

@@ -1,21 +1,26 @@
 //! Takes back what a method has changed in a struct before it panicked. SQLite does that by itself.
 //!
-//! A clone for each call would cost far too much. So we keep an older copy of the state, and a list
-//! of the calls that have succeeded since. After a panic, we drop the state, and repeat those calls on
-//! the copy. We take a new copy once repeating the list would take ten times as long as copying.
+//! A copy for each call would cost far too much. So we keep an older, [`Frozen`] copy of the state,
+//! and a list of the calls that have succeeded since. After a panic, we go back to the copy, and
+//! repeat those calls. We take a new copy once repeating the list would take ten times as long as
+//! copying, or once panics have made us spend as much time on the list as a new copy would take.
 //!
-//! A panic still costs a copy. So if a client sends the same call many times, we only run it again
-//! once something has changed that the method can see. Nobody can tell that from running it each time,
-//! so the nodes need not agree on what they remember.
+//! A panic still costs a few passes over the state. So if a client sends the same call many times, we
+//! only run it again once something has changed that the method can see. Nobody can tell that from
+//! running it each time, so the nodes need not agree on what they remember. `throttle.rs` deals with
+//! the clients that this does not stop.
 
 use crate::context::{Context, failed_in, noting_time};
+use crate::frozen::Frozen;
 use crate::header::Header;
 use crate::service::Service;
+use crate::shared::Shared;
 use crate::state::Kind;
 use little_raft_cluster::StoreResult;
 use little_raft_system as system;
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// So copies take at most about a tenth of the methods' time.
@@ -29,15 +34,25 @@ const TIME_PER_BYTE: Duration = Duration::from_nanos(10);
 const MAX_PANICS: usize = 16;
 
 pub(crate) struct Undo<S> {
-    /// The state before the calls in `redo`, or `None` until a call needs it.
-    copy: Option<S>,
-    copy_time: Duration,
+    shared: Arc<Shared>,
+    /// The state before the calls in `redo`. It is empty until a call needs it.
+    copy: Frozen<S>,
     redo: Vec<Done>,
     /// The arguments of all those calls, one after the other.
     arguments: Vec<u8>,
-    redo_time: Duration,
+    times: Times,
     /// The calls that have panicked on the present state.
     panics: VecDeque<Panicked>,
+}
+
+/// How long things have taken since we last tried to take a copy.
+#[derive(Default)]
+struct Times {
+    copy: Duration,
+    calls: Duration,
+    slowest_call: Duration,
+    /// The time that we have spent on repeating calls.
+    redo: Duration,
 }
 
 /// The user's code that may change the state.
@@ -63,15 +78,20 @@ struct Panicked {
 }
 
 impl<S: Service> Undo<S> {
-    pub(crate) fn new() -> Undo<S> {
+    pub(crate) fn new(shared: Arc<Shared>) -> Undo<S> {
         Undo {
-            copy: None,
-            copy_time: Duration::ZERO,
+            shared,
+            copy: Frozen::empty(),
             redo: Vec::new(),
             arguments: Vec::new(),
-            redo_time: Duration::ZERO,
+            times: Times::default(),
             panics: VecDeque::new(),
         }
+    }
+
+    /// Forgets everything, because the state has changed in a way that we cannot repeat.
+    pub(crate) fn reset(&mut self) {
+        *self = Undo::new(self.shared.clone());
     }
 
     /// Runs `code`, which must carry out `call`. The inner `Result` has its panic, if any.
@@ -87,7 +107,9 @@ impl<S: Service> Undo<S> {
         if self.panics.iter().any(|earlier| earlier.is_repeated_by(call)) {
             return Ok(Err(Box::new("the same call has just panicked")));
         }
-        self.copy_if_due(state)?;
+        if self.copy.is_empty() || self.times.is_list_too_long() {
+            self.renew_copy(state);
+        }
         let began = system::now();
         let (result, has_asked_for_time) = noting_time(|| run(state));
         let result = result?;
@@ -95,24 +117,30 @@ impl<S: Service> Undo<S> {
             self.record(call, system::now() - began);
             return Ok(result);
         }
-        self.roll_back(state)?;
-        if let Some(arguments) = arguments.map(Vec::from) {
+        let began = system::now();
+        let is_undone = self.roll_back(state)?;
+        let now = system::now();
+        self.shared.throttle.lock().on_undo(name, now - began, now);
+        if !is_undone {
+            log::error!(
+                "the changes of `{name}` stay although it has panicked, because clones of the state \
+                 share data, and the state cannot be loaded: correct its `Deserialize`"
+            );
+            self.reset();
+        } else if let Some(arguments) = arguments.map(Vec::from) {
             self.panics.truncate(MAX_PANICS - 1);
             self.panics.push_front(Panicked { name, arguments, context, has_asked_for_time });
         }
         Ok(result)
     }
 
-    fn copy_if_due(&mut self, state: &S) -> StoreResult<()> {
-        let limit = MIN_REDO_TIME.max(self.copy_time * CALLS_PER_COPY);
-        if self.copy.is_none() || self.redo_time > limit {
-            // The old copy goes first, so that we never have two.
-            *self = Undo { panics: std::mem::take(&mut self.panics), ..Undo::new() };
-            let began = system::now();
-            self.copy = Some(S::Kind::view(state, S::UNCHECKED_FIELDS)?);
-            self.copy_time = system::now() - began;
+    fn renew_copy(&mut self, state: &S) {
+        let began = system::now();
+        if S::Kind::freeze(state, &mut self.copy) {
+            self.redo = Vec::new();
+            self.arguments = Vec::new();
         }
-        Ok(())
+        self.times = Times { copy: system::now() - began, ..Times::default() };
     }
 
     fn record(&mut self, Call { name, arguments, context }: Call<'_>, time: Duration) {
@@ -120,16 +148,21 @@ impl<S: Service> Undo<S> {
         self.arguments.extend_from_slice(arguments.unwrap_or_default());
         let range = start..self.arguments.len();
         let bytes = range.len() + size_of::<Done>();
-        self.redo_time += time + TIME_PER_BYTE * bytes as u32;
+        self.times.calls += time + TIME_PER_BYTE * bytes as u32;
+        self.times.slowest_call = self.times.slowest_call.max(time);
         self.redo.push(Done { name, arguments: arguments.map(|_| range), context });
         self.panics.clear();
     }
 
-    fn roll_back(&mut self, state: &mut S) -> StoreResult<()> {
-        *state = self.copy.take().expect("we have a copy before each call");
-        for Done { name, arguments, context } in self.redo.drain(..) {
+    /// Returns whether the state is back to what it was before the latest call.
+    fn roll_back(&mut self, state: &mut S) -> StoreResult<bool> {
+        if !S::Kind::thaw(&mut self.copy, state, S::UNCHECKED_FIELDS) {
+            return Ok(false);
+        }
+        let began = system::now();
+        for Done { name, arguments, context } in &self.redo {
             let repeat = || match arguments {
-                Some(range) => drop(state.apply(name, &self.arguments[range])),
+                Some(range) => drop(state.apply(name, &self.arguments[range.clone()])),
                 None => drop(state.call_timer(name)),
             };
             if context.run(repeat).map_err(|failure| failed_in(name, failure))?.is_err() {
@@ -140,7 +173,19 @@ impl<S: Service> Undo<S> {
                 return Err(text.into());
             }
         }
-        Ok(())
+        self.times.redo += system::now() - began;
+        if self.times.redo > self.times.copy {
+            self.renew_copy(state);
+        }
+        Ok(true)
+    }
+}
+
+impl Times {
+    /// The slowest call does not count. With `Arc::make_mut`, it is the first call after a copy that
+    /// pays for the clone, and that call alone must not make the next copy due.
+    fn is_list_too_long(&self) -> bool {
+        self.calls - self.slowest_call > MIN_REDO_TIME.max(self.copy * CALLS_PER_COPY)
     }
 }
 

@@ -32,6 +32,8 @@ use crate::command::Step;
 use crate::context::Seed;
 use crate::header::{Header, Program, RULES};
 use crate::migration::MigrationResult;
+use little_raft_cluster::ReplicaID;
+use std::collections::BTreeMap;
 
 /// What one node knows.
 pub(crate) struct Situation<'a> {
@@ -42,6 +44,9 @@ pub(crate) struct Situation<'a> {
     pub(crate) is_leader: bool,
     /// The outcome of the trial that `header` names, if this node has run that trial to its end.
     pub(crate) trial_result: Option<MigrationResult>,
+    /// What `Handle::have_upgraded` says about the [`awaited`] members.
+    pub(crate) all_have_our_program: bool,
+    pub(crate) all_have_our_rules: bool,
     /// All members, including us.
     pub(crate) members: Vec<Member>,
     /// A new seed, in case the step needs one.
@@ -52,12 +57,18 @@ pub(crate) struct Situation<'a> {
 pub(crate) enum Member {
     Heard {
         incarnation: u64,
-        has_our_program: bool,
-        has_our_rules: bool,
     },
     /// We have only just begun to listen to this member, or its note is not confirmed yet.
     Awaited,
     Silent,
+}
+
+/// The members that an upgrade waits for. A new group serves nothing until a program is enabled, so
+/// it does not wait for an initial member that has gone down.
+pub(crate) fn awaited(header: &Header, members: &BTreeMap<ReplicaID, Member>) -> Vec<ReplicaID> {
+    let is_new = header.enabled.is_none();
+    let awaited = members.iter().filter(|(_, member)| !is_new || **member != Member::Silent);
+    awaited.map(|(id, _)| *id).collect()
 }
 
 impl Situation<'_> {
@@ -67,7 +78,7 @@ impl Situation<'_> {
         let enable = || Step::Enable(program.clone());
         match &header.trial {
             Some(trial) if trial.runner == self.incarnation => match self.trial_result.clone()? {
-                Ok(()) if self.do_all_agree() => Some(enable()),
+                Ok(()) if self.all_have_our_program => Some(enable()),
                 Ok(()) => Some(Step::Reset),
                 Err(error) => Some(Step::Fail(error)),
             },
@@ -76,7 +87,7 @@ impl Situation<'_> {
             }
             Some(_) => None,
             None if !self.is_leader => None,
-            None if header.rules < RULES && self.do_all_have_our_rules() => {
+            None if header.rules < RULES && self.all_have_our_rules => {
                 Some(Step::RaiseRules { rules: RULES, seed: self.seed })
             }
             None if !self.is_upgrade_due() => None,
@@ -89,27 +100,12 @@ impl Situation<'_> {
     fn is_upgrade_due(&self) -> bool {
         self.header.enabled.as_deref() != Some(self.program)
             && self.program.version >= self.header.version
-            && self.do_all_agree()
-    }
-
-    fn do_all_agree(&self) -> bool {
-        self.awaited().all(|member| matches!(member, Member::Heard { has_our_program: true, .. }))
-    }
-
-    fn do_all_have_our_rules(&self) -> bool {
-        self.awaited().all(|member| matches!(member, Member::Heard { has_our_rules: true, .. }))
-    }
-
-    /// The members that an upgrade waits for. A new group serves nothing until a program is
-    /// enabled, so it does not wait for an initial member that has gone down.
-    fn awaited(&self) -> impl Iterator<Item = &Member> {
-        let is_new = self.header.enabled.is_none();
-        self.members.iter().filter(move |member| !is_new || **member != Member::Silent)
+            && self.all_have_our_program
     }
 
     fn is_gone(&self, runner: u64) -> bool {
         self.members.iter().all(|member| match member {
-            Member::Heard { incarnation, .. } => *incarnation != runner,
+            Member::Heard { incarnation } => *incarnation != runner,
             Member::Awaited => false,
             Member::Silent => true,
         })
@@ -126,13 +122,12 @@ mod tests {
 
     const US: u64 = 1;
     const PEER: u64 = 2;
-    const NEW: Member = heard(PEER, true);
-    const OLD: Member = heard(PEER, false);
+    const NEW: Member = heard(PEER);
     const SEED: Seed = Seed { key: [7; 32], calls: 0 };
     const RAISE: Step = Step::RaiseRules { rules: RULES, seed: SEED };
 
-    const fn heard(incarnation: u64, has_our_program: bool) -> Member {
-        Member::Heard { incarnation, has_our_program, has_our_rules: true }
+    const fn heard(incarnation: u64) -> Member {
+        Member::Heard { incarnation }
     }
 
     static PROGRAM: LazyLock<Program> = LazyLock::new(|| program(2));
@@ -160,7 +155,9 @@ mod tests {
             incarnation: US,
             is_leader: true,
             trial_result: None,
-            members: vec![heard(US, true), peer],
+            all_have_our_program: peer == NEW,
+            all_have_our_rules: peer == NEW,
+            members: vec![heard(US), peer],
             seed: SEED,
         }
     }
@@ -168,9 +165,8 @@ mod tests {
     #[test]
     fn an_upgrade_waits_until_all_members_have_the_same_program() {
         let header = serving(None);
-        for peer in [OLD, Awaited, Silent] {
-            assert_eq!(leader(&header, peer).next_step(), None);
-        }
+        let mixed = Situation { all_have_our_program: false, ..leader(&header, NEW) };
+        assert_eq!(mixed.next_step(), None);
         assert_eq!(leader(&header, NEW).next_step(), Some(Step::Prepare { runner: US }));
         assert_eq!(Situation { is_leader: false, ..leader(&header, NEW) }.next_step(), None);
         let step = Situation { has_migration: false, ..leader(&header, NEW) }.next_step();
@@ -179,24 +175,25 @@ mod tests {
 
     #[test]
     fn a_new_group_does_not_wait_for_an_initial_member_that_is_down() {
+        let members = BTreeMap::from([(1, NEW), (2, Awaited), (3, Silent)]);
         let header = Header::new(2);
-        assert_eq!(leader(&header, Awaited).next_step(), None);
-        assert_eq!(leader(&header, Silent).next_step(), Some(RAISE));
+        assert_eq!(awaited(&header, &members), [1, 2]);
+        assert_eq!(awaited(&serving(None), &members), [1, 2, 3]);
+        assert_eq!(leader(&header, NEW).next_step(), Some(RAISE));
         let header = Header { rules: RULES, ..header };
-        assert_eq!(leader(&header, Silent).next_step(), Some(Step::Enable(program(2))));
+        assert_eq!(leader(&header, NEW).next_step(), Some(Step::Enable(program(2))));
     }
 
     #[test]
     fn new_rules_wait_until_all_members_have_them_whatever_their_programs() {
         let header = Header { rules: 1, ..serving(None) };
-        let lacking =
-            Member::Heard { incarnation: PEER, has_our_program: false, has_our_rules: false };
-        for peer in [lacking, Awaited, Silent] {
-            assert_eq!(leader(&header, peer).next_step(), None);
-        }
-        for peer in [OLD, NEW] {
-            assert_eq!(leader(&header, peer).next_step(), Some(RAISE));
-        }
+        let step = |all_have_our_program, all_have_our_rules| {
+            Situation { all_have_our_program, all_have_our_rules, ..leader(&header, NEW) }
+                .next_step()
+        };
+        assert_eq!(step(false, false), None);
+        assert_eq!(step(false, true), Some(RAISE));
+        assert_eq!(step(true, true), Some(RAISE));
     }
 
     #[test]
@@ -213,11 +210,8 @@ mod tests {
     #[test]
     fn a_member_that_may_be_rolled_back_during_the_trial_calls_the_migration_off() {
         let header = serving(Some(US));
-        for peer in [OLD, Silent] {
-            let step =
-                Situation { trial_result: Some(Ok(())), ..leader(&header, peer) }.next_step();
-            assert_eq!(step, Some(Step::Reset));
-        }
+        let situation = Situation { trial_result: Some(Ok(())), ..leader(&header, Silent) };
+        assert_eq!(situation.next_step(), Some(Step::Reset));
     }
 
     #[test]
@@ -226,7 +220,7 @@ mod tests {
         for peer in [NEW, Awaited] {
             assert_eq!(leader(&header, peer).next_step(), None);
         }
-        for peer in [Silent, heard(3, true)] {
+        for peer in [Silent, heard(3)] {
             assert!(matches!(leader(&header, peer).next_step(), Some(Step::Fail(_))));
         }
         let failed = Header { migration_error: Some("no".into()), ..serving(None) };

@@ -8,6 +8,7 @@ use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
+use crate::monitor::rollout::{Sighting, find_laggard};
 use std::time::Instant;
 
 /// Roughly how much memory a waiting call takes.
@@ -20,8 +21,8 @@ struct Call {
     deadline: Instant,
 }
 
-/// A member, and the release in its latest note, with the time at which that arrived.
-pub(crate) type MemberRelease = (Address, Option<(u32, Instant)>);
+/// A member, and the release in its latest note.
+pub(crate) type MemberRelease = (Address, Option<Sighting<u32>>);
 
 pub(crate) struct ReleaseCalls {
     waiting: Vec<Call>,
@@ -33,9 +34,8 @@ pub(crate) struct ReleaseCalls {
 pub(crate) fn check_release(
     members: &[MemberRelease], release: u32, began_at: Instant,
 ) -> Result<(), Error> {
-    let is_upgraded = |(named, at)| named >= release && at > began_at;
-    match members.iter().find(|(_, latest)| !latest.is_some_and(is_upgraded)) {
-        Some((address, _)) => Err(Error::NotUpgraded { address: address.to_string() }),
+    match find_laggard(members, Some(began_at), |named| *named >= release) {
+        Some(address) => Err(Error::NotUpgraded { address: address.to_string() }),
         None if members.is_empty() => Err(Error::Timeout),
         None => Ok(()),
     }

@@ -4,6 +4,7 @@
 //! news of a follower is as fresh as that follower's latest answer, and every member hears from every
 //! other about twice a second. Release 0.4 ignores these bytes, and sends none.
 
+use crate::monitor::rollout::Sighting;
 use little_raft::{Index, Membership, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -31,12 +32,21 @@ pub(super) struct Reports {
 struct Heard {
     /// `None` if the member runs release 0.4.
     report: Option<Report>,
+    /// Since when the member has named the same release, without being down.
+    since: Instant,
     at: Instant,
+}
+
+fn release_in(report: Option<Report>) -> u32 {
+    report.map_or(0, |report| report.release)
 }
 
 impl Reports {
     pub(super) fn record(&mut self, from: ReplicaID, report: Option<Report>, now: Instant) {
-        self.latest.insert(from, Heard { report, at: now });
+        let earlier = self.latest.get(&from);
+        let unchanged = earlier.filter(|it| release_in(it.report) == release_in(report));
+        let since = unchanged.map_or(now, |earlier| earlier.since);
+        self.latest.insert(from, Heard { report, since, at: now });
     }
 
     pub(super) fn on_down(&mut self, id: ReplicaID) {
@@ -67,10 +77,9 @@ impl Reports {
         heard.report.is_none_or(|report| report.keeps_up && report.applied >= index)
     }
 
-    /// A member's release, and when we last heard from that member.
-    pub(super) fn release_of(&self, id: ReplicaID) -> Option<(u32, Instant)> {
+    pub(super) fn release_of(&self, id: ReplicaID) -> Option<Sighting<u32>> {
         let heard = self.latest.get(&id)?;
-        Some((heard.report.map_or(0, |report| report.release), heard.at))
+        Some(Sighting { claim: release_in(heard.report), heard: heard.since..=heard.at })
     }
 }
 
@@ -84,7 +93,7 @@ mod tests {
         let mut reports = Reports::default();
         reports.record(2, None, now);
         assert!(reports.keeps_up(2, 100) && !reports.sends_reports(2));
-        assert_eq!(reports.release_of(2), Some((0, now)));
+        assert_eq!(reports.release_of(2).map(|it| it.claim), Some(0));
         reports.on_down(2);
         assert!(!reports.keeps_up(2, 0));
     }

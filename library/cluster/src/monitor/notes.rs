@@ -5,6 +5,7 @@
 //! process that has ended. We drop a note as soon as its member has restarted. While the member is
 //! merely down, we cannot know that, so each note says whether it is [confirmed](Note::is_confirmed).
 
+use super::rollout::Sighting;
 use crate::api::health::Note;
 use crate::protocol::message::{NoteUpdate, NoteVersion};
 use bytes::Bytes;
@@ -20,6 +21,7 @@ pub(crate) const MAX_NOTE_BYTES: usize = 4096;
 pub(crate) struct Notes {
     own_id: ReplicaID,
     own_release: u32,
+    started_at: Instant,
     next_version: NoteVersion,
     /// The latest note of each member, including ours.
     latest: BTreeMap<ReplicaID, Latest>,
@@ -42,6 +44,7 @@ impl Notes {
         let mut notes = Notes {
             own_id,
             own_release,
+            started_at: now,
             next_version: NoteVersion { incarnation: system::random(), number: 0 },
             latest: BTreeMap::new(),
             incarnations: BTreeMap::new(),
@@ -107,12 +110,19 @@ impl Notes {
         }
     }
 
-    /// The release in a member's latest note, and when we last got that note.
-    pub(crate) fn release_of(&self, id: ReplicaID, now: Instant) -> Option<(u32, Instant)> {
+    /// The release in a member's latest note. We know our own even if we have no note.
+    pub(crate) fn release_of(&self, id: ReplicaID, now: Instant) -> Option<Sighting<u32>> {
         if id == self.own_id {
-            return Some((self.own_release, now));
+            return Some(Sighting { claim: self.own_release, heard: self.started_at..=now });
         }
-        self.latest.get(&id).map(|latest| (latest.update.release, *latest.heard.end()))
+        let latest = self.latest.get(&id)?;
+        Some(Sighting { claim: latest.update.release, heard: latest.heard.clone() })
+    }
+
+    /// The content of a member's latest note.
+    pub(crate) fn content_of(&self, id: ReplicaID, now: Instant) -> Option<Sighting<Bytes>> {
+        let claim = self.latest.get(&id)?.update.bytes.clone();
+        Some(Sighting { claim, heard: self.release_of(id, now)?.heard })
     }
 
     /// Returns the notes of these members, and forgets those of any others.

@@ -44,6 +44,7 @@ impl WalHandle {
 
 pub(crate) struct GroupStorage {
     wal: Arc<Mutex<GroupWal>>,
+    /// The latest snapshot reaches at least to the log's base, or the entries in between are lost.
     snapshots: SnapshotFiles,
     /// As in `Config`.
     snapshot_bytes: usize,
@@ -112,6 +113,7 @@ impl Storage<Transition, SnapshotData> for GroupStorage {
     fn persist(&mut self, mut update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
         // Whoever has written or fetched the snapshot has made its file durable.
         let snapshot = update.snapshot.take();
+        debug_assert!(snapshot.as_ref().is_none_or(|it| it.last().index >= update.base.index));
         let mut write = self.wal.lock().begin_write(with_snapshot(update, None))?;
         write.make_durable()?;
         self.wal.lock().end_write(write)?;

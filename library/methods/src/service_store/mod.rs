@@ -341,12 +341,13 @@ impl<S: Service> Inner<S> {
         let (state_dir, state) = StateDir::open_state::<S>(dir)?;
         let (own, position) = Own::from_records(&S::Kind::records(&state)?)?;
         own.header.check_usable::<S>()?;
+        let shared = Arc::new(Shared::new(own.header.clone()));
         let mut inner = Inner {
-            shared: Arc::new(Shared::new(own.header.clone())),
+            shared: shared.clone(),
             state,
             state_dir,
             own,
-            undo: Undo::new(),
+            undo: Undo::new(shared),
             position,
             // `Durable::open` may have created tables, and `adopt` may fill them.
             unsaved_since: Some(system::now()),
@@ -361,7 +362,7 @@ impl<S: Service> Inner<S> {
 
     fn restore(&mut self, own: Own, from: &mut dyn Read) -> StoreResult<()> {
         own.header.check_usable::<S>()?;
-        self.undo = Undo::new();
+        self.undo.reset();
         let records = || own.for_checkpoint(self.position);
         StateDir::load_state(self.state_dir.as_mut(), &mut self.state, from, records)?;
         self.own = own;
@@ -642,7 +643,7 @@ impl<S: Service> Inner<S> {
     }
 
     fn run_migration<R>(&mut self, run: impl FnOnce(&mut S) -> StoreResult<R>) -> StoreResult<R> {
-        self.undo = Undo::new();
+        self.undo.reset();
         let header = &self.own.header;
         let context = match header.trial {
             Some(Trial { time, term, .. }) => Context { time, term, ..header.context() },

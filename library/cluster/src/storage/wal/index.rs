@@ -27,6 +27,7 @@ pub(super) struct Extent {
     /// The records' entries that no later record has replaced. The range is never empty.
     pub(super) entries: Range<Index>,
     pub(super) place: Place,
+    /// The index's `total` before these records. It grows from one extent to the next.
     before: Sizes,
 }
 
@@ -101,13 +102,27 @@ impl EntryIndex {
             if continues {
                 last.entries.end = entries.end;
                 last.place.bytes.end = place.bytes.end;
-                return;
+                return self.check_newest_extents();
             }
             last.entries.end = last.entries.end.min(entries.start);
         }
         if !entries.is_empty() {
             self.extents.push_back(Extent { entries, place, before });
         }
+        self.check_newest_extents();
+    }
+
+    /// Only the newest extent ever changes, so this checks all of them over time. A damaged log may
+    /// have gaps between its extents, until `load` refuses it.
+    fn check_newest_extents(&self) {
+        let mut newest_first = self.extents.iter().rev();
+        let Some(newest) = newest_first.next() else { return };
+        debug_assert!(!newest.entries.is_empty());
+        debug_assert!(newest.before.on_disk <= self.total.on_disk);
+        let Some(previous) = newest_first.next() else { return };
+        debug_assert!(!previous.entries.is_empty() && previous.entries.end <= newest.entries.start);
+        debug_assert!(previous.before.on_disk <= newest.before.on_disk);
+        debug_assert!(previous.place.record < newest.place.record);
     }
 
     /// Forgets the compacted entries that nobody needs, or that take too much space.

@@ -50,17 +50,19 @@ pub struct Wal<T, D = Vec<u8>> {
     /// Held while the directory is in use.
     lock: Option<Arc<Lock>>,
     segment_size: u64,
-    /// The segments, oldest first. We append to the last one.
+    /// The segments, oldest first. We append to the last one, and never free it. We only free a
+    /// segment whose entries are all at or before `base`.
     segments: VecDeque<Segment>,
     index: EntryIndex,
     retention: Retention,
-    /// The number of the next record.
+    /// The number of the next record. No segment begins after it.
     next_record: u64,
     /// The number of the record that came with the latest snapshot, which also names its file.
     snapshot: Option<u64>,
     /// Entries up to this index have been compacted.
     base: Index,
-    /// True once the log has been loaded, and for as long as no write fails.
+    /// True once the log has been loaded, and for as long as no write fails. It is false during a
+    /// write, so there is only one write at a time.
     is_ready: bool,
     data: PhantomData<fn() -> (T, D)>,
 }
@@ -261,14 +263,21 @@ impl<T, D> Wal<T, D> {
 
     fn pop_segment(&mut self) -> Option<Segment> {
         let segment = self.segments.pop_front()?;
+        debug_assert!(segment.max_index <= self.base, "a start needs this segment's entries");
+        debug_assert!(
+            self.segments.front().is_some_and(|next| next.end > 0),
+            "it has the latest vote"
+        );
         self.index.forget_segment(segment.first_record);
         Some(segment)
     }
 
     fn push_segment(&mut self, segment: Segment) {
         if let Some(previous) = self.segments.back_mut() {
+            debug_assert!(previous.first_record <= segment.first_record);
             previous.close();
         }
+        debug_assert!(segment.first_record <= self.next_record);
         self.segments.push_back(segment);
     }
 
@@ -440,6 +449,7 @@ impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> Wal<T, D>
     }
 
     pub(crate) fn end_write(&mut self, write: Write<T, D>) -> io::Result<()> {
+        debug_assert!(!self.is_ready, "the log was loaded or rewritten during a write");
         let Write { append, update, last, has_snapshot, .. } = write;
         let segment = self.segments.back_mut().expect("the newest segment is never freed");
         let bytes = segment.end_append(append);

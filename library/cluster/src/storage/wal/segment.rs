@@ -22,7 +22,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) path: PathBuf,
-    /// Only the newest segment is open.
+    /// Only the newest segment is open. During a write, the `Append` has the file.
     file: Option<File>,
     /// Identifies the segment's file, whatever becomes of its name.
     id: u128,
@@ -31,9 +31,10 @@ pub(crate) struct Segment {
     /// The highest log index that any of the segment's records reaches. Once the log is compacted
     /// up to that index, the segment is no longer needed.
     pub(crate) max_index: Index,
-    /// The offset of the last record.
+    /// The offset of the last record, which is at most `end`.
     last_record_at: u64,
-    /// The offset at which the next record goes.
+    /// The offset at which the next record goes. It is a multiple of `SECTOR`, so that a torn write
+    /// cannot damage an earlier record. In a segment that we append to, it is within `length`.
     pub(crate) end: u64,
     /// The length of the file.
     pub(crate) length: u64,
@@ -96,6 +97,8 @@ impl Segment {
     pub(crate) fn begin_append(
         &mut self, owner: RecordOwner, number: u64, content: &[u8], growth: u64,
     ) -> io::Result<Append> {
+        debug_assert!(self.last_record_at <= self.end && self.end <= self.length);
+        debug_assert!(self.end.is_multiple_of(SECTOR as u64));
         let mut bytes = Vec::with_capacity(record_length(content));
         write_record(&mut bytes, owner, number, content, content.len())?;
         let zeros = if self.end + bytes.len() as u64 > self.length { growth } else { 0 };
@@ -104,6 +107,7 @@ impl Segment {
 
     /// Takes the file back once the record is durable, and returns where the record is.
     pub(crate) fn end_append(&mut self, append: Append) -> Range<u64> {
+        debug_assert!(self.file.is_none());
         self.file = Some(append.file);
         self.last_record_at = append.offset;
         self.end = append.offset + append.bytes.len() as u64;

@@ -1,0 +1,154 @@
+//! Keeps the callers of a method that panics from taking the other callers' time.
+//!
+//! Undoing a panic takes a few passes over the whole state, and all writes wait meanwhile. Once a
+//! call is in the log, every node has to run it, so we can only slow such calls down where they come
+//! in. After each undo, the store is owed a *rest* of several times as long. Every node undoes every
+//! panic, so each has about the same idea of that rest, wherever the calls came from.
+//!
+//! We cannot tell which calls are going to panic, but we know which ones have. So a caller only hears
+//! of its panic when the rest is over. That holds back just the clients that repeat such a call,
+//! whatever their arguments, and nobody else who calls the same method.
+//!
+//! But no call waits beyond its timeout, and some clients don't wait at all. So a method that has
+//! panicked only gets as many calls into the log as we could hold back if they all panicked. Its
+//! other calls wait, and then fail with `Busy`, including those that would have succeeded.
+
+use crate::shared::Count;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Undos take an eighth of the time at most. That leaves room for the snapshots that they cause.
+const REST_FACTOR: u32 = 8;
+/// Nobody waits for a shorter rest, so a rare panic in a small state is reported at once.
+const MIN_REST: Duration = Duration::from_millis(100);
+/// A start can repeat thousands of undos that are quicker than this.
+const SLOW_UNDO: Duration = Duration::from_millis(1);
+
+#[derive(Default)]
+pub(crate) struct Throttle {
+    /// This is zero until the node takes calls.
+    call_timeout: Duration,
+    rest_until: Option<Instant>,
+    /// What the latest undo has added to the rest.
+    latest_rest: Duration,
+    /// The methods that have panicked during this rest, each with its calls that are under way.
+    suspects: BTreeMap<&'static str, Count>,
+    slow_undos: u64,
+}
+
+/// Lets a call into the log. Keep it until the call has its outcome.
+pub(crate) struct Ticket {
+    _counted: Option<Arc<()>>,
+}
+
+impl Throttle {
+    pub(crate) fn set_call_timeout(&mut self, call_timeout: Duration) {
+        self.call_timeout = call_timeout;
+    }
+
+    /// How many undos have taken long enough to slow down a start.
+    pub(crate) fn slow_undos(&self) -> u64 {
+        self.slow_undos
+    }
+
+    pub(crate) fn on_undo(&mut self, method: &'static str, time: Duration, now: Instant) {
+        self.slow_undos += u64::from(time >= SLOW_UNDO);
+        let owed = self.owed(now);
+        if owed.is_zero() {
+            self.suspects.clear();
+        }
+        self.suspects.entry(method).or_default();
+        self.latest_rest = time * REST_FACTOR;
+        // A node that replays many old panics must not refuse their method for hours.
+        let owed = owed.min(self.call_timeout.saturating_mul(2));
+        self.rest_until = Some(now + owed + self.latest_rest);
+    }
+
+    fn owed(&self, now: Instant) -> Duration {
+        self.rest_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
+    }
+
+    /// How long a caller whose call has just panicked has to wait for that answer.
+    pub(crate) fn delay(&self, now: Instant) -> Duration {
+        self.owed(now).saturating_sub(MIN_REST)
+    }
+
+    /// Returns `None` if a call of this method has to wait.
+    pub(crate) fn admit(&self, method: &str, now: Instant) -> Option<Ticket> {
+        let Some(calls) = self.suspects.get(method) else { return Some(Ticket { _counted: None }) };
+        let owed = self.owed(now);
+        let at_worst = owed + self.latest_rest.saturating_mul(calls.get() as u32);
+        let has_room = owed.is_zero() || at_worst <= self.call_timeout;
+        has_room.then(|| Ticket { _counted: Some(calls.enter()) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    fn throttle() -> Throttle {
+        Throttle { call_timeout: TIMEOUT, ..Throttle::default() }
+    }
+
+    /// Plays ten minutes of 32 clients whose calls all panic, and returns the percentage of the time
+    /// that the store spends on undos, and whether a 33rd caller of their method ever had to wait.
+    fn flood(undo: Duration, do_clients_wait: bool) -> (u128, bool) {
+        let mut throttle = throttle();
+        let start = Instant::now();
+        let mut now = start;
+        let mut back_at = [start; 32];
+        let mut busy = Duration::ZERO;
+        let mut was_held_up = false;
+        while now - start < Duration::from_secs(600) {
+            was_held_up |= throttle.admit("take", now).is_none();
+            assert!(throttle.admit("put", now).is_some());
+            let began = now;
+            let mut admitted = Vec::new();
+            for client in (0..32).filter(|client| back_at[*client] <= now) {
+                admitted.extend(throttle.admit("take", now).map(|ticket| (client, ticket)));
+            }
+            for (client, _ticket) in admitted {
+                now += undo;
+                busy += undo;
+                throttle.on_undo("take", undo, now);
+                if do_clients_wait {
+                    back_at[client] = (now + throttle.delay(now)).min(began + TIMEOUT);
+                }
+            }
+            now += Duration::from_millis(50);
+        }
+        (100 * busy.as_millis() / (now - start).as_millis(), was_held_up)
+    }
+
+    #[test]
+    fn clients_that_keep_panicking_get_a_small_share_of_the_time() {
+        for millis in [2, 20, 200, 2000] {
+            for do_clients_wait in [true, false] {
+                let (percent, _) = flood(Duration::from_millis(millis), do_clients_wait);
+                assert!((5..=25).contains(&percent), "{percent} % with undos of {millis} ms");
+            }
+        }
+    }
+
+    #[test]
+    fn other_callers_of_the_method_only_wait_if_delaying_the_answers_is_not_enough() {
+        let (_, was_held_up) = flood(Duration::from_millis(20), true);
+        assert!(!was_held_up);
+        let (_, was_held_up) = flood(Duration::from_millis(200), true);
+        assert!(was_held_up);
+    }
+
+    #[test]
+    fn many_old_panics_only_close_their_method_for_a_moment() {
+        let mut throttle = throttle();
+        let now = Instant::now();
+        for _ in 0..1000 {
+            throttle.on_undo("take", Duration::from_secs(1), now);
+        }
+        assert!(throttle.admit("take", now + 2 * TIMEOUT).is_some());
+    }
+}
