@@ -2,6 +2,8 @@
 
 #![allow(unreachable_pub, dead_code)] // Nobody uses the generated clients.
 
+mod undo;
+
 use super::*;
 use crate::context::{microseconds, system_time};
 use crate::pace::{MAX_BLIND_TICKS, Pace, TICK};

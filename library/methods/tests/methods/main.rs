@@ -5,6 +5,7 @@
 mod calls;
 mod formats;
 mod keys;
+mod panics;
 #[path = "../check/seats.rs"]
 mod seats;
 mod support;

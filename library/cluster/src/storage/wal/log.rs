@@ -263,7 +263,7 @@ impl<T, D> Wal<T, D> {
 
     fn pop_segment(&mut self) -> Option<Segment> {
         let segment = self.segments.pop_front()?;
-        debug_assert!(segment.max_index <= self.base, "a start needs this segment's entries");
+        debug_assert!(self.base >= segment.max_index, "a start needs this segment's entries");
         debug_assert!(
             self.segments.front().is_some_and(|next| next.end > 0),
             "it has the latest vote"
