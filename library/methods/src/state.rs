@@ -212,7 +212,7 @@ pub trait Kind<S> {
     }
 
     /// A copy for a slow query, which must not change with the state.
-    fn view(state: &S, unchecked: Fields) -> StoreResult<S>;
+    fn view(state: &S, options: Options) -> StoreResult<S>;
 
     /// As for `Frozen::renew`. A durable state has transactions instead.
     fn freeze(_state: &S, _copy: &mut Frozen<S>) -> bool {
@@ -294,8 +294,11 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
         Ok(Box::new(|to| encoded?(to)))
     }
 
-    fn view(state: &S, unchecked: Fields) -> StoreResult<S> {
-        Ok(detached_copy(state, unchecked)?)
+    fn view(state: &S, options: Options) -> StoreResult<S> {
+        if options.clones_are_independent {
+            return Ok(state.clone());
+        }
+        Ok(detached_copy(state, options.unchecked)?)
     }
 
     fn freeze(state: &S, copy: &mut Frozen<S>) -> bool {
@@ -365,7 +368,7 @@ impl<S: Durable> Kind<S> for OnDisk {
         state.files()
     }
 
-    fn view(state: &S, _: Fields) -> StoreResult<S> {
+    fn view(state: &S, _: Options) -> StoreResult<S> {
         state.view()
     }
 

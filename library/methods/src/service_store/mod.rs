@@ -185,7 +185,7 @@ impl<S: Service> ServiceStore<S> {
     pub(crate) fn view(&self) -> StoreResult<(S, Header)> {
         let mut inner = self.inner.lock();
         self.save_for_reader(&mut inner)?;
-        Ok((S::Kind::view(&inner.state, S::UNCHECKED_FIELDS)?, inner.own.header.clone()))
+        Ok((S::Kind::view(&inner.state, S::OPTIONS)?, inner.own.header.clone()))
     }
 
     /// Fills a new state from a file in the store's own format.
