@@ -4,11 +4,12 @@
 //! library only sees a [`DynStore`], whose commands are bytes, and whose outcomes are boxed.
 
 use super::error::{StoreResult, to_io};
-use super::scan::{Order, Scan};
+use super::scan::{Order, Scan, Scanned};
 use super::snapshot_writer::{Encoder, SnapshotWriter};
 use super::store::{AnyOutcome, Batch, CommandSource, Owner, Position, Store};
 use bytes::Bytes;
 use little_raft::{LogId, Term};
+use little_raft_codec::Fields;
 use std::any::Any;
 use std::io::{self, ErrorKind, Read};
 use std::path::PathBuf;
@@ -155,6 +156,22 @@ impl dyn DynStore {
             Some(digest) => Ok(Some(digest)),
             None => self.scan()?.map(|scan| scan.run(&|| false)).transpose(),
         }
+    }
+
+    /// Hashes a `State` directly, on the calling thread. If that does not give the `expected`
+    /// digest, and the state has varying fields, the result leaves those out instead.
+    pub(crate) fn hash_against(&self, expected: u64, order: Order) -> io::Result<Option<Scanned>> {
+        let Some(scan) = self.scan_directly(order)? else { return Ok(None) };
+        let scanned = scan.run_for_round(&|| false, order, &Fields::new())?;
+        if scanned.digest.in_any_order == expected {
+            return Ok(Some(scanned));
+        }
+        Ok(self.probe().or(Some(scanned)))
+    }
+
+    /// Scans the store on the calling thread, as [`Scan::probe`] does.
+    pub(crate) fn probe(&self) -> Option<Scanned> {
+        self.scan().ok()??.probe()
     }
 
     /// The position of the store, unless it is free to join any group.

@@ -3,6 +3,7 @@
 //! * `state`, `store`: the two traits, of which a user implements one.
 //! * `command`, `snapshot_writer`: how a store's commands and data become bytes.
 //! * `scan`, `view_thread`: a digest in the background, and a view that borrows its database.
+//! * `exemptions`: how a digest says that it leaves fields out.
 //! * `dyn_store`: a store with its type erased, as the rest of the library sees it.
 //! * `config`: the settings of a replica.
 //! * `address`: the addresses of hosts, and the names of groups.
@@ -18,6 +19,7 @@ pub(crate) mod config;
 pub(crate) mod cursor;
 pub(crate) mod dyn_store;
 pub(crate) mod error;
+pub(crate) mod exemptions;
 pub(crate) mod feed;
 pub(crate) mod health;
 pub(crate) mod loss_mark;

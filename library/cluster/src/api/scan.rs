@@ -1,6 +1,7 @@
 //! A digest that is computed in the background.
 
 use super::error::{StoreResult, to_io};
+use super::exemptions::marked;
 use super::snapshot_writer::SnapshotWriter;
 use super::view_thread::{Freeze, ViewThread};
 use little_raft_codec::{FieldDigests, Fields, Loadable, StateDigest, field_of, varying_fields};
@@ -23,7 +24,8 @@ pub struct Scan {
     run: Box<Run>,
 }
 
-type Run = dyn FnOnce(&dyn Fn() -> bool, Order) -> StoreResult<Scanned> + Send;
+/// The fields are exempt because they vary at another member.
+type Run = dyn FnOnce(&dyn Fn() -> bool, Order, &Fields) -> StoreResult<Scanned> + Send;
 
 /// Who wants to know the order of a value's lists and strings. The digest itself ignores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,27 +75,25 @@ pub(crate) fn hash_value(value: &impl Serialize, order: Order) -> StoreResult<Sc
 /// Hashes what a replica would have after it has loaded a value whose own digest is `original`.
 fn hash_loaded<V: Serialize + DeserializeOwned>(
     bytes: Option<Loadable<V>>, header: Option<u64>, original: StateDigest, order: Order,
+    exempt: &Fields,
 ) -> StoreResult<Scanned> {
     let load = || bytes.as_ref()?.load();
     // Such a value is stored in another format, if at all.
     let Some(copy) = load() else { return Ok(original.into()) };
     let copy = &hashed(header, &copy);
     let mut scanned = hash_value(copy, order)?;
-    let has_changed = scanned.digest.in_any_order != original.in_any_order;
-    if !has_changed && order != Order::ForSimulation {
-        return Ok(scanned);
+    let load_again = || load().ok_or("the same bytes can only be loaded once");
+    if scanned.digest.in_any_order != original.in_any_order {
+        scanned.varying = varying_fields(copy, &hashed(header, &load_again()?))?;
     }
-    let second = load().ok_or("the same bytes can only be loaded once")?;
-    let second = &hashed(header, &second);
-    if has_changed {
-        scanned.varying = varying_fields(copy, second)?;
-    }
-    if !scanned.varying.is_empty() {
-        scanned.digest.in_any_order = digest_without(copy, &scanned.varying)?;
-        scanned.order.retain(|key, _| !scanned.varying.contains(field_of(key)));
+    let exempt = exempt | &scanned.varying;
+    if !exempt.is_empty() {
+        scanned.digest.in_any_order = marked(digest_without(copy, &exempt)?, &exempt);
+        scanned.order.retain(|key, _| !exempt.contains(field_of(key)));
     } else if order == Order::ForSimulation {
         let in_order = digest_in_order(copy)?;
-        scanned.digest.in_order = (digest_in_order(second)? == in_order).then_some(in_order);
+        let is_stable = digest_in_order(&hashed(header, &load_again()?))? == in_order;
+        scanned.digest.in_order = is_stable.then_some(in_order);
     }
     Ok(scanned)
 }
@@ -103,7 +103,9 @@ impl Scan {
     /// replica is stopping. If a scan takes long, call that function now and then, and give up with
     /// an error.
     pub fn new(hash: impl FnOnce(&dyn Fn() -> bool) -> StoreResult<u64> + Send + 'static) -> Scan {
-        Scan { run: Box::new(|is_cancelled, _| Ok(StateDigest::from(hash(is_cancelled)?).into())) }
+        Scan {
+            run: Box::new(|is_cancelled, _, _| Ok(StateDigest::from(hash(is_cancelled)?).into())),
+        }
     }
 
     /// Like [`new`](Self::new), for a view that [borrows](SnapshotWriter::borrowing) from your database.
@@ -126,7 +128,7 @@ impl Scan {
 
     /// Hashes a snapshot. That works if equal data always gives the same bytes, as sorted rows do.
     pub fn of_snapshot(snapshot: SnapshotWriter) -> Scan {
-        let run = |is_cancelled: &dyn Fn() -> bool, _| {
+        let run = |is_cancelled: &dyn Fn() -> bool, _, _: &Fields| {
             let (size, checksum) = snapshot.checksum(is_cancelled)?;
             let hash = (size << u32::BITS) | u64::from(checksum);
             Ok(StateDigest { encoded_bytes: size.try_into().ok(), ..hash.into() }.into())
@@ -146,9 +148,9 @@ impl Scan {
         value: &V, header: Option<u64>,
     ) -> Scan {
         let frozen = digest_of_state(&hashed(header, value)).map(|it| (it, Loadable::of(value)));
-        let run = move |_: &dyn Fn() -> bool, order| {
+        let run = move |_: &dyn Fn() -> bool, order, exempt: &Fields| {
             let (original, bytes) = frozen?;
-            hash_loaded(bytes, header, original, order)
+            hash_loaded(bytes, header, original, order, exempt)
         };
         Scan { run: Box::new(run) }
     }
@@ -157,29 +159,39 @@ impl Scan {
     /// lives until the scan ends, so that no loaded copy can have its address.
     #[doc(hidden)]
     pub fn later(freeze: impl Fn() -> Scan + Send + 'static) -> Scan {
-        Scan { run: Box::new(move |is_cancelled, order| (freeze().run)(is_cancelled, order)) }
+        Scan {
+            run: Box::new(move |is_cancelled, order, exempt| {
+                (freeze().run)(is_cancelled, order, exempt)
+            }),
+        }
     }
 
     pub(crate) fn finished(result: StoreResult<Scanned>) -> Scan {
-        Scan { run: Box::new(move |_, _| result) }
+        Scan { run: Box::new(move |_, _, _| result) }
+    }
+
+    /// Runs the scan, and returns its result if it has found varying fields.
+    pub(crate) fn probe(self) -> Option<Scanned> {
+        let scanned = self.run_for_round(&|| false, Order::Ignored, &Fields::new()).ok()?;
+        (!scanned.varying.is_empty()).then_some(scanned)
     }
 
     /// Not part of the public API.
     #[doc(hidden)]
     pub fn run(self, is_cancelled: &dyn Fn() -> bool) -> io::Result<u64> {
-        Ok(self.run_for_round(is_cancelled, Order::Ignored)?.digest.in_any_order)
+        Ok(self.run_for_round(is_cancelled, Order::Ignored, &Fields::new())?.digest.in_any_order)
     }
 
     pub(crate) fn run_for_round(
-        self, is_cancelled: &dyn Fn() -> bool, order: Order,
+        self, is_cancelled: &dyn Fn() -> bool, order: Order, exempt: &Fields,
     ) -> io::Result<Scanned> {
-        (self.run)(is_cancelled, order).map_err(to_io)
+        (self.run)(is_cancelled, order, exempt).map_err(to_io)
     }
 
     /// Not part of the public API.
     #[doc(hidden)]
     pub fn run_with_order(self) -> StoreResult<StateDigest> {
-        Ok((self.run)(&|| false, Order::ForSimulation)?.digest)
+        Ok((self.run)(&|| false, Order::ForSimulation, &Fields::new())?.digest)
     }
 }
 

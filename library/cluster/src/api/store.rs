@@ -211,7 +211,8 @@ pub trait Store: Send + Sync + 'static {
     /// Like [`digest`](Self::digest), for a store that has to read all its data to compute a hash.
     /// This method freezes a view as [`snapshot`](Self::snapshot) does, and another thread hashes
     /// the view while the commands go on. If the scan fails, we warn, and try again later. A replica
-    /// that has yet to be compared refuses calls with [`Error::ScanFailed`] meanwhile.
+    /// that has yet to be compared refuses calls with [`Error::ScanFailed`] meanwhile, unless the
+    /// scan fails at every member that is up.
     ///
     /// A running digest still matches after rows were lost. So if you have both a digest and a
     /// scan, **they must give the same hash,** and we check that after a start, now and then, and

@@ -12,6 +12,7 @@ use super::target::BackupTarget;
 use crate::api::address::check_group_name;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::{Error, FenceReason, StoreResult, to_io};
+use crate::api::exemptions::are_comparable;
 use crate::api::progress::Meters;
 use crate::api::scan::Order;
 use crate::api::store::{Owner, Position, Store};
@@ -273,14 +274,15 @@ fn is_unchanged_since(log: &Log, round: Index, position: Position) -> bool {
     position.commands == 0 && transitions.flat_map(Transition::commands).next().is_none()
 }
 
-/// Fails unless the store has the agreed digest, or has no digests at all.
+/// Fails unless the store has the agreed digest, or has none that could be compared with it.
 fn compare(store: &dyn DynStore, agreed: CheckResult) -> io::Result<()> {
+    let Finding::Agreed(expected) = agreed.finding else { return Ok(()) };
     let digest = if store.is_value() && agreed.hashing == Hashing::Direct {
-        store.scan_directly(Order::Ignored)?.map(|scan| scan.run(&|| false)).transpose()?
+        store.hash_against(expected, Order::Ignored)?.map(|scanned| scanned.digest.in_any_order)
     } else {
         store.digest_or_scan()?
     };
-    if digest.is_some_and(|digest| Finding::Agreed(digest) != agreed.finding) {
+    if digest.is_some_and(|digest| digest != expected && are_comparable(digest, expected)) {
         let text = format!(
             "the recovered state differs from the one that a quorum agreed on at log index {}: \
              use the build that the group ran last, or name the directory that you trust with \

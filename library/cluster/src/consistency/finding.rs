@@ -1,5 +1,6 @@
 //! Works out the finding of a consistency check round from the members' reports.
 
+use crate::api::exemptions::are_comparable;
 use crate::protocol::check::{DigestOutcome, DigestReport, Finding, OrderDifference};
 use little_raft::{Membership, ReplicaID};
 use little_raft_codec::{FieldDigests, field_of};
@@ -24,9 +25,10 @@ pub(super) fn finding_of(
             return Finding::Agreed(digest);
         }
     }
+    let contradicts = |&one: &u64| digests.iter().any(|&it| it != one && are_comparable(it, one));
     match digests.first() {
-        Some(_) if digests.len() > 1 => Finding::Disputed,
-        Some(&digest) if !outcomes.contains(&DigestOutcome::Skipped) => {
+        Some(_) if digests.iter().any(contradicts) => Finding::Disputed,
+        Some(&digest) if digests.len() == 1 && !outcomes.contains(&DigestOutcome::Skipped) => {
             Finding::Unconfirmed(digest)
         }
         _ => Finding::Inconclusive,

@@ -16,18 +16,20 @@ use crate::api::config::Config;
 use crate::api::health::{MemberHealth, SnapshotTask};
 use crate::api::phase::Phase;
 use crate::protocol::check::{CheckResult, DigestOutcome, DigestReport, Finding};
-use crate::protocol::check::{Hashing, OrderDifference, Urgency};
+use crate::protocol::check::{Hashing, OrderDifference, ScanRemarks, Urgency};
 use crate::protocol::entry::Transition;
 use crate::protocol::message::{Output, PeerMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::stats::GroupHealth;
 use little_raft::{Index, ReplicaID, Role, Status};
 use little_raft_codec::FieldDigests;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 pub(crate) struct ConsistencyCheck {
     own_id: ReplicaID,
+    /// Whether the store is a `State`.
+    is_value: bool,
     /// The least time between two rounds that nobody waits for. `None` if our own check is off.
     interval: Option<Duration>,
     retry_interval: Duration,
@@ -66,6 +68,8 @@ enum RoundStage {
 struct Round {
     index: Index,
     reports: BTreeMap<ReplicaID, DigestReport>,
+    /// The members whose reports say that their scans have failed.
+    failed: BTreeSet<ReplicaID>,
     /// Empty unless the operator has asked for this round, and the store is a value.
     orders: BTreeMap<ReplicaID, FieldDigests>,
     /// When we ask again for the reports that are missing, in case they were lost.
@@ -83,10 +87,11 @@ pub(crate) struct Group<'a> {
 
 impl ConsistencyCheck {
     pub(crate) fn new(
-        own_id: ReplicaID, config: &Config, earlier_hashing: Hashing, now: Instant,
+        own_id: ReplicaID, config: &Config, is_value: bool, earlier_hashing: Hashing, now: Instant,
     ) -> ConsistencyCheck {
         ConsistencyCheck {
             own_id,
+            is_value,
             interval: config.consistency_check_interval,
             retry_interval: config.retry_interval(),
             knows_members_at: now + config.shortest_election_timeout(),
@@ -115,21 +120,31 @@ impl ConsistencyCheck {
 
     /// Our `ComputeHash` has been committed at this index.
     pub(crate) fn on_compute_hash(&mut self, index: Index, now: Instant) {
-        let ask_at = now + self.retry_interval;
-        let round = Round { index, reports: BTreeMap::new(), orders: BTreeMap::new(), ask_at };
-        self.stage = RoundStage::Collecting(round);
+        self.stage = RoundStage::Collecting(Round {
+            index,
+            reports: BTreeMap::new(),
+            failed: BTreeSet::new(),
+            orders: BTreeMap::new(),
+            ask_at: now + self.retry_interval,
+        });
     }
 
     pub(crate) fn on_own_cost(&mut self, cost: Duration) {
         self.cost = cost;
     }
 
-    pub(crate) fn on_report(&mut self, from: ReplicaID, report: DigestReport, order: FieldDigests) {
+    pub(crate) fn on_report(
+        &mut self, from: ReplicaID, report: DigestReport, order: FieldDigests,
+        remarks: &ScanRemarks,
+    ) {
         self.is_lossy.insert(from, report.is_lossy);
         if let RoundStage::Collecting(round) = &mut self.stage
             && round.index == report.round
         {
             round.reports.entry(from).or_insert(report);
+            if remarks.has_failed {
+                round.failed.insert(from);
+            }
             if !order.is_empty() {
                 round.orders.insert(from, order);
             }
@@ -187,6 +202,16 @@ impl ConsistencyCheck {
                     self.ask_again(group, now, output);
                     return None;
                 };
+                // The states may only differ in varying fields, which a direct hash cannot find.
+                if result.finding == Finding::Disputed
+                    && self.is_value
+                    && self.hashing == Hashing::Direct
+                {
+                    let is_requested = !round.orders.is_empty();
+                    self.stage = RoundStage::Proposed;
+                    self.hashing = Hashing::AfterRoundTrip;
+                    return Some(Transition::ComputeHash { hashing: self.hashing, is_requested });
+                }
                 if !round.orders.is_empty() {
                     self.order_difference = order_difference(&round.orders);
                 }
@@ -235,10 +260,21 @@ impl ConsistencyCheck {
         reports.retain(|id, report| {
             report.outcome != DigestOutcome::Skipped || !group.health.phase_of(*id).needs_operator()
         });
-        let finding = finding_of(&reports, &group.status.membership);
+        let has_failed = |id| round.failed.contains(&id);
+        let could_scan = |(id, it): (&ReplicaID, &DigestReport)| {
+            it.outcome != DigestOutcome::NoDigest && !has_failed(*id)
+        };
+        let have_all_failed = group.status.membership.reached_by_quorum(has_failed)
+            && !reports.iter().any(could_scan);
+        let finding = if have_all_failed {
+            Finding::ALL_SCANS_FAILED
+        } else {
+            finding_of(&reports, &group.status.membership)
+        };
         let is_missing =
             |it: &MemberHealth| !has_answered(it.id) && self.is_awaited(it.id, group.health, now);
-        // A dispute lets our snapshot out, so first we hear every voter that could settle it.
+        // A dispute lets our snapshot out, and failed scans end doubts. So first we hear every
+        // voter that could change such a finding.
         let could_settle_it =
             |id: &ReplicaID| !has_answered(*id) && is_replaying(*id, group.status, group.health);
         let is_premature = match finding {
@@ -246,7 +282,9 @@ impl ConsistencyCheck {
             // order.
             Finding::Agreed(_) if round.orders.is_empty() => false,
             _ if group.members().any(is_missing) => true,
-            Finding::Disputed => group.status.membership.voters.iter().any(could_settle_it),
+            Finding::Disputed | Finding::ALL_SCANS_FAILED => {
+                group.status.membership.voters.iter().any(could_settle_it)
+            }
             Finding::Agreed(_) | Finding::Unconfirmed(_) | Finding::Inconclusive => false,
         };
         (!is_premature).then_some(CheckResult {
@@ -314,12 +352,13 @@ mod tests {
             needs_repair: &|_| false,
         };
         let config = Config::new(["1"]);
-        let mut check = ConsistencyCheck::new(1, &config, Hashing::AfterRoundTrip, Instant::now());
+        let mut check =
+            ConsistencyCheck::new(1, &config, true, Hashing::AfterRoundTrip, Instant::now());
         let outcome = DigestOutcome::Computed(5);
         for id in [1, 2] {
             assert_eq!(check.needed_hashing(&group), Hashing::AfterRoundTrip);
             let report = DigestReport { round: 1, outcome, is_copy: false, is_lossy: false };
-            check.on_report(id, report, FieldDigests::new());
+            check.on_report(id, report, FieldDigests::new(), &ScanRemarks::default());
         }
         assert_eq!(check.needed_hashing(&group), Hashing::Direct);
     }
@@ -337,7 +376,7 @@ mod tests {
             needs_repair: &|_| false,
         };
         let began = Instant::now();
-        let mut check = ConsistencyCheck::new(1, &Config::new(["1"]), Hashing::Direct, began);
+        let mut check = ConsistencyCheck::new(1, &Config::new(["1"]), true, Hashing::Direct, began);
         let mut rounds = Vec::new();
         for second in 0..=15 {
             let now = began + Duration::from_secs(second);

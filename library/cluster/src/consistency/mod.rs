@@ -35,16 +35,30 @@
 //! it is. It gets the leader to hold rounds in which every replica hashes a copy that it has
 //! encoded and decoded.
 //!
+//! A few other types write something that differs from copy to copy, such as a pointer. We call
+//! such a field *varying*, and leave it out of the digest. Finding one takes two loads of the same
+//! bytes, which only a hash after a round trip does. So a round that hashes a `State` directly
+//! cannot convict anybody by itself: the leader repeats it after a round trip rather than log a
+//! dispute, and a replica probes its state before it accepts that it was outvoted. Replicas tell
+//! each other of their varying fields, and leave all of them out in the next round.
+//!
+//! If the scan fails at every member that is up, the data is to blame, and only a command can
+//! repair it. Such a round ends a doubt, although it compares nothing.
+//!
 //! We know nothing about builds or rollouts. A replica saves its state when it stops, so a new build
 //! has no old commands to apply by its own rules, and members can run different builds for good.
 //!
 //! * `replica`: every replica's part.
+//! * `trust`: the states of a replica, and the transitions between them.
+//! * `schedule`: when a replica asks for a round.
 //! * `leader`: when a round begins and ends.
 //! * `finding`: what follows from the reports of a round.
 
 mod finding;
 pub(crate) mod leader;
 pub(crate) mod replica;
+mod schedule;
+mod trust;
 
 /// After computing a digest, we wait this many times as long as the computation took, unless
 /// somebody is waiting for the next digest. So reading a large state costs at most 2 % of a core.

@@ -1,6 +1,8 @@
 //! What the consistency check sends, logs and stores. The module `consistency` explains the check.
 
+use crate::api::exemptions::INCOMPARABLE;
 use little_raft::{Index, ReplicaID};
+use little_raft_codec::Fields;
 use serde::{Deserialize, Serialize};
 
 /// What a replica remembers of the consistency check across restarts.
@@ -55,6 +57,16 @@ pub(crate) struct DigestReport {
     pub(crate) is_lossy: bool,
 }
 
+/// What a replica adds to its report if its scan was unusual. This follows the message in its
+/// packet, where 0.4 ignores it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ScanRemarks {
+    /// Whether the sender has skipped the round because its scan failed.
+    pub(crate) has_failed: bool,
+    /// The fields in which two loads of the sender's state differ.
+    pub(crate) varying: Fields,
+}
+
 /// A field in which two members have the same values in another order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OrderDifference {
@@ -84,6 +96,16 @@ pub enum Finding {
     Disputed,
     /// There were no digests, or a member has skipped the round.
     Inconclusive,
+}
+
+impl Finding {
+    /// The scan has failed at every member that is up. 0.4 could not read another variant.
+    pub(crate) const ALL_SCANS_FAILED: Finding = Finding::Unconfirmed(INCOMPARABLE);
+
+    pub(crate) fn digest(self) -> Option<u64> {
+        let (Finding::Agreed(digest) | Finding::Unconfirmed(digest)) = self else { return None };
+        Some(digest)
+    }
 }
 
 /// The latest rounds of the consistency check that a replica has in its log.

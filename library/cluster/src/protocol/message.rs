@@ -1,7 +1,7 @@
 //! What the replicas of a group say to each other. A packet is a [`Header`] and one
 //! [`PeerMessage`], in postcard.
 
-use super::check::{DigestReport, Urgency};
+use super::check::{DigestReport, ScanRemarks, Urgency};
 use super::commands::Commands;
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{StreamID, Transition};
@@ -57,8 +57,14 @@ pub(crate) enum PeerMessage {
     CheckRequest(Urgency),
     /// Asks again for the report of the round at this index.
     DigestRequest(Index),
-    /// The sender's digest for a consistency check.
-    DigestReport { report: DigestReport, order: FieldDigests },
+    /// The sender's digest for a consistency check. It goes to the leader, or to all members if it
+    /// names varying fields.
+    DigestReport {
+        report: DigestReport,
+        order: FieldDigests,
+        #[serde(skip)]
+        remarks: ScanRemarks,
+    },
     /// The sender's latest note.
     Note(NoteUpdate),
     /// How the members are doing, according to the leader of `term`.
@@ -210,8 +216,13 @@ impl PeerMessage {
     pub(crate) fn into_packet(
         self, group_id: Option<GroupID>, header: &Header,
     ) -> io::Result<Packet> {
-        let bytes = encode_sized(&(header, &self))?;
+        let mut bytes = encode_sized(&(header, &self))?;
         Action::Packs(&bytes).observe();
+        if let PeerMessage::DigestReport { remarks, .. } = &self
+            && *remarks != ScanRemarks::default()
+        {
+            bytes.extend(encode_sized(remarks)?);
+        }
         Ok(Packet::new(group_id, bytes))
     }
 
@@ -221,8 +232,12 @@ impl PeerMessage {
         let tail = decoded.as_ref().map_or(0, |(_, rest)| rest.len());
         Action::Unpacks(&packet[..packet.len() - tail]).observe();
         let ((header, mut message), rest) = decoded.map_err(|_| Unreadable::of(&packet))?;
-        if let PeerMessage::Chunk(chunk) = &mut message {
-            chunk.bytes = packet.slice_ref(rest);
+        match &mut message {
+            PeerMessage::Chunk(chunk) => chunk.bytes = packet.slice_ref(rest),
+            PeerMessage::DigestReport { remarks, .. } if !rest.is_empty() => {
+                *remarks = postcard::from_bytes(rest).map_err(|_| Unreadable::OtherProgram)?;
+            }
+            _ => {}
         }
         Ok((header, message))
     }

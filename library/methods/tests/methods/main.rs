@@ -11,3 +11,4 @@ mod seats;
 mod support;
 mod time;
 mod upgrades;
+mod varying;

@@ -480,6 +480,36 @@ fn a_replica_whose_scan_fails_at_its_start_says_so_until_the_scan_works() {
 }
 
 #[test]
+fn members_whose_scans_all_fail_serve_and_warn_after_their_restarts() {
+    keep_warnings();
+    let (disks, replicas) = scanned_group();
+    drop(replicas);
+    let unreadable = || Scanned { is_unreadable: Arc::new(true.into()), ..Scanned::default() };
+    let replicas = [1, 2, 3].map(|id| disks.try_start(id, unreadable()).unwrap());
+    for replica in &replicas {
+        let read = || replica.read(|it| *it.value.lock().unwrap()).wait();
+        let value = insist(|| read().inspect_err(|error| assert_ne!(*error, Error::ScanFailed)));
+        assert_eq!(value, 1000);
+        wait_for_warning(&format!("{} of main cannot compute its digest", replica.address()));
+    }
+    insist(|| replicas[0].submit(1).wait());
+}
+
+#[test]
+fn a_scan_that_works_at_one_member_speaks_against_those_where_it_fails() {
+    let (disks, [first, second, third]) = scanned_group();
+    make_leader(&first);
+    let unreadable = || Scanned { is_unreadable: Arc::new(true.into()), ..Scanned::default() };
+    drop(second);
+    let second = disks.try_start(2, unreadable()).unwrap();
+    wait_until_eq(|| second.read(|_| ()).wait(), Err(Error::ScanFailed));
+    drop(third);
+    let third = disks.try_start(3, unreadable()).unwrap();
+    wait_until_eq(|| third.read(|_| ()).wait(), Err(Error::ScanFailed));
+    assert_eq!(second.read(|_| ()).wait(), Err(Error::ScanFailed));
+}
+
+#[test]
 fn a_backup_of_silently_damaged_data_fails_and_leaves_the_good_one() {
     let (disks, [_first, _second, third]) = scanned_group();
     let file = disks.dir(3).with_extension("backup");

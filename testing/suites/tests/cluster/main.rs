@@ -40,6 +40,7 @@ mod traits_under_load;
 mod transfers;
 mod types;
 mod upgrades;
+mod varying;
 mod wal;
 mod wire;
 

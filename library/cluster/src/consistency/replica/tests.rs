@@ -77,16 +77,17 @@ fn an_installed_snapshot_asks_for_an_urgent_round_until_one_begins() {
     verifier.on_caught_up(now);
     assert_eq!(verifier.take_request(now, 8), Some(Urgency::Now));
     assert_eq!(verifier.take_request(now, 8), None);
-    let later = now + verifier.first_round_delay;
+    let delay = Config::new(["1"]).longest_election_timeout();
+    let later = now + delay;
     assert_eq!(verifier.take_request(later, 8), Some(Urgency::Now));
-    verifier.on_round(Purpose::Round, Hashing::Direct, LoggedRounds::default());
-    assert_eq!(verifier.take_request(later + verifier.first_round_delay, 8), None);
+    verifier.on_round(Purpose::Round, Hashing::Direct, false, LoggedRounds::default());
+    assert_eq!(verifier.take_request(later + delay, 8), None);
 }
 
 /// Takes part in a round with the digest 5.
 fn round(verifier: &mut DigestVerifier, round: Index, finding: Finding) -> Standing {
     verifier.on_entry(round);
-    verifier.on_round(Purpose::Round, Hashing::Direct, LoggedRounds::default());
+    verifier.on_round(Purpose::Round, Hashing::Direct, false, LoggedRounds::default());
     verifier.on_own_digest(round, DigestOutcome::Computed(5), Instant::now());
     verifier.on_result(CheckResult { round, finding, ..AGREED }, Instant::now());
     verifier.standing()
@@ -163,12 +164,53 @@ fn a_store_without_a_digest_asks_for_rounds_less_and_less_often() {
     verifier.on_caught_up(now);
     for (round, factor) in (1..).zip([1, 2, 4]) {
         verifier.on_entry(round);
-        verifier.on_round(Purpose::Round, Hashing::Direct, LoggedRounds::default());
+        verifier.on_round(Purpose::Round, Hashing::Direct, false, LoggedRounds::default());
         verifier.on_own_digest(round, DigestOutcome::NoDigest, now);
         verifier.on_result(CheckResult { round, finding: Finding::Inconclusive, ..AGREED }, now);
         verifier.on_command();
         assert_eq!(verifier.take_request(now, 1), None);
         assert_eq!(verifier.take_request(now + interval * factor / 2, 1), None);
         assert!(verifier.take_request(now + interval * factor, 1).is_some());
+    }
+}
+
+#[test]
+fn calls_wait_after_a_failed_scan_until_a_round_shows_whether_the_others_fail_too() {
+    for (finding, standing) in [
+        (Finding::ALL_SCANS_FAILED, Standing::Good),
+        (Finding::Inconclusive, Standing::ScanFailed),
+        (Finding::Agreed(5), Standing::ScanFailed),
+    ] {
+        let mut verifier = unverified();
+        verifier.on_entry(9);
+        verifier.on_round(Purpose::Round, Hashing::Direct, false, LoggedRounds::default());
+        verifier.on_failed_scan();
+        verifier.on_own_digest(9, DigestOutcome::Skipped, Instant::now());
+        assert_eq!(verifier.standing(), Standing::Unconfirmed);
+        verifier.on_result(CheckResult { round: 9, finding, ..AGREED }, Instant::now());
+        assert_eq!(verifier.standing(), standing);
+    }
+}
+
+#[test]
+fn a_replica_whose_scan_works_does_not_dispute_that_the_others_have_failed() {
+    assert_eq!(round(&mut unverified(), 9, Finding::ALL_SCANS_FAILED), Standing::Unconfirmed);
+}
+
+#[test]
+fn a_state_only_diverges_once_a_probe_has_found_no_varying_fields() {
+    for (varies, standing) in [(true, Standing::Good), (false, Standing::Diverged { index: 11 })] {
+        let mut verifier = unverified();
+        round(&mut verifier, 9, Finding::Agreed(5));
+        verifier.on_entry(11);
+        verifier.on_round(Purpose::Round, Hashing::Direct, true, LoggedRounds::default());
+        verifier.on_own_digest(11, DigestOutcome::Computed(6), Instant::now());
+        assert!(!verifier.take_probe());
+        verifier.on_result(CheckResult { round: 11, ..AGREED }, Instant::now());
+        assert_eq!(verifier.standing(), Standing::Verifying);
+        assert!(verifier.report(11).is_none());
+        assert!(verifier.take_probe());
+        verifier.on_probed(varies, Instant::now());
+        assert_eq!(verifier.standing(), standing);
     }
 }

@@ -4,13 +4,12 @@
 //! of its own, behind a queue. For the core, "applied" only means "queued".
 //! [`MAX_BACKLOG_BYTES`] limits that queue.
 
-use super::applier::Applier;
+use super::applier::{Applier, DigestRequest};
 use super::batch::QueuedEntry;
 use crate::api::snapshot_writer::Encoder;
 use crate::api::store::Position;
 use crate::consistency::replica::Purpose;
 use crate::protocol::backlog::MAX_BACKLOG_BYTES;
-use crate::protocol::check::Hashing;
 use crate::protocol::entry::Transition;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
@@ -60,7 +59,8 @@ pub(crate) enum Work {
     Resume(Position),
     Entry(QueuedEntry),
     Restore(Snapshot<SnapshotData>),
-    Digest(Purpose, Hashing),
+    Digest(DigestRequest),
+    Probe,
     LookForDigest,
     Snapshot(Encoder),
     /// We give this snapshot up if it exceeds `max_bytes`.
@@ -188,13 +188,14 @@ impl Work {
             // A restore may take arbitrarily long, so we show its progress rather than time it. We
             // don't time a digest that calls wait for either, because it waits for the previous scan.
             Work::Restore(snapshot) => applier.restore(&snapshot),
-            Work::Digest(purpose @ (Purpose::Start | Purpose::Confirmation), hashing) => {
-                applier.compute_digest(purpose, hashing)
+            Work::Digest(request)
+                if matches!(request.purpose, Purpose::Start | Purpose::Confirmation) =>
+            {
+                applier.compute_digest(request)
             }
+            Work::Probe => applier.probe(),
             Work::LookForDigest => applier.look_for_digest(),
-            Work::Digest(purpose, hashing) => {
-                timers.time_store(|| applier.compute_digest(purpose, hashing))
-            }
+            Work::Digest(request) => timers.time_store(|| applier.compute_digest(request)),
             Work::Snapshot(encoder) => timers.time_store(|| applier.snapshot(encoder)),
             Work::SnapshotForFollower { membership, max_bytes, encoder } => {
                 timers.time_store(|| applier.snapshot_for_follower(membership, max_bytes, encoder))

@@ -49,6 +49,21 @@ impl Driver {
         }
     }
 
+    /// Sends our answer in a round to the leader. If it names varying fields, all members get it,
+    /// including ourselves, so that the same fields are exempt everywhere in the next round.
+    pub(super) fn send_report(&mut self, round: Index) {
+        let Some(report) = self.state.report(round) else { return };
+        if let PeerMessage::DigestReport { remarks, .. } = &report
+            && remarks.varying.is_empty()
+        {
+            return self.send_to_leader(report);
+        }
+        let membership = self.shared.log.lock().membership_at(Index::MAX);
+        for member in membership.members() {
+            self.send(member, report.clone());
+        }
+    }
+
     /// Sends our own calls to the leader, as far as they are due.
     pub(super) fn send_calls(&mut self, now: Instant) {
         let may_write = self.state.standing() == Standing::Good;
@@ -159,8 +174,14 @@ impl Driver {
 
             // The consistency check
             PeerMessage::DigestRequest(round) => {
-                if let Some((report, order)) = self.state.report(round) {
-                    output.send(from, PeerMessage::DigestReport { report, order });
+                if let Some(report) = self.state.report(round) {
+                    output.send(from, report);
+                }
+            }
+            PeerMessage::DigestReport { ref remarks, .. } => {
+                self.state.exempt_in_next_round(&remarks.varying);
+                if let Some(leader) = &mut self.leader {
+                    leader.on_message(from, message, output);
                 }
             }
 
@@ -183,8 +204,7 @@ impl Driver {
             PeerMessage::Forward(_)
             | PeerMessage::Corrupt(_)
             | PeerMessage::EntryRequest
-            | PeerMessage::CheckRequest(_)
-            | PeerMessage::DigestReport { .. } => match &mut self.leader {
+            | PeerMessage::CheckRequest(_) => match &mut self.leader {
                 Some(leader) => leader.on_message(from, message, output),
                 None => self.ignore("a message for the leader: it does not lead"),
             },
