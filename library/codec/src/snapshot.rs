@@ -25,9 +25,7 @@ use std::marker::PhantomData;
 pub fn encode_snapshot<V: Serialize + DeserializeOwned>(
     value: &V, unchecked: &[&str],
 ) -> Result<Encoded, CodecError> {
-    let (Encoded { bytes, is_lossy }, copy) = encode_without_loss(value, unchecked)?;
-    let varying =
-        if is_lossy { varying_fields(&copy, &decode(&bytes, unchecked)?)? } else { Fields::new() };
+    let Checked { encoded: Encoded { bytes, is_lossy }, copy, varying } = check(value, unchecked)?;
     Ok(Encoded { bytes: sealed(bytes, &Seal::of(&copy, &varying)?), is_lossy })
 }
 
@@ -38,20 +36,28 @@ pub fn encode_snapshot<V: Serialize + DeserializeOwned>(
 pub fn detached_copy<V: Serialize + DeserializeOwned>(
     value: &V, unchecked: &[&str],
 ) -> Result<V, CodecError> {
-    encode_without_loss(value, unchecked).map(|(_, copy)| copy)
+    Ok(check(value, unchecked)?.copy)
 }
 
-/// Also returns the copy that we have read back.
-fn encode_without_loss<V: Serialize + DeserializeOwned>(
+struct Checked<V> {
+    encoded: Encoded,
+    /// What we have read back, and where a second load has differed from it.
+    copy: V,
+    varying: Fields,
+}
+
+/// Encodes a value, and fails if a load would drop a part of it.
+fn check<V: Serialize + DeserializeOwned>(
     value: &V, unchecked: &[&str],
-) -> Result<(Encoded, V), CodecError> {
+) -> Result<Checked<V>, CodecError> {
     let (encoded, copy) = encode_and_copy(value)?;
     if let Some(copy) = copy {
-        return Ok((encoded, copy));
+        return Ok(Checked { encoded, copy, varying: Fields::new() });
     }
     let copy = decode(&encoded.bytes, unchecked)?;
-    check_nothing_is_dropped(value, &copy, unchecked)?;
-    Ok((encoded, copy))
+    let varying = varying_fields(&copy, &decode(&encoded.bytes, unchecked)?)?;
+    check_nothing_is_dropped(value, &copy, unchecked, &varying)?;
+    Ok(Checked { encoded, copy, varying })
 }
 
 /// The quick first part of [`encode_snapshot`], which is the only part that needs the value. The check
@@ -154,7 +160,7 @@ fn sealed(mut bytes: Vec<u8>, seal: &Seal) -> Vec<u8> {
 }
 
 fn check_nothing_is_dropped<V: Serialize>(
-    value: &V, copy: &V, unchecked: &[&str],
+    value: &V, copy: &V, unchecked: &[&str], varying: &Fields,
 ) -> Result<(), String> {
     let written = inventory_of(value, Measure::Shape)?;
     let read = inventory_of(copy, Measure::Shape)?;
@@ -162,7 +168,9 @@ fn check_nothing_is_dropped<V: Serialize>(
     // set has been written in another order, and we ask for a second opinion.
     let has_other_shape = shape_of(copy)? != shape_of(value)?;
     let is_lost = |before: &Place| match read.get(before.id) {
-        Some(after) if after.count.written == before.count.written => after.sum != before.sum,
+        Some(after) if after.count.written == before.count.written => {
+            after.sum != before.sum && !varying.contains(&written.path_of(before))
+        }
         _ => has_other_shape,
     };
     match written.find(unchecked, is_lost) {

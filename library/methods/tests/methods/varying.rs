@@ -12,7 +12,7 @@ struct Pointer(u64);
 
 impl Default for Pointer {
     fn default() -> Pointer {
-        static NEXT: AtomicU64 = AtomicU64::new(1);
+        static NEXT: AtomicU64 = AtomicU64::new(0);
         Pointer(NEXT.fetch_add(1, SeqCst))
     }
 }
