@@ -31,3 +31,4 @@ pub use named::{CodecError, Encoded, decode, decode_and_compare, decode_exactly}
 pub use named::{encode, encode_command, encode_names, encode_state};
 pub use outline::Outline;
 pub use snapshot::{Draft, Loadable, detached_copy, encode_large, encode_snapshot};
+pub use values::is_storing;

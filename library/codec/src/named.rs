@@ -20,7 +20,7 @@ use crate::places::{Count, Inventory, Kind, Place};
 use crate::seal::{self, Reader, Seal};
 use crate::structure::{Between, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
-use crate::values::{read_ron, write_value};
+use crate::values::{read_ron, storing, write_value};
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -313,7 +313,7 @@ pub(crate) fn read_message_pack<'de, V: DeserializeOwned>(
 ) -> Result<V, String> {
     let mut from = from.with_human_readable();
     from.set_max_depth(MAX_DEPTH);
-    V::deserialize(Lenient::new(&mut from)).map_err(message)
+    storing(|| V::deserialize(Lenient::new(&mut from))).map_err(message)
 }
 
 impl From<String> for CodecError {

@@ -13,7 +13,31 @@ use rmp_serde::config::BytesMode;
 use ron::extensions::Extensions;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::cell::Cell;
 use std::io::Write;
+
+thread_local! {
+    static IS_STORING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this thread is writing or reading one of our formats. A type of ours can then add fields
+/// that no digest, footer or seal covers, and that older releases skip.
+pub fn is_storing() -> bool {
+    IS_STORING.get()
+}
+
+/// Runs `run` while [`is_storing`] holds.
+pub(crate) fn storing<R>(run: impl FnOnce() -> R) -> R {
+    /// The user's serde code may panic.
+    struct Before(bool);
+    impl Drop for Before {
+        fn drop(&mut self) {
+            IS_STORING.set(self.0);
+        }
+    }
+    let _before = Before(IS_STORING.replace(true));
+    run()
+}
 
 /// The maximum nesting depth of a value. Without a limit, a recursive type could overflow the
 /// stack. The value is arbitrary.
@@ -52,7 +76,7 @@ pub(crate) fn write_message_pack<V: Serialize + ?Sized>(
 ) -> Result<(), String> {
     // Serde always decodes enums with a `tag` as human-readable, so we have to write them that way.
     let to = rmp_serde::Serializer::new(to).with_struct_map().with_human_readable();
-    value.serialize(&mut to.with_bytes(mode)).map_err(message)
+    storing(|| value.serialize(&mut to.with_bytes(mode))).map_err(message)
 }
 
 pub(crate) fn write_value<V: Serialize + ?Sized>(
@@ -61,7 +85,9 @@ pub(crate) fn write_value<V: Serialize + ?Sized>(
     let mut bytes = Vec::with_capacity(USUAL_SIZE);
     bytes.push(format as u8);
     match format {
-        Format::Ron => ron::Options::default().to_io_writer(&mut bytes, value).map_err(message)?,
+        Format::Ron => {
+            storing(|| ron::Options::default().to_io_writer(&mut bytes, value)).map_err(message)?
+        }
         Format::MessagePack => write_message_pack(value, mode, &mut bytes)?,
     }
     Ok(bytes)
@@ -72,5 +98,5 @@ pub(crate) fn write_value<V: Serialize + ?Sized>(
 pub(crate) fn read_ron<V: DeserializeOwned>(text: &[u8]) -> Result<V, String> {
     let format = ron::Options::default();
     let with_options = format.clone().with_default_extension(Extensions::IMPLICIT_SOME);
-    format.from_bytes(text).or_else(|_| with_options.from_bytes(text)).map_err(message)
+    storing(|| format.from_bytes(text).or_else(|_| with_options.from_bytes(text))).map_err(message)
 }

@@ -4,6 +4,7 @@
 //! node. It can also tell the node that the machine has failed, or that a query is slow. All of
 //! this goes through thread-locals, so that methods keep their ordinary signatures.
 
+use little_raft_cluster::feed::Origin;
 use little_raft_cluster::{StoreError, Term};
 use little_raft_system as system;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,8 @@ pub(crate) struct Context {
     pub(crate) term: Term,
     pub(crate) version: u32,
     pub(crate) randomness: Randomness,
+    /// For the events that the call pushes, also when an undo repeats it.
+    pub(crate) origin: Origin,
 }
 
 /// What the random numbers of one call are generated from.
@@ -103,6 +106,7 @@ impl Context {
     ) -> Result<thread::Result<R>, MachineFailure> {
         // The user may have called a method on a plain value before.
         take_failure();
+        let method = || self.origin.enter(method);
         let method =
             || with(&RANDOMNESS, self.randomness, || catch_unwind(AssertUnwindSafe(method)));
         let result =

@@ -4,6 +4,7 @@
 use crate::context::{Context, Randomness, Seed};
 use crate::service::Service;
 use fnv::FnvHasher;
+use little_raft_cluster::feed::Origin;
 use little_raft_cluster::store::outdated;
 use little_raft_cluster::{StoreResult, Term};
 use serde::{Deserialize, Serialize};
@@ -143,7 +144,8 @@ impl Header {
     /// The context of code that runs on every node.
     pub(crate) fn context(&self) -> Context {
         let randomness = self.seed.map_or(Randomness::Unseeded, Randomness::FromLog);
-        Context { time: self.time, term: self.term, version: self.version, randomness }
+        let Header { time, term, version, .. } = *self;
+        Context { time, term, version, randomness, origin: Origin::current() }
     }
 
     /// Like [`context`](Self::context), for a call whose result goes to a client.

@@ -14,7 +14,7 @@ use crate::service_store::ServiceStore;
 use crate::shared::Shared;
 use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
-use little_raft_cluster::feed::{Cursor, Excerpt, Feed, Page};
+use little_raft_cluster::feed::{Cursor, Excerpt, Feed, Lookup, Page};
 use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Term};
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, digest_exactly, encode_command};
@@ -137,11 +137,39 @@ impl<S: Service> Replicated<S> {
         &self, feed: impl Fn(&S) -> &Feed<E> + Send + Sync + 'static, cursor: Cursor,
         max_events: usize, timeout: Duration,
     ) -> Call<Page<E>> {
-        let read = move |state: &S| Ok(Excerpt::of(feed(state), cursor.number(), max_events));
-        self.follow_with(read, cursor, timeout)
+        let read = move |state: &S, lookup| Ok(feed(state).excerpt(lookup));
+        self.follow_with(read, cursor, max_events, timeout)
     }
 
-    /// The cursor in front of the event with this number, as from [`Handle::cursor_at`].
+    /// The cursor in front of the event with this number, as from [`Handle::cursor_in`].
+    ///
+    /// # Errors
+    /// If this node is not a member yet.
+    pub fn cursor_in<E>(&self, feed: &Feed<E>, number: u64) -> Result<Cursor, CallError> {
+        Ok(self.handle().cursor_in(feed, number)?)
+    }
+
+    /// The number of the event that follows a cursor, as from [`Handle::number_in`].
+    ///
+    /// # Errors
+    /// If the cursor does not fit the feed, or this node does not have the reader's events yet.
+    pub fn number_in<E: Clone>(
+        &self, feed: impl Fn(&S) -> &Feed<E>, cursor: Cursor,
+    ) -> Result<u64, CallError> {
+        self.number_with(|state, lookup| Ok(feed(state).excerpt(lookup)), cursor)
+    }
+
+    /// Not part of the public API. Like [`number_in`](Self::number_in), for a feed of any kind.
+    #[doc(hidden)]
+    pub fn number_with<E>(
+        &self, read: impl Fn(&S, Lookup) -> Result<Excerpt<E>, Error>, cursor: Cursor,
+    ) -> Result<u64, CallError> {
+        let read =
+            |store: &ServiceStore<S>, lookup| store.read_if_enabled(|it| read(it, lookup))?;
+        Ok(self.handle().number_with(read, cursor)?)
+    }
+
+    /// Like [`cursor_in`](Self::cursor_in), but the cursor fits any feed of this group.
     ///
     /// # Errors
     /// If this node is not a member yet.
@@ -149,7 +177,7 @@ impl<S: Service> Replicated<S> {
         Ok(self.handle().cursor_at(number)?)
     }
 
-    /// The number of the event that follows a cursor, as from [`Handle::number_of`].
+    /// Like [`number_in`](Self::number_in), but only checks the cursor's group.
     ///
     /// # Errors
     /// If the cursor is from before a restore, or this node is not a member yet.
@@ -160,11 +188,12 @@ impl<S: Service> Replicated<S> {
     /// Not part of the public API. Like [`follow`](Self::follow), for a feed of any kind.
     #[doc(hidden)]
     pub fn follow_with<E: Send + 'static>(
-        &self, read: impl Fn(&S) -> Result<Excerpt<E>, Error> + Send + Sync + 'static,
-        cursor: Cursor, timeout: Duration,
+        &self, read: impl Fn(&S, Lookup) -> Result<Excerpt<E>, Error> + Send + Sync + 'static,
+        cursor: Cursor, max_events: usize, timeout: Duration,
     ) -> Call<Page<E>> {
-        let read = move |store: &ServiceStore<S>| store.read_if_enabled(&read)?;
-        let page = self.handle().follow_with(read, cursor, timeout);
+        let read =
+            move |store: &ServiceStore<S>, lookup| store.read_if_enabled(|it| read(it, lookup))?;
+        let page = self.handle().follow_with(read, cursor, max_events, timeout);
         Call::new(async move { Ok(page.await?) })
     }
 

@@ -6,7 +6,7 @@
 use crate::database::Database;
 use crate::error::{self, ErrorKind, Result};
 use crate::lexer::quote;
-use little_raft_methods::macros::Excerpt;
+use little_raft_methods::macros::{Boundary, Excerpt, Lookup};
 use little_raft_methods::{Call, Cursor, Error, Page, Replicated, Service, version};
 use rusqlite::ToSql;
 use rusqlite::types::FromSql;
@@ -74,18 +74,17 @@ impl<E> Feed<E> {
         E: FromSql + Send + 'static,
     {
         let feed = Feed::new(self.table);
-        let read =
-            move |state: &S| match feed.excerpt(state.database(), cursor.number(), max_events) {
-                Ok(excerpt) => Ok(excerpt),
-                Err(_) if version() < S::VERSION => Err(Error::NotCurrent),
-                Err(error) => Err(Error::Invalid(format!("cannot read the feed: {error}"))),
-            };
-        node.follow_with(read, cursor, timeout)
+        let read = move |state: &S, lookup| match feed.excerpt(state.database(), lookup) {
+            Ok(excerpt) => Ok(excerpt),
+            Err(_) if version() < S::VERSION => Err(Error::NotCurrent),
+            Err(error) => Err(Error::Invalid(format!("cannot read the feed: {error}"))),
+        };
+        node.follow_with(read, cursor, max_events, timeout)
     }
 
     /// A method can delete any rows, so an excerpt ends at the first gap, and begins after it if the
     /// reader is already there.
-    fn excerpt(&self, db: &Database, from: u64, max_events: usize) -> Result<Excerpt<E>>
+    fn excerpt(&self, db: &Database, Lookup { from, max_events, .. }: Lookup) -> Result<Excerpt<E>>
     where
         E: FromSql,
     {
@@ -96,9 +95,13 @@ impl<E> Feed<E> {
         let rows =
             db.query_all(&query, range, |row| Ok((row.get::<_, u64>(0)?, row.get::<_, E>(1))))?;
         let end = self.end(db)?;
+        let excerpt = |number, events| {
+            let start = Boundary { number, mark: None };
+            Excerpt { start, end, mark: None, events, end_of_other_group: None }
+        };
         let next = rows.first().map_or(end, |(number, _)| number - 1);
         if next > from {
-            return Ok(Excerpt { start: next, events: Vec::new() });
+            return Ok(excerpt(next, Vec::new()));
         }
         let oldest = format!("SELECT min(number) - 1 FROM {table}");
         let start = db.query_row(&oldest, [], |row| row.get::<_, Option<u64>>(0))?.unwrap_or(end);
@@ -110,7 +113,7 @@ impl<E> Feed<E> {
         let events = rows.into_iter().zip(from..);
         let events = events
             .map_while(|((number, event), before)| event.ok().filter(|_| number - 1 == before));
-        Ok(Excerpt { start, events: events.collect() })
+        Ok(excerpt(start, events.map(|event| (event, None)).collect()))
     }
 }
 

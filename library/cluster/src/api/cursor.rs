@@ -1,12 +1,15 @@
 //! A reader's place in a feed.
 
+use super::mark::Mark;
 use serde::{Deserialize, Serialize};
+use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 use std::{fmt, io};
 
-/// The place between two events of a [`Feed`](crate::feed::Feed). It also names the group, because a
-/// restored group uses the numbers after its backup again. The default is the place before the very
-/// first event, in any group. A cursor does not name its feed, so don't mix up those of two feeds.
+/// The place between two events of a [`Feed`](crate::feed::Feed). It also says which events
+/// are in front of it, so it does not fit another feed, or one whose events have been undone. The default
+/// is the place before the very first event of any feed. Two cursors are equal if they have the same
+/// group and the same number.
 ///
 /// As text, a cursor fits into a file, a URL or a header. It has a checksum, because a damaged number
 /// would skip events:
@@ -23,6 +26,33 @@ use std::{fmt, io};
 pub struct Cursor {
     pub(crate) group: u64,
     pub(crate) number: u64,
+    mark: Uncompared<Option<Mark>>,
+    /// Only in [`Error::Restored`](crate::Error::Restored), which programs match with its one field.
+    parting: Uncompared<Option<Parting>>,
+}
+
+/// Where the history that a reader has seen parts from that of the feed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Parting {
+    pub(crate) is_other_group: bool,
+    pub(crate) number: u64,
+    pub(crate) mark: Option<Mark>,
+}
+
+/// A field that makes no difference to `==`. Some replicas have marks that others lack.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Uncompared<T>(pub(crate) T);
+
+impl<T> PartialEq for Uncompared<T> {
+    fn eq(&self, _: &Uncompared<T>) -> bool {
+        true
+    }
+}
+
+impl<T> Eq for Uncompared<T> {}
+
+impl<T> Hash for Uncompared<T> {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 /// Consecutive events of a feed.
@@ -33,29 +63,52 @@ pub struct Page<E> {
     pub events: Vec<E>,
     /// The place after those events, from which you get the next page.
     pub next: Cursor,
+    /// One for each event, unless the page has been deserialized.
+    #[serde(skip)]
+    pub(crate) marks: Uncompared<Vec<Option<Mark>>>,
 }
 
 impl Cursor {
-    /// Not part of the public API. The number only has a meaning in the cursor's own group, which
-    /// `Handle::number_of` checks.
-    #[doc(hidden)]
-    pub fn number(self) -> u64 {
-        self.number
+    pub(crate) fn new(group: u64, number: u64, mark: Option<Mark>) -> Cursor {
+        Cursor { group, number, mark: Uncompared(mark), parting: Uncompared(None) }
+    }
+
+    /// The mark of the last event that the reader has seen.
+    pub(crate) fn mark(self) -> Option<Mark> {
+        let Uncompared(mark) = self.mark;
+        mark
+    }
+
+    pub(crate) fn with_parting(self, parting: Parting) -> Cursor {
+        Cursor { parting: Uncompared(Some(parting)), ..self }
+    }
+
+    pub(crate) fn parting(self) -> Option<Parting> {
+        let Uncompared(parting) = self.parting;
+        parting
     }
 }
 
 impl<E> Page<E> {
     /// Each event with the place after it, for a reader that stores its cursor after every event.
     pub fn with_cursors(self) -> impl Iterator<Item = (E, Cursor)> {
-        let Cursor { group, number: end } = self.next;
-        let numbers = end.saturating_sub(self.events.len() as u64)..end;
-        self.events.into_iter().zip(numbers.map(move |it| Cursor { group, number: it + 1 }))
+        let Page { events, next, marks: Uncompared(marks) } = self;
+        let numbers = next.number.saturating_sub(events.len() as u64)..next.number;
+        let cursor_after = move |number: u64| {
+            let later_events = (next.number - number - 1) as usize;
+            let mark = marks.iter().rev().nth(later_events).copied().flatten();
+            if later_events == 0 { next } else { Cursor::new(next.group, number + 1, mark) }
+        };
+        events.into_iter().zip(numbers.map(cursor_after))
     }
 }
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let place = format!("{:x}.{}", self.group, self.number);
+        let mut place = format!("{:x}.{}", self.group, self.number);
+        if let Some([group, index, since, chain]) = self.mark().map(Mark::to_numbers) {
+            place += &format!(".{group:x}-{index:x}-{since:x}-{chain:x}");
+        }
         write!(f, "{place}.{:08x}", crc32fast::hash(place.as_bytes()))
     }
 }
@@ -66,13 +119,15 @@ impl FromStr for Cursor {
     /// Ignores the byte order mark and the line break that a file may have.
     fn from_str(text: &str) -> io::Result<Cursor> {
         let bare = text.trim_start_matches('\u{feff}').trim();
+        let hexadecimal = |digits| u64::from_str_radix(digits, 16).ok();
         let parse = || {
-            let (group, rest) = bare.split_once('.')?;
-            let (number, _checksum) = rest.split_once('.')?;
-            Some(Cursor {
-                group: u64::from_str_radix(group, 16).ok()?,
-                number: number.parse().ok()?,
-            })
+            let (place, _checksum) = bare.rsplit_once('.')?;
+            let mut parts = place.split('.');
+            let group = hexadecimal(parts.next()?)?;
+            let number = parts.next()?.parse().ok()?;
+            let numbers = parts.flat_map(|mark| mark.split('-')).filter_map(hexadecimal);
+            let mark = Vec::from_iter(numbers).try_into().ok().and_then(Mark::from_numbers);
+            Some(Cursor::new(group, number, mark))
         };
         parse().filter(|cursor| cursor.to_string() == bare).ok_or_else(|| {
             let error = format!("{text:?} is not a cursor, or is damaged: pass it on unchanged");

@@ -1,10 +1,14 @@
 //! A list of events that a state keeps for its readers.
 
+use super::excerpt::{Boundary, Excerpt, Lookup};
+use super::mark::Mark;
+use little_raft_codec::{digest_of_state, is_storing};
+use serde::de::Error;
 use serde::ser::{SerializeMap, SerializeStruct};
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, iter};
 
 /// After a clone, the next change copies up to this many events at either end, and the list of the
 /// chunks. The value keeps both small, for large events and for a million of them.
@@ -41,25 +45,44 @@ const CHUNK: usize = 64;
 /// # Ok::<(), little_raft_cluster::Error>(())
 /// ```
 ///
-/// The events are numbered from 0, and keep their numbers when older ones are trimmed. **Never replace
-/// a feed with a new one,** which would use the numbers again. To empty it, call `keep_last(0)`.
+/// The events are numbered from 0, and keep their numbers when older ones are trimmed. If you replace
+/// a feed with a new one, its readers get an error. To empty it without that, call `keep_last(0)`.
 ///
-/// The events are part of the state, so they take memory, and each snapshot writes them. But clones
-/// share them, so the pause for a snapshot does not grow with the feed.
-#[derive(Deserialize)]
-#[serde(try_from = "Stored<E>", bound = "E: Clone + Deserialize<'de>")]
+/// The events are part of the state, so they take memory, and each snapshot writes them. Clones
+/// share them, so cloning a long feed is cheap.
 pub struct Feed<E> {
     start: u64,
     end: u64,
     /// None is empty, and all but the first and the last have [`CHUNK`] events.
-    chunks: Arc<VecDeque<Arc<VecDeque<E>>>>,
+    chunks: Arc<VecDeque<Arc<VecDeque<Event<E>>>>>,
+    /// The mark of the last event that was trimmed.
+    mark_at_start: Option<Mark>,
+}
+
+#[derive(Clone)]
+struct Event<E> {
+    value: E,
+    mark: Option<Mark>,
 }
 
 /// Each event is stored under its number, so that the replicas' digests notice another order.
 #[derive(Deserialize)]
+#[serde(rename = "Feed")]
 struct Stored<E> {
     start: u64,
     events: BTreeMap<u64, E>,
+}
+
+/// A feed in one of our own formats. Any other may have no names, or be hashed byte by byte, so it
+/// gets no marks.
+#[derive(Deserialize)]
+#[serde(rename = "Feed")]
+struct StoredWithMarks<E> {
+    start: u64,
+    events: BTreeMap<u64, E>,
+    /// Four numbers for each of the latest events that has a mark, including one that was trimmed.
+    #[serde(default)]
+    marks: Vec<u64>,
 }
 
 impl<E> Feed<E> {
@@ -81,11 +104,26 @@ impl<E> Feed<E> {
 
     /// The events that have not been trimmed, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &E> {
-        self.iter_from(self.start)
+        self.iter_from(self.start).map(|event| &event.value)
+    }
+
+    /// The place in front of the event with this number.
+    pub(crate) fn boundary(&self, number: u64) -> Boundary {
+        let mark = match number.checked_sub(1) {
+            _ if number == self.start => self.mark_at_start,
+            before => before.and_then(|before| self.iter_from(before).next()?.mark),
+        };
+        Boundary { number, mark }
+    }
+
+    /// The marks at the places from the start to the end.
+    fn marks(&self) -> impl DoubleEndedIterator<Item = Option<Mark>> {
+        let events = self.chunks.iter().flat_map(|chunk| chunk.iter());
+        [self.mark_at_start].into_iter().chain(events.map(|event| event.mark))
     }
 
     /// Returns nothing unless we have the event with this number.
-    pub(crate) fn iter_from(&self, number: u64) -> impl Iterator<Item = &E> {
+    fn iter_from(&self, number: u64) -> impl Iterator<Item = &Event<E>> {
         let (mut chunk, mut skipped) = (self.chunks.len(), 0);
         if (self.start..self.end).contains(&number) {
             let position = (number - self.start) as usize;
@@ -100,7 +138,16 @@ impl<E> Feed<E> {
 
 impl<E: Clone> Feed<E> {
     /// Appends an event.
-    pub fn push(&mut self, event: E) {
+    pub fn push(&mut self, event: E)
+    where
+        E: Serialize,
+    {
+        let content = || digest_of_state(&event).map_or(0, |digest| digest.in_any_order);
+        let mark = Mark::next(self.marks().next_back().flatten(), self.end, content);
+        self.append(Event { value: event, mark: Some(mark) });
+    }
+
+    fn append(&mut self, event: Event<E>) {
         let chunks = Arc::make_mut(&mut self.chunks);
         match chunks.back_mut() {
             Some(last) if last.len() < CHUNK => Arc::make_mut(last).push_back(event),
@@ -120,6 +167,7 @@ impl<E: Clone> Feed<E> {
         while self.start < number.min(self.end) {
             let chunks = Arc::make_mut(&mut self.chunks);
             let count = (number - self.start).min(chunks[0].len() as u64);
+            self.mark_at_start = chunks[0][count as usize - 1].mark;
             if count == chunks[0].len() as u64 {
                 chunks.pop_front();
             } else {
@@ -128,31 +176,68 @@ impl<E: Clone> Feed<E> {
             self.start += count;
         }
     }
+
+    /// Not part of the public API.
+    #[doc(hidden)]
+    pub fn excerpt(&self, Lookup { from, max_events, other_group }: Lookup) -> Excerpt<E> {
+        let end_of = |group: u32| {
+            let later = self.marks().rev().position(|it| it.is_some_and(|it| it.group == group))?;
+            Some(self.boundary(self.end - later as u64))
+        };
+        let events = self.iter_from(from).take(max_events);
+        Excerpt {
+            start: self.boundary(self.start),
+            end: self.end,
+            mark: self.boundary(from).mark,
+            events: events.map(|event| (event.value.clone(), event.mark)).collect(),
+            end_of_other_group: other_group.and_then(end_of),
+        }
+    }
 }
 
-impl<E: Clone> TryFrom<Stored<E>> for Feed<E> {
-    type Error = &'static str;
-
-    fn try_from(Stored { start, events }: Stored<E>) -> Result<Feed<E>, Self::Error> {
+impl<E: Clone> Feed<E> {
+    fn load(start: u64, events: BTreeMap<u64, E>, marks: &[u64]) -> Result<Feed<E>, &'static str> {
         if start > u64::MAX / 2 {
             return Err("a feed begins at a number that no feed can reach");
         }
-        let mut feed = Feed { start, end: start, chunks: Arc::default() };
-        for (number, event) in events {
+        let (marks, _) = marks.as_chunks();
+        let unmarked = iter::repeat_n(None, (events.len() + 1).saturating_sub(marks.len()));
+        let mut marks = unmarked.chain(marks.iter().copied().map(Mark::from_numbers));
+        let mark_at_start = marks.next().flatten();
+        let mut feed = Feed { start, end: start, chunks: Arc::default(), mark_at_start };
+        for ((number, value), mark) in events.into_iter().zip(marks) {
             if number != feed.end {
                 return Err("the events of a feed are not numbered consecutively");
             }
-            feed.push(event);
+            feed.append(Event { value, mark });
         }
         Ok(feed)
     }
 }
 
+impl<'de, E: Clone + Deserialize<'de>> Deserialize<'de> for Feed<E> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Feed<E>, D::Error> {
+        let feed = if is_storing() && from.is_human_readable() {
+            let StoredWithMarks { start, events, marks } = Deserialize::deserialize(from)?;
+            Feed::load(start, events, &marks)
+        } else {
+            let Stored { start, events } = Deserialize::deserialize(from)?;
+            Feed::load(start, events, &[])
+        };
+        feed.map_err(D::Error::custom)
+    }
+}
+
 impl<E: Serialize> Serialize for Feed<E> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut fields = to.serialize_struct("Feed", 2)?;
+        let has_marks = is_storing() && to.is_human_readable();
+        let mut fields = to.serialize_struct("Feed", 2 + usize::from(has_marks))?;
         fields.serialize_field("start", &self.start)?;
         fields.serialize_field("events", &Numbered(self))?;
+        if has_marks {
+            let numbers = self.marks().flatten().flat_map(Mark::to_numbers);
+            fields.serialize_field("marks", &Vec::from_iter(numbers))?;
+        }
         fields.end()
     }
 }
@@ -172,7 +257,7 @@ impl<E: Serialize> Serialize for Numbered<'_, E> {
 
 impl<E> Default for Feed<E> {
     fn default() -> Feed<E> {
-        Feed { start: 0, end: 0, chunks: Arc::default() }
+        Feed { start: 0, end: 0, chunks: Arc::default(), mark_at_start: None }
     }
 }
 
@@ -199,7 +284,8 @@ impl<E: fmt::Debug> fmt::Debug for Feed<E> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use little_raft_codec::{decode, digest_of_state, encode, structure::mix};
+    use crate::protocol::packet::encode_sized;
+    use little_raft_codec::{decode, encode, structure::mix};
 
     #[test]
     fn a_feed_is_a_list_without_its_beginning_and_its_clones_never_change() {
@@ -218,7 +304,7 @@ mod tests {
             assert_eq!(feed.start(), wanted_start.clamp(before, feed.end()));
             let from = (feed.start() + dice(400)).saturating_sub(9);
             let expected = if from < feed.start() { 0..0 } else { from..feed.end() };
-            assert!(feed.iter_from(from).copied().eq(expected));
+            assert!(feed.iter_from(from).map(|event| event.value).eq(expected));
             if dice(7) == 0 {
                 clones.push(feed.clone());
             }
@@ -243,7 +329,29 @@ mod tests {
 
     #[test]
     fn a_stored_feed_with_a_gap_is_refused() {
-        let stored = Stored { start: 4, events: BTreeMap::from([(4, ()), (6, ())]) };
-        assert!(Feed::try_from(stored).is_err());
+        assert!(Feed::load(4, BTreeMap::from([(4, ()), (6, ())]), &[]).is_err());
+    }
+
+    #[test]
+    fn only_our_own_formats_have_the_marks_and_release_0_4_skips_them() {
+        #[derive(Serialize, Deserialize)]
+        #[serde(rename = "Feed")]
+        struct Old {
+            start: u64,
+            events: BTreeMap<u64, u8>,
+        }
+        let old = Old { start: 0, events: BTreeMap::from([(0, 1), (1, 2)]) };
+        let mut feed: Feed<u8> = decode(&encode(&old).unwrap(), &[]).unwrap();
+        (3..6).for_each(|event| feed.push(event));
+        for start in 0..=5 {
+            feed.trim_before(start);
+            let bytes = little_raft_codec::encode_snapshot(&feed, &[]).unwrap().bytes;
+            assert!(decode::<Feed<u8>>(&bytes, &[]).unwrap().marks().eq(feed.marks()));
+            let old: Old = decode(&bytes, &[]).unwrap();
+            let digests = [digest_of_state(&old), digest_of_state(&feed)];
+            let [of_old, of_new] = digests.map(|digest| digest.unwrap().in_any_order);
+            assert_eq!(of_old, of_new);
+            assert_eq!(encode_sized(&old).unwrap(), encode_sized(&feed).unwrap());
+        }
     }
 }

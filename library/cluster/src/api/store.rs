@@ -3,6 +3,7 @@
 use super::command::Encode;
 use super::error::{Error, StoreError, StoreResult};
 use super::loss_mark::without_loss_mark;
+use super::mark::Origin;
 use super::scan::{Order, Scan, hash_value};
 use super::snapshot_writer::{Encoder, SnapshotWriter};
 use super::state::State;
@@ -254,7 +255,10 @@ pub(crate) type AnyOutcome = Box<dyn Any + Send>;
 /// Our side of a [`Batch`].
 pub(crate) trait CommandSource {
     fn next(&mut self) -> Option<(Bytes, Term)>;
-    /// `on_name` and `on_outcome` refer to the command that `next` returned last.
+    /// `origin`, `on_name` and `on_outcome` refer to the command that `next` returned last.
+    fn origin(&self) -> Origin {
+        Origin::NONE
+    }
     fn on_name(&mut self, name: &'static str);
     fn on_outcome(&mut self, outcome: AnyOutcome);
     /// Only fails in the audit, which uses that to interrupt a batch.
@@ -283,7 +287,8 @@ impl<S: Store> Batch<'_, S> {
             if let Some(name) = S::name_of(&command) {
                 self.source.on_name(name);
             }
-            self.source.on_outcome(Box::new(execute(command, term)?));
+            let outcome = self.source.origin().enter(|| execute(command, term))?;
+            self.source.on_outcome(Box::new(outcome));
         }
         let position = self.source.finish()?;
         *self.is_complete = true;

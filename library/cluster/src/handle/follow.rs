@@ -4,6 +4,7 @@
 use super::{Handle, PendingRead};
 use crate::api::cursor::{Cursor, Page};
 use crate::api::error::Error;
+use crate::api::excerpt::{Boundary, Excerpt, Lookup, Viewpoint};
 use crate::api::feed::Feed;
 use crate::api::store::Store;
 use little_raft_system as system;
@@ -11,6 +12,7 @@ use little_raft_system::thread::block_on;
 use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -21,60 +23,62 @@ pub struct PendingPage<E> {
     future: Pin<Box<dyn Future<Output = Result<Page<E>, Error>> + Send>>,
 }
 
-/// Not part of the public API. What a store has of a feed.
-#[derive(Debug)]
-pub struct Excerpt<E> {
-    /// The number of its oldest event.
-    pub start: u64,
-    /// The events from the number that we have asked for on. They don't matter if that one is trimmed.
-    pub events: Vec<E>,
-}
-
-impl<E: Clone> Excerpt<E> {
-    /// Up to `max_events` of a feed in memory.
-    pub fn of(feed: &Feed<E>, from: u64, max_events: usize) -> Excerpt<E> {
-        let events = feed.iter_from(from).take(max_events.max(1)).cloned().collect();
-        Excerpt { start: feed.start(), events }
-    }
-}
-
 /// # Feeds
 impl<S: Store> Handle<S> {
     /// Returns up to `max_events` of the events after `cursor`, as soon as there is one. A `max_events` of
     /// 0 counts as 1. If no event comes within `timeout`, the page is empty. `feed` points to the [`Feed`] in your state.
     ///
     /// Go on from [`Page::next`], at this or any other replica, and you get each event once and in order.
-    /// A replica that lags, or is cut off from the others, gives you the events later.
+    /// A replica that lags gives you the events later.
     ///
     /// # Errors
-    /// [`Error::Trimmed`] or [`Error::Restored`] if you would miss events, [`Error::Stopped`] rather than
-    /// wait at a replica that has stopped, and otherwise as for [`read_stale`](Self::read_stale).
+    /// [`Error::Trimmed`] or [`Error::Restored`] if you would miss events. [`Error::CutOff`] or
+    /// [`Error::Stopped`] rather than wait at a replica that gets no events, and otherwise as for [`read_stale`](Self::read_stale).
     pub fn follow<E: Clone + Send + 'static>(
         &self, feed: impl Fn(&S) -> &Feed<E> + Send + Sync + 'static, cursor: Cursor,
         max_events: usize, timeout: Duration,
     ) -> PendingPage<E> {
-        let read = move |store: &S| Ok(Excerpt::of(feed(store), cursor.number, max_events));
-        self.follow_with(read, cursor, timeout)
+        let read = move |store: &S, lookup| Ok(feed(store).excerpt(lookup));
+        self.follow_with(read, cursor, max_events, timeout)
     }
 
     /// The cursor in front of the event with this number. With the feed's [`end`](Feed::end), you only
-    /// get new events. If you read your data in the same [`read`](Self::read), the events continue it
-    /// without a gap.
+    /// get new events. If you clone the feed in the [`read`](Self::read) that gets your data, the events
+    /// continue that data without a gap.
     ///
     /// # Errors
     /// [`Error::NotCurrent`] if this replica is not a member yet.
-    pub fn cursor_at(&self, number: u64) -> Result<Cursor, Error> {
-        Ok(Cursor { group: self.group_id().ok_or(Error::NotCurrent)?, number })
+    pub fn cursor_in<E>(&self, feed: &Feed<E>, number: u64) -> Result<Cursor, Error> {
+        self.cursor_with(feed.boundary(number))
     }
 
     /// The number of the event that follows a cursor, as for a command that [trims](Feed::trim_before)
-    /// what a reader has handled.
+    /// what a reader has handled. It checks the cursor against this replica's feed.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the cursor is from before a restore, so that its number now belongs to
-    /// another event. Otherwise as for [`cursor_at`](Self::cursor_at).
+    /// [`Error::Restored`] if the number belongs to other events, [`Error::NotCurrent`] if this replica
+    /// does not have the reader's events yet, and otherwise as for [`read_stale`](Self::read_stale).
+    pub fn number_in<E: Clone>(
+        &self, feed: impl FnOnce(&S) -> &Feed<E>, cursor: Cursor,
+    ) -> Result<u64, Error> {
+        self.number_with(|store, lookup| Ok(feed(store).excerpt(lookup)), cursor)
+    }
+
+    /// Like [`cursor_in`](Self::cursor_in), but the cursor fits any feed of this group.
+    ///
+    /// # Errors
+    /// As for that method.
+    pub fn cursor_at(&self, number: u64) -> Result<Cursor, Error> {
+        self.cursor_with(Boundary { number, mark: None })
+    }
+
+    /// Like [`number_in`](Self::number_in), but only checks the cursor's group.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the cursor is from before a restore, and otherwise as for
+    /// [`cursor_in`](Self::cursor_in).
     pub fn number_of(&self, cursor: Cursor) -> Result<u64, Error> {
-        if cursor != self.cursor_at(cursor.number)? && cursor != Cursor::default() {
+        if self.viewpoint()?.is_foreign(cursor) {
             return Err(Error::Invalid(
                 "this cursor is from before a restore, or from another group".into(),
             ));
@@ -82,12 +86,29 @@ impl<S: Store> Handle<S> {
         Ok(cursor.number)
     }
 
+    /// Not part of the public API. Like [`cursor_in`](Self::cursor_in), for a feed of any kind.
+    #[doc(hidden)]
+    pub fn cursor_with(&self, boundary: Boundary) -> Result<Cursor, Error> {
+        Ok(self.viewpoint()?.cursor(boundary))
+    }
+
+    /// Not part of the public API. Like [`number_in`](Self::number_in), for a feed of any kind.
+    #[doc(hidden)]
+    pub fn number_with<E>(
+        &self, read: impl FnOnce(&S, Lookup) -> Result<Excerpt<E>, Error>, cursor: Cursor,
+    ) -> Result<u64, Error> {
+        let viewpoint = self.viewpoint()?;
+        let lookup = Lookup { max_events: 0, ..viewpoint.lookup(cursor, 0) };
+        let excerpt = self.read_stale(|store| read(store, lookup))??;
+        viewpoint.continues(cursor, &excerpt)?.then_some(cursor.number).ok_or(Error::NotCurrent)
+    }
+
     /// Not part of the public API. Like [`follow`](Self::follow), for a feed of any kind. `read` returns
     /// [`Error::NotCurrent`] to be called again after the next change.
     #[doc(hidden)]
     pub fn follow_with<E: Send + 'static>(
-        &self, read: impl Fn(&S) -> Result<Excerpt<E>, Error> + Send + Sync + 'static,
-        cursor: Cursor, timeout: Duration,
+        &self, read: impl Fn(&S, Lookup) -> Result<Excerpt<E>, Error> + Send + Sync + 'static,
+        cursor: Cursor, max_events: usize, timeout: Duration,
     ) -> PendingPage<E> {
         // A reader does not keep the replica running.
         let replica = Handle::<S> { shared: self.shared.clone(), owner: None, store: PhantomData };
@@ -97,16 +118,24 @@ impl<S: Store> Handle<S> {
             // The first update comes at once. Any change after it ends a wait.
             let mut update = subscription.changed().await;
             loop {
-                let excerpt = PendingRead::new(&replica, None, &read).await.flatten();
-                let page = excerpt.and_then(|excerpt| replica.page_of(excerpt, cursor));
+                // The store cannot change between the viewpoint and the excerpt.
+                let read_page = |store: &S| {
+                    let viewpoint = replica.viewpoint()?;
+                    viewpoint.page(cursor, read(store, viewpoint.lookup(cursor, max_events))?)
+                };
+                let page = PendingRead::new(&replica, None, read_page).await.flatten();
                 let is_worth_a_wait = match &page {
                     Ok(page) => page.events.is_empty(),
                     Err(error) => matches!(error, Error::NotCurrent | Error::NotMember(_)),
                 };
                 let remaining = timeout.saturating_sub(system::now() - began);
                 match update {
-                    Err(end) if is_worth_a_wait && end != Error::Timeout => return Err(end),
-                    _ if !is_worth_a_wait || remaining.is_zero() => return page,
+                    _ if !is_worth_a_wait => return page,
+                    Err(end) if end != Error::Timeout => return Err(end),
+                    _ if replica.shared.status.read(|it| it.is_cut_off) => {
+                        return Err(Error::CutOff);
+                    }
+                    _ if remaining.is_zero() => return page,
                     _ => update = subscription.changed_within(remaining).await,
                 }
             }
@@ -114,13 +143,12 @@ impl<S: Store> Handle<S> {
         PendingPage { future: Box::pin(future) }
     }
 
-    fn page_of<E>(&self, excerpt: Excerpt<E>, cursor: Cursor) -> Result<Page<E>, Error> {
-        let Excerpt { start, events } = excerpt;
-        let oldest = self.cursor_at(start)?;
-        if self.number_of(cursor).map_err(|_| Error::Restored { oldest })? < start {
-            return Err(Error::Trimmed { oldest });
-        }
-        Ok(Page { next: Cursor { number: cursor.number + events.len() as u64, ..oldest }, events })
+    fn viewpoint(&self) -> Result<Viewpoint, Error> {
+        let is_mixed = self.shared.is_mixed.load(Relaxed);
+        self.shared.status.read(|status| {
+            let group = status.group_id.ok_or(Error::NotCurrent)?;
+            Ok(Viewpoint { group, applied: status.applied, is_mixed })
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use super::entry::{StreamID, Transition};
 use super::meta::{GroupID, Incarnation};
 use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
-use super::stats::GroupHealth;
+use super::stats::{GroupHealth, Rollout};
 use crate::api::address::Address;
 use crate::api::error::AddressError;
 use crate::api::pending::Wakers;
@@ -213,11 +213,23 @@ impl PeerMessage {
         }
     }
 
+    /// Whether a [`Rollout`] follows this message. A leader and its followers keep sending these.
+    pub(crate) fn tells_rollout(&self) -> bool {
+        match self {
+            PeerMessage::Raft(message) => matches!(message.body, Body::AppendResponse { .. }),
+            other => matches!(other, PeerMessage::GroupHealth { .. }),
+        }
+    }
+
     pub(crate) fn into_packet(
-        self, group_id: Option<GroupID>, header: &Header,
+        self, group_id: Option<GroupID>, header: &Header, rollout: Rollout,
     ) -> io::Result<Packet> {
-        let mut bytes = encode_sized(&(header, &self))?;
-        Action::Packs(&bytes).observe();
+        let trailer = self.tells_rollout().then_some(rollout);
+        let mut bytes = match trailer {
+            Some(rollout) => encode_sized(&(header, &self, rollout))?,
+            None => encode_sized(&(header, &self))?,
+        };
+        Action::Packs(&bytes[..bytes.len() - usize::from(trailer.is_some())]).observe();
         if let PeerMessage::DigestReport { remarks, .. } = &self
             && *remarks != ScanRemarks::default()
         {
@@ -231,7 +243,10 @@ impl PeerMessage {
         let decoded = postcard::take_from_bytes::<(Header, PeerMessage)>(&packet);
         let tail = decoded.as_ref().map_or(0, |(_, rest)| rest.len());
         Action::Unpacks(&packet[..packet.len() - tail]).observe();
-        let ((header, mut message), rest) = decoded.map_err(|_| Unreadable::of(&packet))?;
+        let ((mut header, mut message), rest) = decoded.map_err(|_| Unreadable::of(&packet))?;
+        if message.tells_rollout() {
+            header.stats.rollout = postcard::from_bytes(rest).ok();
+        }
         match &mut message {
             PeerMessage::Chunk(chunk) => chunk.bytes = packet.slice_ref(rest),
             PeerMessage::DigestReport { remarks, .. } if !rest.is_empty() => {

@@ -37,6 +37,17 @@ pub(crate) struct PeerStats {
     /// The replica has checked at some time after this entry that it has all the files that it
     /// needs to start again.
     pub(crate) files_checked: Index,
+    /// This follows the message, where release 0.4 ignores it.
+    #[serde(skip)]
+    pub(crate) rollout: Option<Rollout>,
+}
+
+/// What a replica of release 0.5 or later knows of its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Rollout {
+    /// A member ran 0.4 when it last answered the leader.
+    Mixed,
+    Complete,
 }
 
 impl PeerStats {

@@ -24,6 +24,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+/// A replica counts as cut off after this many of its shortest election timeouts without a leader. That
+/// leaves room for an election with two split votes.
+const CUT_OFF_TIMEOUTS: u32 = 8;
+
 /// All that a replica has published about itself.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReplicaStatus {
@@ -35,7 +39,7 @@ pub(crate) struct ReplicaStatus {
     /// The voters among `members`. Unlike `core`, this field outlasts a stop.
     pub(super) voters: BTreeSet<ReplicaID>,
     /// The last entry that the store has applied or skipped.
-    pub(super) applied: Index,
+    pub(crate) applied: Index,
     /// The last entry that the store has applied rather than skipped.
     pub(super) survived: Index,
     /// The index that the store must have applied to be ready, or `None` without recent news from a
@@ -67,6 +71,10 @@ pub(crate) struct ReplicaStatus {
     core: Option<Status>,
     /// When we count as stuck, unless another iteration ends first.
     stuck_at: Option<Instant>,
+    /// Whether we are a member, and have had no leader for a while.
+    pub(crate) is_cut_off: bool,
+    /// When that will be so, unless we hear from a leader first.
+    cut_off_at: Option<Instant>,
     /// What subscribers are told.
     update: Update,
 }
@@ -100,6 +108,10 @@ impl ReplicaStatus {
         core.applied = self.applied;
         let applied = if self.lifecycle.is_readable() { self.applied } else { 0 };
         self.update = Update { leader: core.leader, term: core.term, applied };
+        if core.leader.is_some() || self.group_id.is_none() || self.cut_off_at.is_none() {
+            self.cut_off_at = now.checked_add(election_timeout.saturating_mul(CUT_OFF_TIMEOUTS));
+            self.is_cut_off = false;
+        }
         self.core = Some(core);
         self.stuck_at = now.checked_add(election_timeout);
     }
@@ -140,6 +152,7 @@ impl ReplicaStatus {
         if self.is_stuck(now) {
             self.update.leader = None;
         }
+        self.is_cut_off = self.cut_off_at.is_some_and(|at| now > at);
     }
 
     pub(super) fn update(&self) -> Update {
@@ -153,7 +166,7 @@ impl ReplicaStatus {
     /// The part of the status that watchers care about. Watchers are only woken if this summary
     /// changes, and not after every heartbeat.
     fn summary(&self) -> impl PartialEq + use<> {
-        (self.is_loading(), self.update, self.lifecycle.check_running())
+        (self.is_loading(), self.is_cut_off, self.update, self.lifecycle.check_running())
     }
 }
 

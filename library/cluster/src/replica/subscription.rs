@@ -44,6 +44,8 @@ pub struct Subscription {
 pub struct PendingUpdate<'a> {
     subscription: &'a mut Subscription,
     deadline: Instant,
+    /// Whether the wait fails while the replica is cut off.
+    needs_leader: bool,
 }
 
 impl Subscription {
@@ -56,13 +58,15 @@ impl Subscription {
     /// skipped, and there is no timeout. Once the replica has stopped, the result is
     /// [`Error::Stopped`] or [`Error::Fenced`].
     pub fn changed(&mut self) -> PendingUpdate<'_> {
-        self.changed_within(CENTURY)
+        PendingUpdate { needs_leader: false, ..self.changed_within(CENTURY) }
     }
 
     /// Like [`changed`](Self::changed), but fails with [`Error::Timeout`] if nothing changes in time.
     /// That can be 50 ms late, or ten times as much [for many groups](crate::Config::for_many_groups).
+    /// It fails with [`Error::CutOff`] once the replica has had no leader for several election timeouts.
     pub fn changed_within(&mut self, timeout: Duration) -> PendingUpdate<'_> {
-        PendingUpdate { subscription: self, deadline: system::now() + timeout.min(CENTURY) }
+        let deadline = system::now() + timeout.min(CENTURY);
+        PendingUpdate { subscription: self, deadline, needs_leader: true }
     }
 }
 
@@ -70,7 +74,7 @@ impl PendingUpdate<'_> {
     /// Blocks this thread until there is an update.
     ///
     /// # Errors
-    /// [`Error::Stopped`], [`Error::Fenced`], or [`Error::Timeout`] if you have set a timeout.
+    /// [`Error::Stopped`] or [`Error::Fenced`]. With a timeout, also [`Error::Timeout`] or [`Error::CutOff`].
     pub fn wait(self) -> Result<Update, Error> {
         block_on(self)
     }
@@ -80,12 +84,14 @@ impl Future for PendingUpdate<'_> {
     type Output = Result<Update, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let deadline = self.deadline;
+        let PendingUpdate { deadline, needs_leader, .. } = *self;
         let Subscription { watcher, seen } = &mut *self.subscription;
         let update = ready!(watcher.poll(context, deadline, |status| {
             let update = status.lifecycle.check_running().map(|()| status.update());
             let is_seen = update.as_ref().is_ok_and(|update| Some(*update) == *seen);
-            if is_seen {
+            if is_seen && needs_leader && status.is_cut_off {
+                Some(Err(Error::CutOff))
+            } else if is_seen {
                 (system::now() >= deadline).then_some(Err(Error::Timeout))
             } else {
                 Some(update)

@@ -1,0 +1,118 @@
+//! Decides whether a cursor continues the history of a feed, whatever kind of store has that feed.
+
+use super::cursor::{Cursor, Page, Parting, Uncompared};
+use super::error::Error;
+use super::mark::{Mark, tag_of};
+use little_raft::Index;
+
+/// Not part of the public API. What we ask a store about a feed.
+#[derive(Clone, Copy, Debug)]
+pub struct Lookup {
+    /// The number of the first event that we want.
+    pub from: u64,
+    /// How many we want at most.
+    pub max_events: usize,
+    /// If the cursor comes from another group: the first number in the marks of that group's events.
+    pub other_group: Option<u32>,
+}
+
+/// Not part of the public API. The place in front of an event.
+#[derive(Clone, Copy, Debug)]
+pub struct Boundary {
+    /// The number of that event.
+    pub number: u64,
+    /// The mark of the event before it, if we have that.
+    pub mark: Option<Mark>,
+}
+
+/// Not part of the public API. A store's answer to a [`Lookup`].
+#[derive(Debug)]
+pub struct Excerpt<E> {
+    /// The place in front of the oldest event.
+    pub start: Boundary,
+    /// The number that the next event gets.
+    pub end: u64,
+    /// The mark of the event in front of `from`, if we have that.
+    pub mark: Option<Mark>,
+    /// The events from that number on, with their marks. They don't matter if that one is trimmed.
+    pub events: Vec<(E, Option<Mark>)>,
+    /// The place after the last event that was pushed in the `other_group`, if we know it.
+    pub end_of_other_group: Option<Boundary>,
+}
+
+/// The replica at which a reader asks.
+#[derive(Clone, Copy)]
+pub(crate) struct Viewpoint {
+    pub(crate) group: u64,
+    /// The store had applied at least this entry when we read it.
+    pub(crate) applied: Index,
+    /// Whether a member runs 0.4, which could not parse a cursor with a mark.
+    pub(crate) is_mixed: bool,
+}
+
+impl Viewpoint {
+    pub(crate) fn cursor(self, Boundary { number, mark }: Boundary) -> Cursor {
+        Cursor::new(self.group, number, if self.is_mixed { None } else { mark })
+    }
+
+    pub(crate) fn is_foreign(self, cursor: Cursor) -> bool {
+        cursor.group != self.group && cursor != Cursor::default()
+    }
+
+    pub(crate) fn lookup(self, cursor: Cursor, max_events: usize) -> Lookup {
+        let other_group = self.is_foreign(cursor).then(|| tag_of(cursor.group));
+        Lookup { from: cursor.number, max_events: max_events.max(1), other_group }
+    }
+
+    /// Returns `false` if this replica lags too far behind the reader to tell.
+    ///
+    /// # Errors
+    /// [`Error::Restored`] if the cursor belongs to another history.
+    pub(crate) fn continues<E>(self, cursor: Cursor, excerpt: &Excerpt<E>) -> Result<bool, Error> {
+        let is_match = cursor.mark().zip(excerpt.mark).map(|(seen, ours)| seen.matches(ours));
+        let restored = |is_other_group, unseen: Option<Boundary>| {
+            let unseen = self.cursor(unseen.unwrap_or(excerpt.start));
+            let parting = Parting { is_other_group, number: unseen.number, mark: unseen.mark() };
+            Error::Restored { oldest: self.cursor(excerpt.start).with_parting(parting) }
+        };
+        if self.is_foreign(cursor) {
+            let own = Boundary { number: cursor.number, mark: excerpt.mark };
+            let unseen = match excerpt.end_of_other_group {
+                _ if is_match == Some(true) => Some(own),
+                Some(end) if end.number < cursor.number => Some(end),
+                Some(_) if is_match.is_none() => Some(own),
+                _ => None,
+            };
+            return Err(restored(true, unseen));
+        }
+        let Some(seen) = cursor.mark() else { return Ok(true) };
+        if is_match == Some(true) {
+            return Ok(true);
+        }
+        if seen.group == tag_of(self.group) && seen.index > self.applied as u64 {
+            return Ok(false);
+        }
+        if is_match == Some(false) || cursor.number > excerpt.end {
+            return Err(restored(false, None));
+        }
+        Ok(true)
+    }
+
+    /// The page after a cursor, which is empty while we lag.
+    pub(crate) fn page<E>(self, cursor: Cursor, excerpt: Excerpt<E>) -> Result<Page<E>, Error> {
+        let unmoved = self.cursor(Boundary { number: cursor.number, mark: cursor.mark() });
+        if !self.continues(cursor, &excerpt)? {
+            return Ok(Page { events: Vec::new(), next: unmoved, marks: Uncompared::default() });
+        }
+        if cursor.number < excerpt.start.number {
+            return Err(Error::Trimmed { oldest: self.cursor(excerpt.start) });
+        }
+        let (events, mut marks): (Vec<_>, Vec<_>) = excerpt.events.into_iter().unzip();
+        if self.is_mixed {
+            marks.fill(None);
+        }
+        let number = cursor.number + events.len() as u64;
+        let mark = marks.last().copied().unwrap_or(unmoved.mark().or(excerpt.mark));
+        Ok(Page { events, next: self.cursor(Boundary { number, mark }), marks: Uncompared(marks) })
+    }
+}

@@ -1,0 +1,103 @@
+//! Says which events a place in a feed stands for.
+//!
+//! Each event gets a *mark* from the command that pushed it, and from the mark of the event before it.
+//! So two feeds only have the same mark at the same number if the same commands have pushed to both.
+//! A cursor carries the mark of the last event that its reader has seen.
+//!
+//! Marks are not part of the replicated state. No digest covers them, and a replica has none for the
+//! events that it got from release 0.4. So the replicas need not agree on when they begin.
+
+use little_raft::Index;
+use little_raft_codec::structure::mix;
+use std::cell::Cell;
+use std::num::NonZeroU32;
+
+thread_local! {
+    static ORIGIN: Cell<Origin> = const { Cell::new(Origin::NONE) };
+}
+
+/// Not part of the public API. The place of a command in its group's log.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin {
+    pub(crate) group: u64,
+    pub(crate) index: Index,
+    /// How many commands its entry has in front of it.
+    pub(crate) command: usize,
+}
+
+impl Origin {
+    /// For an initial state, and for commands that a test applies.
+    pub(crate) const NONE: Origin = Origin { group: 0, index: 0, command: 0 };
+
+    /// The command that this thread is applying.
+    pub fn current() -> Origin {
+        ORIGIN.get()
+    }
+
+    /// Runs a function as a part of this command.
+    pub fn enter<R>(self, run: impl FnOnce() -> R) -> R {
+        struct Before(Origin);
+        impl Drop for Before {
+            fn drop(&mut self) {
+                ORIGIN.set(self.0);
+            }
+        }
+        let _before = Before(ORIGIN.replace(self));
+        run()
+    }
+}
+
+/// Not part of the public API. The mark of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mark {
+    /// The [`tag_of`] the group in which the event was pushed, and its entry there.
+    pub(crate) group: u32,
+    pub(crate) index: u64,
+    /// The low bits of the number of the first event in `chain`.
+    since: u32,
+    /// A hash of the origins of all events from that one up to this one.
+    chain: NonZeroU32,
+}
+
+/// Stands for a group's ID in a mark.
+pub(crate) fn tag_of(group: u64) -> u32 {
+    mix(group, 0) as u32
+}
+
+impl Mark {
+    /// The mark of the event with this number, which the current command is pushing. `previous` is the
+    /// mark of the event before it.
+    ///
+    /// Commands may push to two feeds alike, so a few events also add their `content`, which must be
+    /// the same in all releases. Hashing them all would make a write slower.
+    pub fn next(previous: Option<Mark>, number: u64, content: impl FnOnce() -> u64) -> Mark {
+        let Origin { group, index, command } = Origin::current();
+        let since = previous.map_or(number as u32, |previous| previous.since);
+        let chain = previous.map_or(0, |previous| previous.chain.get());
+        let content = if number.wrapping_add(1).is_power_of_two() { content() } else { 0 };
+        let chain =
+            [group, index as u64, command as u64, content].into_iter().fold(chain.into(), mix);
+        let chain = NonZeroU32::new(chain as u32).unwrap_or(NonZeroU32::MIN);
+        Mark { group: tag_of(group), index: index as u64, since, chain }
+    }
+
+    /// Whether two marks of the same number may stand for the same events. If their chains began at
+    /// different events, we can only compare the last one.
+    pub(crate) fn matches(self, other: Mark) -> bool {
+        if self.since == other.since {
+            return self == other;
+        }
+        self.group == other.group && self.index == other.index
+    }
+
+    /// The numbers that we store, beginning with the tag of the group. The last is never 0.
+    pub fn to_numbers(self) -> [u64; 4] {
+        [self.group.into(), self.index, self.since.into(), self.chain.get().into()]
+    }
+
+    /// Reads what [`to_numbers`](Self::to_numbers) has returned.
+    pub fn from_numbers([group, index, since, chain]: [u64; 4]) -> Option<Mark> {
+        let chain = NonZeroU32::new(chain.try_into().ok()?)?;
+        Some(Mark { group: group.try_into().ok()?, index, since: since.try_into().ok()?, chain })
+    }
+}
