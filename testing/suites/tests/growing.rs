@@ -3,10 +3,10 @@
 // Only public methods are replicated.
 #![allow(missing_docs, unreachable_pub)]
 
-use little_raft_cluster::{Config, Host, State, backup};
+use little_raft_cluster::{Config, Handle, Host, State, backup};
 use little_raft_methods::testing::TestCluster;
 use little_raft_methods::{ServiceStore, StoreResult};
-use little_raft_testkit::{Simulation, bookkeeping, simulate_methods, unique_id};
+use little_raft_testkit::{Simulation, bookkeeping, simulate, simulate_methods, unique_id};
 use test_support::{code_blocks, wait_for};
 
 use little_raft_methods::{Feed, replicated};
@@ -67,10 +67,11 @@ fn catch_up(node: &Replicated<Show>, archive: &mut Archive) -> Result<(), CallEr
             archive.cursor = page.next;
         }
         Err(CallError::Replica(Error::Trimmed { .. } | Error::Restored { .. })) => {
-            let read = |show: &Show| (show.sold.keys().cloned().collect(), show.sales.end());
-            let (orders, end) = node.read(Consistency::Linearizable, read).wait()?;
-            *archive = Archive { cursor: node.cursor_at(end)?, orders };
+            let read = |show: &Show| (show.sold.keys().cloned().collect(), show.sales.clone());
+            let (orders, sales) = node.read(Consistency::Linearizable, read).wait()?;
+            *archive = Archive { cursor: node.cursor_in(&sales, sales.end())?, orders };
         }
+        // The caller goes on at another node, because this one may be cut off, or have stopped.
         Err(error) => return Err(error),
     }
     Ok(())
@@ -206,4 +207,114 @@ fn the_simulation_finds_a_reader_that_only_keeps_a_number() {
     };
     let failure = with_reader(by_number).with_restore().try_run().unwrap_err();
     assert!(failure.to_string().contains("the archive has other orders"), "{failure}");
+}
+
+/// With `IS_BAD`, this is a release that repeats some messages and drops others.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Chat<const IS_BAD: bool> {
+    rooms: [Feed<u64>; 2],
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Chatter {
+    /// Each room gets a message of its own.
+    Say(u64),
+    Replace(usize),
+}
+
+impl<const IS_BAD: bool> State for Chat<IS_BAD> {
+    type Command = Chatter;
+    type Outcome = ();
+
+    fn apply(&mut self, command: Chatter) {
+        match command {
+            Chatter::Say(id) => {
+                let copies = if IS_BAD { [0, 2, 2][id as usize % 3] } else { 1 };
+                for (feed, room) in self.rooms.iter_mut().zip(0..) {
+                    (0..copies).for_each(|_| feed.push(2 * id + room));
+                }
+            }
+            Chatter::Replace(room) => self.rooms[room] = Feed::default(),
+        }
+    }
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct Listener {
+    room: usize,
+    cursor: Cursor,
+    messages: Vec<u64>,
+    commands: usize,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Event {
+    None,
+    Replacement,
+    OtherRoom,
+}
+
+/// With `keeps_marks` off, the reader's cursors are those of release 0.4.
+fn chat<const IS_BAD: bool>(
+    event: Event, keeps_marks: bool,
+) -> Simulation<Handle<Chat<IS_BAD>>, Chat<IS_BAD>> {
+    let say = move |replica: &Handle<Chat<IS_BAD>>| {
+        let is_due = bookkeeping(|listener: &mut Listener| {
+            listener.commands += 1;
+            listener.room |= usize::from(event == Event::OtherRoom && listener.messages.len() > 2);
+            listener.commands % 20 == 0
+        });
+        let is_replaced = is_due && event == Event::Replacement;
+        let command = if is_replaced { Chatter::Replace(0) } else { Chatter::Say(unique_id()) };
+        let _ = replica.submit(command).wait();
+    };
+    let listen = move |replica: &Handle<Chat<IS_BAD>>| {
+        let Listener { room, cursor, messages, .. } = bookkeeping(|it: &mut Listener| it.clone());
+        let bare = || replica.cursor_at(messages.len() as u64).unwrap_or(cursor);
+        let from = if keeps_marks { cursor.to_string().parse().unwrap() } else { bare() };
+        let timeout = Duration::from_secs(1);
+        let page = replica.follow(move |chat| &chat.rooms[room], from, 100, timeout).wait();
+        bookkeeping(|listener: &mut Listener| match page {
+            _ if listener.room != room || listener.messages != messages => {}
+            Ok(page) => {
+                listener.messages.extend(page.events);
+                listener.cursor = page.next;
+            }
+            Err(Error::Restored { oldest }) => {
+                listener.messages.clear();
+                listener.cursor = oldest;
+            }
+            Err(_) => {}
+        });
+    };
+    simulate(Chat::default()).client(say).task(listen).seeds(0..4)
+}
+
+fn has_heard_all(chat: &Chat<false>) {
+    let Listener { room, messages, .. } = bookkeeping(|listener: &mut Listener| listener.clone());
+    assert!(chat.rooms[room].iter().eq(&messages), "the reader has other messages");
+}
+
+#[test]
+fn a_reader_misses_nothing_if_its_feed_is_replaced_or_it_turns_to_another() {
+    for event in [Event::Replacement, Event::OtherRoom] {
+        chat(event, true).eventually(has_heard_all).run();
+        let failure = chat(event, false).eventually(has_heard_all).try_run().unwrap_err();
+        assert!(failure.to_string().contains("other messages"), "{failure}");
+    }
+}
+
+/// One machine diverges and is rolled back. With two of four, there is a dispute, and with two of
+/// three, the third gets their data.
+#[test]
+fn a_reader_misses_nothing_across_a_bad_release_and_its_repair() {
+    let simulation = |voters, machines, keeps_marks| {
+        let good = chat::<false>(Event::None, keeps_marks).eventually(has_heard_all).voters(voters);
+        good.try_bad_release(chat::<true>(Event::None, keeps_marks), machines, || (), || ())
+    };
+    for (voters, machines) in [(3, 1), (4, 2), (3, 2)] {
+        simulation(voters, machines, true).run();
+    }
+    let failure = simulation(3, 1, false).seeds(0..20).try_run().unwrap_err();
+    assert!(failure.to_string().contains("other messages"), "{failure}");
 }

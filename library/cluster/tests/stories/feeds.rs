@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use little_raft_cluster::feed::{Cursor, Feed, Page};
+use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::{Error, Handle, State, backup};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -83,8 +84,68 @@ fn a_cursor_from_before_a_restore_is_refused_although_its_number_exists_again() 
     restored.submit(10).wait().unwrap();
     let oldest = restored.cursor_at(0).unwrap();
     assert_eq!(page(&restored, cursor, DEADLINE), Err(Error::Restored { oldest }));
+    let unseen = page(&restored, cursor, DEADLINE).unwrap_err().first_unseen().unwrap();
+    assert_eq!(page(&restored, unseen, DEADLINE).unwrap().events, [2, 3, 4, 5]);
+    assert_eq!(restored.number_in(|it| &it.feed, cursor), Err(Error::Restored { oldest }));
     assert!(matches!(restored.number_of(cursor), Err(Error::Invalid(_))));
     assert_eq!(replica.number_of(cursor), Ok(4));
+}
+
+/// Each command replaces the feed with one that has this many events.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Replaced(Feed<u64>);
+
+impl State for Replaced {
+    type Command = u64;
+    type Outcome = ();
+
+    fn apply(&mut self, count: u64) {
+        self.0 = Feed::default();
+        (0..count).for_each(|event| self.0.push(event));
+        self.0.keep_last(3);
+    }
+}
+
+#[test]
+fn a_cursor_does_not_fit_a_new_feed_however_long_that_is() {
+    let cluster = TestCluster::of(Replaced::default(), 1);
+    let replica = cluster.replica(1);
+    for count in [0, 2, 3, 5, 6] {
+        cluster.submit(3).unwrap();
+        let feed = cluster.read(|Replaced(feed)| feed.clone()).unwrap();
+        let cursor = replica.cursor_in(&feed, feed.end()).unwrap();
+        assert_eq!(replica.number_in(|Replaced(feed)| feed, cursor), Ok(3));
+        cluster.submit(count).unwrap();
+        let error = replica.follow(|Replaced(feed)| feed, cursor, 9, DEADLINE).wait().unwrap_err();
+        assert!(matches!(error, Error::Restored { .. }), "{error}");
+        assert!(error.to_string().contains("replaced"), "{error}");
+        assert_eq!(replica.number_in(|Replaced(feed)| feed, cursor), Err(error));
+    }
+}
+
+#[test]
+fn a_wait_ends_at_a_replica_that_is_cut_off_but_outlasts_an_election() {
+    let mut cluster = TestCluster::start(calm(3), Numbers::default());
+    let leader = cluster.wait_for_leader().unwrap();
+    let [reader, other] = [1, 2].map(|step| (leader + step - 1) % 3 + 1);
+    cluster.submit(1).unwrap();
+    let cursor = page(cluster.replica(reader), Cursor::default(), DEADLINE).unwrap().next;
+    let waiting = cluster.replica(reader).follow(|it| &it.feed, cursor, 4, DEADLINE);
+    let waiting = std::thread::spawn(|| waiting.wait());
+    cluster.replica(leader).transfer_leadership(&other.to_string()).wait().unwrap();
+    cluster.submit(1).unwrap();
+    let cursor = waiting.join().unwrap().unwrap().next;
+
+    cluster.crash(leader);
+    cluster.crash(other);
+    let replica = cluster.replica(reader);
+    assert_eq!(page(replica, cursor, Duration::MAX), Err(Error::CutOff));
+    assert_eq!(page(replica, cursor, Duration::ZERO), Err(Error::CutOff));
+    assert_eq!(page(replica, Cursor::default(), DEADLINE).unwrap().events, [0, 1]);
+    let mut subscription = replica.subscribe();
+    wait_until("the error", || subscription.changed_within(DEADLINE).wait() == Err(Error::CutOff));
+    cluster.restart(other);
+    wait_until("a leader", || page(cluster.replica(reader), cursor, Duration::ZERO).is_ok());
 }
 
 #[test]
