@@ -140,7 +140,7 @@ const WRITES: u64 = 500;
 fn with_readers(subject: &impl Subject, readers: usize, end: u64, length: u64) -> StoreResult<f64> {
     let read = || -> StoreResult<()> {
         let mut cursor = subject.handle().cursor_at(end)?;
-        while cursor.number() < end + WRITES {
+        while subject.handle().number_of(cursor)? < end + WRITES {
             cursor = subject.page(cursor)?.next;
         }
         Ok(())

@@ -262,7 +262,7 @@ fn chat<const IS_BAD: bool>(
         let is_due = bookkeeping(|listener: &mut Listener| {
             listener.commands += 1;
             listener.room |= usize::from(event == Event::OtherRoom && listener.messages.len() > 2);
-            listener.commands % 20 == 0
+            listener.commands.is_multiple_of(20)
         });
         let is_replaced = is_due && event == Event::Replacement;
         let command = if is_replaced { Chatter::Replace(0) } else { Chatter::Say(unique_id()) };
