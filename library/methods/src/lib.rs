@@ -93,7 +93,7 @@ pub mod macros {
     };
     pub use crate::state_dir::SCRATCH_PREFIX;
     pub use crate::timers::{DueTime, TimerResult};
-    pub use little_raft_cluster::feed::{Boundary, Excerpt, Lookup, Mark};
+    pub use little_raft_cluster::feed::{Boundary, Excerpt, Lookup, Mark, Origin};
     pub use little_raft_cluster::store::check_room;
     pub use little_raft_system::descriptors::open_patiently;
     pub use serde_bytes::ByteBuf;

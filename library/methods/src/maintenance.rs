@@ -229,6 +229,7 @@ impl<S: Service> Maintenance<S> {
             let decode = |bytes: &[u8]| postcard::from_bytes(bytes).is_ok_and(is_upgraded);
             self.handle.have_upgraded(&awaited, MAX_NOTE_AGE, decode)
         };
+        let do_all_follow = |rules: &u32| do_all_have(&|note| note.rules >= *rules);
         let situation = Situation {
             header,
             program: &self.program,
@@ -237,7 +238,7 @@ impl<S: Service> Maintenance<S> {
             is_leader,
             trial_result: self.shared.trial_result_for(header),
             all_have_our_program: do_all_have(&|note| note.program == self.own.program),
-            all_have_our_rules: do_all_have(&|note| note.rules >= RULES),
+            new_rules: (header.rules + 1..=RULES).rev().find(do_all_follow),
             members: members.into_values().collect(),
             seed: new_seed(),
         };

@@ -14,7 +14,7 @@ use crate::service_store::ServiceStore;
 use crate::shared::Shared;
 use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
-use little_raft_cluster::feed::{Cursor, Excerpt, Feed, Lookup, Page};
+use little_raft_cluster::feed::{Boundary, Cursor, Excerpt, Feed, Lookup, Page};
 use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Term};
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, digest_exactly, encode_command};
@@ -147,6 +147,15 @@ impl<S: Service> Replicated<S> {
     /// If this node is not a member yet.
     pub fn cursor_in<E>(&self, feed: &Feed<E>, number: u64) -> Result<Cursor, CallError> {
         Ok(self.handle().cursor_in(feed, number)?)
+    }
+
+    /// Not part of the public API. Like [`cursor_in`](Self::cursor_in), for a feed of any kind.
+    #[doc(hidden)]
+    pub fn cursor_with(
+        &self, read: impl Fn(&S) -> Result<Boundary, Error>,
+    ) -> Result<Cursor, CallError> {
+        let boundary = self.handle().read_stale(|store| store.read_if_enabled(read)?)??;
+        Ok(self.handle().cursor_with(boundary)?)
     }
 
     /// The number of the event that follows a cursor, as from [`Handle::number_in`].

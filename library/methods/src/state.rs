@@ -121,6 +121,12 @@ pub trait Durable: Sized + Send + 'static {
     fn adopt(&mut self, _file: &Path) -> StoreResult<u32> {
         Err(NO_PLAIN_FILES.into())
     }
+
+    /// Puts a version of Little Raft's rules into force. All nodes do this at the same entry. A
+    /// restored group does it again, so the data may follow these rules already.
+    fn raise_rules(&mut self, _rules: u32) -> StoreResult<()> {
+        Ok(())
+    }
 }
 
 /// Whether to call [`Durable::shrink`].
@@ -256,6 +262,10 @@ pub trait Kind<S> {
 
     fn adopt(_state: &mut S, _file: &Path) -> StoreResult<u32> {
         Err(NO_PLAIN_FILES.into())
+    }
+
+    fn raise_rules(_state: &mut S, _rules: u32) -> StoreResult<()> {
+        Ok(())
     }
 }
 
@@ -407,5 +417,9 @@ impl<S: Durable> Kind<S> for OnDisk {
 
     fn adopt(state: &mut S, file: &Path) -> StoreResult<u32> {
         state.adopt(file)
+    }
+
+    fn raise_rules(state: &mut S, rules: u32) -> StoreResult<()> {
+        state.raise_rules(rules)
     }
 }

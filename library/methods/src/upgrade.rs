@@ -4,7 +4,7 @@
 //! log. That raises the cluster version, allows its new methods and timers, and ends the timers that
 //! it has retired.
 //!
-//! Our own [rules](RULES) change in the same way, with a step that comes first. Until then, the log
+//! Our own [rules](crate::header::RULES) change in the same way, with a step that comes first. Until then, the log
 //! and the snapshots have nothing that the previous release of Little Raft cannot read, so each node
 //! can be rolled back.
 //!
@@ -30,7 +30,7 @@
 
 use crate::command::Step;
 use crate::context::Seed;
-use crate::header::{Header, Program, RULES};
+use crate::header::{Header, Program};
 use crate::migration::MigrationResult;
 use little_raft_cluster::ReplicaID;
 use std::collections::BTreeMap;
@@ -46,7 +46,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) trial_result: Option<MigrationResult>,
     /// What `Handle::have_upgraded` says about the [`awaited`] members.
     pub(crate) all_have_our_program: bool,
-    pub(crate) all_have_our_rules: bool,
+    /// The newest rules that all of them can apply, unless these are in force already.
+    pub(crate) new_rules: Option<u32>,
     /// All members, including us.
     pub(crate) members: Vec<Member>,
     /// A new seed, in case the step needs one.
@@ -87,8 +88,8 @@ impl Situation<'_> {
             }
             Some(_) => None,
             None if !self.is_leader => None,
-            None if header.rules < RULES && self.all_have_our_rules => {
-                Some(Step::RaiseRules { rules: RULES, seed: self.seed })
+            None if let Some(rules) = self.new_rules => {
+                Some(Step::RaiseRules { rules, seed: self.seed })
             }
             None if !self.is_upgrade_due() => None,
             None if program.version == header.version || !self.has_migration => Some(enable()),
@@ -116,7 +117,7 @@ impl Situation<'_> {
 mod tests {
     use super::Member::{Awaited, Silent};
     use super::*;
-    use crate::header::Trial;
+    use crate::header::{RULES, Trial};
     use std::collections::BTreeSet;
     use std::sync::{Arc, LazyLock};
 
@@ -156,7 +157,7 @@ mod tests {
             is_leader: true,
             trial_result: None,
             all_have_our_program: peer == NEW,
-            all_have_our_rules: peer == NEW,
+            new_rules: (peer == NEW && header.rules < RULES).then_some(RULES),
             members: vec![heard(US), peer],
             seed: SEED,
         }
@@ -187,13 +188,13 @@ mod tests {
     #[test]
     fn new_rules_wait_until_all_members_have_them_whatever_their_programs() {
         let header = Header { rules: 1, ..serving(None) };
-        let step = |all_have_our_program, all_have_our_rules| {
-            Situation { all_have_our_program, all_have_our_rules, ..leader(&header, NEW) }
-                .next_step()
+        let step = |all_have_our_program, new_rules| {
+            Situation { all_have_our_program, new_rules, ..leader(&header, NEW) }.next_step()
         };
-        assert_eq!(step(false, false), None);
-        assert_eq!(step(false, true), Some(RAISE));
-        assert_eq!(step(true, true), Some(RAISE));
+        assert_eq!(step(false, None), None);
+        assert_eq!(step(false, Some(RULES)), Some(RAISE));
+        assert_eq!(step(true, Some(2)), Some(Step::RaiseRules { rules: 2, seed: SEED }));
+        assert_eq!(step(true, Some(RULES)), Some(RAISE));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::native;
 use crate::redo::{self, Step, Written};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use little_raft_methods::macros::{peek_at_time, seed};
+use little_raft_methods::macros::{Origin, peek_at_time, seed};
 use little_raft_methods::{OrStop, StoreResult, yield_to_writes};
 use rusqlite::{ErrorCode, Params, Row, Rows, Statement};
 use std::cell::{Ref, RefCell};
@@ -212,7 +212,7 @@ impl Database {
         &self, write: Written, statement: &mut Statement<'_>,
         read: impl FnOnce(&mut Rows<'_>) -> rusqlite::Result<()>,
     ) -> Result<u64> {
-        let result = self.sandbox.run_write(Author::Method, || {
+        let result = self.sandbox.run_write(Author::Method, &write.sql, || {
             let _guard = FailOnPanic { database: self };
             write.bind(statement)?;
             let mut rows = statement.raw_query();
@@ -257,7 +257,7 @@ impl Database {
 
     /// Converts and returns an error that the data caused, but stops the node if the machine caused
     /// the error.
-    fn sort(&self, error: rusqlite::Error) -> Error {
+    pub(crate) fn sort(&self, error: rusqlite::Error) -> Error {
         let code = error.sqlite_error_code();
         if code == Some(ErrorCode::OperationInterrupted) {
             yield_to_writes();
@@ -424,7 +424,8 @@ impl Database {
 
     pub(crate) fn inputs_now(&self) -> Inputs {
         let time = peek_at_time().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Inputs { time: time.as_micros() as u64, draws: self.draws, seed: seed() }
+        let time = time.as_micros() as u64;
+        Inputs { time, draws: self.draws, seed: seed(), origin: Origin::current() }
     }
 
     /// Brings back the calls since the last checkpoint, if SQLite has rolled them back. Any code

@@ -2,15 +2,17 @@
 //!
 //! It is an ordinary table, so the nodes compare it, triggers can append to it, and `unpack` keeps it.
 //! The rows are numbered from 1, so each has the number of the cursor that follows it.
+//! `numbering.rs` keeps these numbers consecutive, and gives each row a mark.
 
 use crate::database::Database;
 use crate::error::{self, ErrorKind, Result};
 use crate::lexer::quote;
-use little_raft_methods::macros::{Boundary, Excerpt, Lookup};
-use little_raft_methods::{Call, Cursor, Error, Page, Replicated, Service, version};
+use little_raft_methods::macros::{Boundary, Excerpt, Lookup, Mark};
+use little_raft_methods::{Call, CallError, Cursor, Error, Page, Replicated, Service, version};
 use rusqlite::ToSql;
 use rusqlite::types::FromSql;
 use std::marker::PhantomData;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Like [`little_raft_methods::Feed`], but the events are in a table, which a migration creates with
@@ -47,7 +49,7 @@ impl<E> Feed<E> {
         db.execute(&insert, [event]).map(drop)
     }
 
-    /// How many events have been pushed. Pass that to [`Replicated::cursor_at`] to only get new ones.
+    /// How many events have been pushed. Pass that to [`cursor_in`](Self::cursor_in) to only get new ones.
     pub fn end(&self, db: &Database) -> Result<u64> {
         let query =
             "SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = ? COLLATE NOCASE";
@@ -59,7 +61,7 @@ impl<E> Feed<E> {
         self.trim_before(db, self.end(db)?.saturating_sub(count))
     }
 
-    /// Drops the events in front of a cursor. Get its number from [`Replicated::number_of`].
+    /// Drops the events in front of a cursor. Get its number from [`number_in`](Self::number_in).
     pub fn trim_before(&self, db: &mut Database, number: u64) -> Result<()> {
         let delete = format!("DELETE FROM {} WHERE number <= ?", quote(self.table));
         db.execute(&delete, [saturate(number)]).map(drop)
@@ -74,47 +76,115 @@ impl<E> Feed<E> {
         E: FromSql + Send + 'static,
     {
         let feed = Feed::new(self.table);
-        let read = move |state: &S, lookup| match feed.excerpt(state.database(), lookup) {
-            Ok(excerpt) => Ok(excerpt),
-            Err(_) if version() < S::VERSION => Err(Error::NotCurrent),
-            Err(error) => Err(Error::Invalid(format!("cannot read the feed: {error}"))),
-        };
+        let read =
+            move |state: &S, lookup| for_reader::<S, _>(feed.excerpt(state.database(), lookup));
         node.follow_with(read, cursor, max_events, timeout)
     }
 
-    /// A method can delete any rows, so an excerpt ends at the first gap, and begins after it if the
-    /// reader is already there.
-    fn excerpt(&self, db: &Database, Lookup { from, max_events, .. }: Lookup) -> Result<Excerpt<E>>
+    /// The cursor in front of the event with this number, in the feed that `node` has now. To only
+    /// get new events, pass the [`end`](Self::end) that you have just read at that node.
+    pub fn cursor_in<S: Service + HasDatabase>(
+        &self, node: &Replicated<S>, number: u64,
+    ) -> Result<Cursor, CallError> {
+        node.cursor_with(|state| for_reader::<S, _>(self.boundary(state.database(), number)))
+    }
+
+    /// The number of the event that follows a cursor, as for [`trim_before`](Self::trim_before).
+    /// Like [`Replicated::number_in`], it fails unless the cursor fits this feed at `node`.
+    pub fn number_in<S: Service + HasDatabase>(
+        &self, node: &Replicated<S>, cursor: Cursor,
+    ) -> Result<u64, CallError> {
+        let read = |state: &S, lookup| for_reader::<S, _>(self.outline(state.database(), lookup));
+        node.number_with(read, cursor)
+    }
+
+    fn boundary(&self, db: &Database, number: u64) -> Result<Boundary> {
+        let lookup = Lookup { from: number, max_events: 0, other_group: None };
+        Ok(Boundary { number, mark: self.outline(db, lookup)?.mark })
+    }
+
+    /// An excerpt without events.
+    fn outline(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<E>> {
+        let end = self.end(db)?;
+        let start = self.next_event(db, 0)?.unwrap_or(end);
+        let boundary = |number| -> Result<Boundary> {
+            let marks = if number < start { Vec::new() } else { self.marks(db, number..=number)? };
+            Ok(Boundary { number, mark: marks.first().copied() })
+        };
+        let next = self.next_event(db, lookup.from)?.unwrap_or(end);
+        let end_of_gap = Some(next).filter(|next| *next > lookup.from);
+        let numbering = db.sandbox.numbering.borrow();
+        let end_of_other_group = match numbering.marks(self.table).zip(lookup.other_group) {
+            Some((marks, tag)) => marks.end_of_group(&db.sandbox, tag).map_err(|it| db.sort(it))?,
+            None => None,
+        };
+        Ok(Excerpt {
+            start: boundary(start)?,
+            end,
+            mark: boundary(lookup.from)?.mark,
+            events: Vec::new(),
+            end_of_gap: end_of_gap.map(boundary).transpose()?,
+            end_of_other_group: end_of_other_group
+                .filter(|it| *it >= start)
+                .map(boundary)
+                .transpose()?,
+        })
+    }
+
+    /// A method can delete any rows, so an excerpt ends at the first gap.
+    fn excerpt(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<E>>
     where
         E: FromSql,
     {
+        let outline = self.outline(db, lookup)?;
+        if outline.end_of_gap.is_some() || lookup.other_group.is_some() {
+            return Ok(outline);
+        }
+        let Lookup { from, max_events, .. } = lookup;
         let table = quote(self.table);
         let query =
             format!("SELECT number, event FROM {table} WHERE number > ? ORDER BY number LIMIT ?");
-        let range = [from, max_events.max(1) as u64].map(saturate);
+        let range = [from, max_events as u64].map(saturate);
         let rows =
             db.query_all(&query, range, |row| Ok((row.get::<_, u64>(0)?, row.get::<_, E>(1))))?;
-        let end = self.end(db)?;
-        let excerpt = |number, events| {
-            let start = Boundary { number, mark: None };
-            Excerpt { start, end, mark: None, events, end_of_other_group: None }
-        };
-        let next = rows.first().map_or(end, |(number, _)| number - 1);
-        if next > from {
-            return Ok(excerpt(next, Vec::new()));
-        }
-        let oldest = format!("SELECT min(number) - 1 FROM {table}");
-        let start = db.query_row(&oldest, [], |row| row.get::<_, Option<u64>>(0))?.unwrap_or(end);
         if let Some((number, Err(error))) = rows.first() {
-            let text =
-                format!("{error}, in row {number}. To skip it, go on from `cursor_at({number})`");
+            let text = format!(
+                "{error}, in row {number}. To skip it, go on from `cursor_in(node, {number})`"
+            );
             return Err(error::Error::new(ErrorKind::Conversion, text));
         }
-        let events = rows.into_iter().zip(from..);
-        let events = events
-            .map_while(|((number, event), before)| event.ok().filter(|_| number - 1 == before));
-        Ok(excerpt(start, events.map(|event| (event, None)).collect()))
+        let Some(last) = rows.len().checked_sub(1) else { return Ok(outline) };
+        let mut marks = self.marks(db, from + 1..=from + 1 + last as u64)?.into_iter();
+        let mut events = Vec::with_capacity(rows.len());
+        for ((number, event), expected) in rows.into_iter().zip(from + 1..) {
+            match event {
+                Ok(event) if number == expected => events.push((event, marks.next())),
+                _ => break,
+            }
+        }
+        Ok(Excerpt { events, ..outline })
     }
+
+    /// The number of the oldest event from `from` on.
+    fn next_event(&self, db: &Database, from: u64) -> Result<Option<u64>> {
+        let query = format!("SELECT min(number) - 1 FROM {} WHERE number > ?", quote(self.table));
+        db.query_row(&query, [saturate(from)], |row| row.get(0))
+    }
+
+    /// The marks of these rows. There are none under the rules of 0.4.
+    fn marks(&self, db: &Database, rows: RangeInclusive<u64>) -> Result<Vec<Mark>> {
+        let numbering = db.sandbox.numbering.borrow();
+        let Some(marks) = numbering.marks(self.table) else { return Ok(Vec::new()) };
+        marks.get(&db.sandbox, rows).map_err(|error| db.sort(error))
+    }
+}
+
+/// The table may be missing because a migration has yet to create it.
+fn for_reader<S: Service, T>(result: Result<T>) -> Result<T, Error> {
+    result.map_err(|error| match version() < S::VERSION {
+        true => Error::NotCurrent,
+        false => Error::Invalid(format!("cannot read the feed: {error}")),
+    })
 }
 
 fn saturate(number: u64) -> i64 {

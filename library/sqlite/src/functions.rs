@@ -5,7 +5,7 @@
 
 use chacha20::ChaCha20;
 use chacha20::cipher::{KeyIvInit, StreamCipher};
-use little_raft_methods::macros::Seed;
+use little_raft_methods::macros::{Origin, Seed};
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, ffi};
@@ -28,6 +28,8 @@ pub(crate) struct Inputs {
     pub(crate) draws: u64,
     /// Entries that follow the rules of 0.3 have no seed.
     pub(crate) seed: Option<Seed>,
+    /// For the marks of the events that the statement pushes.
+    pub(crate) origin: Origin,
 }
 
 impl Inputs {
@@ -161,14 +163,14 @@ mod tests {
     #[test]
     fn a_seed_gives_the_key_stream_of_rfc_8439() {
         let seed = Seed { key: [0; 32], calls: 0 };
-        let mut inputs = Inputs { time: 1, draws: u64::MAX, seed: Some(seed) };
+        let mut inputs = Inputs { draws: u64::MAX, seed: Some(seed), ..Inputs::default() };
         let start_of_first_vector = [0x76, 0xb8, 0xe0, 0xad, 0xa0, 0xf1, 0x3d, 0x90];
         assert_eq!(random_blob(&mut inputs, 8.0).unwrap(), start_of_first_vector);
     }
 
     #[test]
     fn without_a_seed_the_numbers_are_those_of_release_0_3() {
-        let mut inputs = Inputs { time: 0, draws: 0, seed: None };
+        let mut inputs = Inputs::default();
         let first_of_splitmix64 = 0xe220_a839_7b1d_cdaf_u64;
         assert_eq!(random_blob(&mut inputs, 8.0).unwrap(), first_of_splitmix64.to_le_bytes());
     }

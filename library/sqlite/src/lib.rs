@@ -23,8 +23,10 @@ mod functions;
 mod json_indexes;
 mod keys;
 mod lexer;
+mod marks;
 mod migration;
 mod native;
+mod numbering;
 mod redo;
 mod rules;
 mod sandbox;
@@ -50,8 +52,8 @@ pub mod macros {
     pub use crate::feed::HasDatabase;
     pub use crate::space::{shrink, shrinking, snapshot_space, unsaved_bytes};
     pub use crate::store::{
-        adopt, checkpoint, checksums, digest, engine, files, migrate, open, open_with, records,
-        restore, roll_back, size_hint, snapshot, unpack, view,
+        adopt, checkpoint, checksums, digest, engine, files, migrate, open, open_with, raise_rules,
+        records, restore, roll_back, size_hint, snapshot, unpack, view,
     };
     pub use little_raft_methods::StoreResult;
     pub use little_raft_methods::macros::{
@@ -154,6 +156,10 @@ macro_rules! durable {
 
                 fn adopt(&mut self, file: &Path) -> StoreResult<u32> {
                     store::adopt(&mut self.db, file)
+                }
+
+                fn raise_rules(&mut self, rules: u32) -> StoreResult<()> {
+                    store::raise_rules(&mut self.db, rules)
                 }
             }
         };

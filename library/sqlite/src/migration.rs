@@ -9,6 +9,7 @@ use crate::acceptance;
 use crate::digest;
 use crate::error::{Error, Result};
 use crate::lexer::{self, Kind, Token};
+use crate::numbering::Ended;
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end};
 use crate::schema;
@@ -80,6 +81,7 @@ pub struct Migration<'a> {
 pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResult<()> {
     let connection = &sandbox.connection;
     let inputs = sandbox.inputs();
+    sandbox.save_feeds()?;
     connection.execute_batch("SAVEPOINT little_raft_migration")?;
     let has_used_default = run_once(sandbox, sql, steps, false)?;
     // Some tools run their files with foreign keys on, and others with them off. A wrong guess
@@ -90,6 +92,7 @@ pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResul
         connection
             .execute_batch("ROLLBACK TO little_raft_migration; PRAGMA defer_foreign_keys = ON")?;
         sandbox.reload_schema()?;
+        sandbox.reload_feeds()?;
         sandbox.set_inputs(inputs);
         run_once(sandbox, sql, steps, true)
             .map_err(|error| format!("{AMBIGUOUS}. With them: {error}"))?;
@@ -268,6 +271,10 @@ impl Migration<'_> {
         let has_keys =
             obeys_keys && self.foreign_keys.unwrap_or(self.cascades_by_default && changes_rows);
         sandbox.enforce_foreign_keys(has_keys).map_err(explain)?;
+        let may_change_schema = !changes_rows && verb != "select";
+        if may_change_schema {
+            sandbox.keeping_counters(|| sandbox.save_feeds()).map_err(explain)?;
+        }
         let result = sandbox.run_as(Author::Migration, |connection| {
             let mut statement = connection.prepare(sql)?;
             let result = run(&mut statement)?;
@@ -275,7 +282,14 @@ impl Migration<'_> {
             Ok(result)
         });
         sandbox.check_writes()?;
-        result.map_err(explain)
+        let result = result.map_err(explain)?;
+        if may_change_schema {
+            sandbox.reload_feeds().map_err(explain)?;
+        }
+        sandbox
+            .settle_feeds(Ended { has_failed: false, may_edit_sequence: true })
+            .map_err(explain)?;
+        Ok(result)
     }
 }
 

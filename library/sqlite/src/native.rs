@@ -56,9 +56,9 @@ pub(crate) fn memory_used() -> i64 {
     unsafe { ffi::sqlite3_memory_used() }
 }
 
-pub(crate) fn reset_last_insert_rowid(connection: &Connection) {
+pub(crate) fn set_last_insert_rowid(connection: &Connection, rowid: i64) {
     // SAFETY: The handle is valid for as long as the connection is.
-    unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), 0) }
+    unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), rowid) }
 }
 
 /// Opens a connection that uses our clock, and whose fsyncs reach the disk.

@@ -35,6 +35,8 @@ pub(crate) enum Step {
     End { keeps_changes: bool },
     /// A statement of a call. A failed statement counts too, because `OR FAIL` keeps earlier rows.
     Write { write: Written, has_failed: bool },
+    /// We take over the numbering of the feeds.
+    NumberFeeds { inputs: Inputs },
     Migrate {
         version: u32,
         sql: &'static str,
@@ -60,8 +62,10 @@ impl Step {
                 // In this order, the savepoint need not keep a copy of the scratch table's page.
                 sandbox.reset_counters()?;
                 sandbox.execute_own("SAVEPOINT little_raft_call", [])?;
+                sandbox.numbering.borrow_mut().begin_call();
             }
             Step::End { keeps_changes } => {
+                sandbox.numbering.borrow_mut().end_call(*keeps_changes);
                 if !keeps_changes {
                     sandbox.execute_own("ROLLBACK TO little_raft_call", [])?;
                 } else if sandbox.has_virtual_tables.get() {
@@ -81,6 +85,10 @@ impl Step {
                 Err(error) if !has_failed || is_of_machine(&error) => return Err(error.into()),
                 _ => {}
             },
+            Step::NumberFeeds { inputs } => {
+                sandbox.set_inputs(*inputs);
+                sandbox.numbering.borrow_mut().begin(sandbox)?;
+            }
             Step::Migrate { version, sql, rust_steps, is_final, inputs } => {
                 sandbox.set_inputs(*inputs);
                 migration::run(sandbox, sql, rust_steps)?;
@@ -110,7 +118,7 @@ impl Written {
         sandbox.reset_ticks();
         let mut statement = sandbox.prepare(Author::Replay, &self.sql)?;
         self.bind(&mut statement)?;
-        sandbox.run_write(Author::Replay, || run_to_end(&mut statement)).map(drop)
+        sandbox.run_write(Author::Replay, &self.sql, || run_to_end(&mut statement)).map(drop)
     }
 
     pub(crate) fn bind(&self, statement: &mut Statement<'_>) -> rusqlite::Result<()> {
@@ -142,6 +150,7 @@ pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
     // The rollback has undone migrations and settings in the file, but not in the connection's
     // caches. See `testing/findings/sqlite-reset-survives-rollback.sh`.
     sandbox.reload_schema()?;
+    sandbox.reload_feeds()?;
     steps.iter().try_for_each(|step| step.run(sandbox))
 }
 

@@ -3,6 +3,8 @@
 use crate::error::{Error, is_conflict};
 use crate::functions::{Functions, Inputs, MAX_LENGTH};
 use crate::native;
+use crate::numbering::{Ended, Numbering};
+use crate::redo;
 use crate::rules::{Author, Permission, SNIPPET, TIME_ZONE, judge};
 use crate::schema::{self, GREATEST_ROWID};
 use little_raft_methods::should_yield;
@@ -10,7 +12,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Params, Statement};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::mem::{replace, take};
@@ -33,6 +35,8 @@ struct Hooks {
     /// Why the authorizer refused the latest statement. SQLite only says "not authorized".
     refusal: Option<&'static str>,
     has_written_greatest_rowid: bool,
+    /// The table of each feed, with the rowids that the latest statement has inserted there.
+    inserts: Vec<(String, Vec<i64>)>,
     /// How many updates and deletes the authorizer has seen, including those in triggers and
     /// cascades.
     compiled_writes: u64,
@@ -53,6 +57,7 @@ pub(crate) struct Sandbox {
     pub(crate) connection: Connection,
     hooks: Arc<Mutex<Hooks>>,
     functions: Functions,
+    pub(crate) numbering: RefCell<Numbering>,
     /// Whether the schema has a virtual table of an extension.
     has_extension_tables: Cell<bool>,
     /// Most schemas have neither virtual tables nor deferred foreign keys, which saves each call
@@ -81,9 +86,12 @@ impl Sandbox {
         connection
             .authorizer(Some(move |context: AuthContext<'_>| lock(&shared).authorize(&context)))?;
         let shared = hooks.clone();
-        connection.update_hook(Some(move |action, _: &str, _: &str, rowid| {
+        connection.update_hook(Some(move |action, database: &str, table: &str, rowid| {
             if rowid == i64::MAX && action != Action::SQLITE_DELETE {
                 lock(&shared).has_written_greatest_rowid = true;
+            }
+            if action == Action::SQLITE_INSERT && database == "main" {
+                lock(&shared).on_insert(table, rowid);
             }
         }))?;
         let shared = hooks.clone();
@@ -92,6 +100,7 @@ impl Sandbox {
             connection,
             hooks,
             functions,
+            numbering: RefCell::default(),
             has_extension_tables: Cell::new(false),
             has_virtual_tables: Cell::new(true),
             may_have_deferred_keys: Cell::new(true),
@@ -169,9 +178,60 @@ impl Sandbox {
         // statement resets what the hooks have found, so the nested statements add to it.
         if previous == Author::Library {
             self.take_refusal();
-            lock(&self.hooks).has_written_greatest_rowid = false;
+            let mut hooks = lock(&self.hooks);
+            hooks.has_written_greatest_rowid = false;
+            hooks.inserts.iter_mut().for_each(|(_, rowids)| rowids.clear());
         }
         run(&self.connection)
+    }
+
+    /// Records the rows that are inserted into these tables from now on.
+    pub(crate) fn watch_inserts(&self, tables: Vec<String>) {
+        lock(&self.hooks).inserts = tables.into_iter().map(|table| (table, Vec::new())).collect();
+    }
+
+    /// The new rowids of the watched table at this position, from the latest statement.
+    pub(crate) fn take_inserts(&self, position: usize) -> Vec<i64> {
+        let (_, rowids) = &mut lock(&self.hooks).inserts[position];
+        take(rowids)
+    }
+
+    /// Must follow each statement of the user's that writes. If this fails, the transaction is gone.
+    pub(crate) fn settle_feeds(&self, statement: Ended) -> rusqlite::Result<()> {
+        if self.connection.is_autocommit() {
+            return Ok(());
+        }
+        let result = self.numbering.borrow_mut().settle(self, statement);
+        result.or_else(|error| redo::end_transaction(&self.connection).and(Err(error)))
+    }
+
+    /// See [`Numbering::reload`].
+    pub(crate) fn reload_feeds(&self) -> rusqlite::Result<()> {
+        self.numbering.borrow_mut().reload(self)
+    }
+
+    /// See [`Numbering::save`].
+    pub(crate) fn save_feeds(&self) -> rusqlite::Result<()> {
+        self.numbering.borrow_mut().save(self)
+    }
+
+    /// Runs writes of our own between two of the user's statements, the second of which may ask
+    /// for `changes()` or `last_insert_rowid()`.
+    pub(crate) fn keeping_counters<R>(
+        &self, write: impl FnOnce() -> rusqlite::Result<R>,
+    ) -> rusqlite::Result<R> {
+        let changes = self.connection.changes();
+        let rowid = self.connection.last_insert_rowid();
+        let result = write()?;
+        if self.connection.changes() != changes {
+            // The only way to set `changes()` is to change that many rows.
+            let fill = "WITH RECURSIVE counter (n) AS (SELECT 1 UNION ALL SELECT n FROM counter)
+                INSERT INTO little_raft_scratch SELECT NULL FROM counter LIMIT ?";
+            self.execute_own(fill, [changes])?;
+            self.execute_own("DELETE FROM little_raft_scratch", [])?;
+        }
+        native::set_last_insert_rowid(&self.connection, rowid);
+        Ok(result)
     }
 
     fn take_refusal(&self) -> Option<&'static str> {
@@ -214,7 +274,7 @@ impl Sandbox {
     /// that has just restarted, and something else on the others. SQLite has no call that resets
     /// `changes()`, so we run a statement that leaves it at 0.
     pub(crate) fn reset_counters(&self) -> rusqlite::Result<()> {
-        native::reset_last_insert_rowid(&self.connection);
+        native::set_last_insert_rowid(&self.connection, 0);
         if self.connection.changes() != 0 {
             self.execute_own("DELETE FROM little_raft_scratch WHERE false", [])?;
         }
@@ -228,7 +288,7 @@ impl Sandbox {
     /// its conflict rule, because `OR FAIL` has to keep the earlier rows.
     /// `testing/findings/sqlite-vec-half-written-row.sh` shows an extension that needs the savepoint.
     pub(crate) fn run_write(
-        &self, author: Author, run: impl FnOnce() -> rusqlite::Result<()>,
+        &self, author: Author, sql: &str, run: impl FnOnce() -> rusqlite::Result<()>,
     ) -> rusqlite::Result<u64> {
         let needs_savepoint = self.has_extension_tables.get();
         if needs_savepoint {
@@ -243,6 +303,10 @@ impl Sandbox {
                 self.execute_own("ROLLBACK TO little_raft_statement", [])?;
             }
             self.execute_own("RELEASE little_raft_statement", [])?;
+        }
+        if !self.numbering.borrow().is_empty() {
+            let may_edit_sequence = names_sequence(sql);
+            self.settle_feeds(Ended { has_failed: result.is_err(), may_edit_sequence })?;
         }
         result
     }
@@ -309,7 +373,20 @@ impl Sandbox {
     }
 }
 
+/// Whether a statement may name `sqlite_sequence`. The authorizer cannot tell us, because SQLite
+/// does not ask it about a cached statement.
+fn names_sequence(sql: &str) -> bool {
+    let follows = |rest: &str| rest.get(..8).is_some_and(|it| it.eq_ignore_ascii_case("sequence"));
+    sql.split('_').skip(1).any(follows)
+}
+
 impl Hooks {
+    fn on_insert(&mut self, table: &str, rowid: i64) {
+        if let Some((_, rowids)) = self.inserts.iter_mut().find(|(name, _)| name == table) {
+            rowids.push(rowid);
+        }
+    }
+
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
         match context.action {
             AuthAction::Update { .. } | AuthAction::Delete { .. } => self.compiled_writes += 1,

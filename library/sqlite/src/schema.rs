@@ -191,10 +191,37 @@ pub(crate) fn first_missing(
     Ok(parts(expected)?.difference(&parts(actual)?).last().cloned())
 }
 
+/// A table that [`of_feed`] has created.
+pub(crate) struct FeedTable {
+    pub(crate) name: String,
+    /// The name of its first trigger, which stays the same if the table is renamed.
+    pub(crate) id: String,
+    /// Whether any statement may leave a wrong count in `sqlite_sequence`, because the user has
+    /// added a constraint that can skip a row, or has a trigger that may write to that table.
+    pub(crate) may_lose_count: bool,
+}
+
+pub(crate) fn feeds(connection: &Connection) -> rusqlite::Result<Vec<FeedTable>> {
+    let query = "SELECT tables.name, min(triggers.name),
+            EXISTS (SELECT 1 FROM pragma_index_list(tables.name, 'main') WHERE \"unique\")
+            OR tables.sql NOT GLOB '*AUTOINCREMENT, event)'
+            OR EXISTS (SELECT 1 FROM sqlite_schema
+                WHERE type = 'trigger' AND instr(lower(sql), 'sqlite_sequence'))
+        FROM sqlite_schema AS triggers, sqlite_schema AS tables
+        WHERE triggers.type = 'trigger' AND instr(triggers.sql, 'a feed numbers its events itself')
+            AND tables.type = 'table' AND tables.name = triggers.tbl_name COLLATE NOCASE
+            AND instr(tables.sql, '(number INTEGER PRIMARY KEY AUTOINCREMENT')
+        GROUP BY tables.name ORDER BY tables.name";
+    let feed = |row: &rusqlite::Row<'_>| {
+        Ok(FeedTable { name: row.get(0)?, id: row.get(1)?, may_lose_count: row.get(2)? })
+    };
+    connection.prepare(query)?.query_map([], feed)?.collect()
+}
+
 /// The statements that create a feed's table. Nodes compare their text, so **it must never change.**
 ///
-/// `AUTOINCREMENT` keeps a number from being used again once its row is gone. While SQLite has yet to
-/// choose a number, a trigger sees -1.
+/// `AUTOINCREMENT` only proposes the numbers, as `numbering.rs` explains. The first trigger tells a
+/// user who tries to choose one, and is how [`feeds`] knows the table.
 pub(crate) fn of_feed(name: &str) -> [String; 3] {
     let [table, on_insert, on_update] =
         ["", "_on_insert", "_on_update"].map(|suffix| lexer::quote(&format!("{name}{suffix}")));

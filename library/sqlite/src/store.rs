@@ -12,7 +12,7 @@ use crate::functions::Inputs;
 use crate::redo::{self, Step};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use crate::{acceptance, digest, native, schema, space, vacuum, wal};
+use crate::{acceptance, digest, native, numbering, schema, space, vacuum, wal};
 use little_raft_methods::StoreResult;
 use little_raft_methods::macros::{
     Records, SCRATCH_PREFIX, WriteSnapshot, check_room, migration_target, open_patiently,
@@ -49,10 +49,11 @@ const SETTINGS: &str = "
     PRAGMA cache_size = -32768;
     PRAGMA journal_size_limit = 67108864;";
 
-/// The format version of our own tables, as [`CREATE_OWN_TABLES`] records it.
-const FORMAT: u32 = 1;
+/// The newest format version of our own tables. [`CREATE_OWN_TABLES`] makes those of version 1, and
+/// version 2 adds the marks of the feeds.
+const FORMAT: u32 = 2;
 
-/// `little_raft_scratch` only serves to reset `changes()` before each call.
+/// `little_raft_scratch` only serves to set `changes()`.
 ///
 /// `little_raft_keys` must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to
 /// compare its name, so one key with a large result would slow down all others.
@@ -71,6 +72,7 @@ const CREATE_OWN_TABLES: &str = "
 const DROP_OWN_TABLES: &str = "
     DROP TABLE IF EXISTS little_raft_records;
     DROP TABLE IF EXISTS little_raft_keys;
+    DROP TABLE IF EXISTS little_raft_marks;
     DROP TABLE IF EXISTS little_raft_migrations;
     DROP TABLE IF EXISTS little_raft_state;
     DROP TABLE IF EXISTS little_raft_scratch;";
@@ -108,6 +110,7 @@ impl Database {
     fn in_memory_at(program: Program, target: u32) -> StoreResult<Database> {
         let mut database = Database::connect(Place::Memory, program)?;
         database.create()?;
+        raise_rules(&mut database, numbering::RULES)?;
         for version in 2..=target {
             migrate(&mut database, version)?;
         }
@@ -176,6 +179,7 @@ impl Database {
         self.check_format()?;
         self.check_migrations()?;
         self.sandbox.reload_schema()?;
+        self.sandbox.reload_feeds()?;
         let connection = &self.sandbox.connection;
         let query = "SELECT engine, draws FROM little_raft_state";
         let (written_by, draws): (String, u64) =
@@ -194,10 +198,10 @@ impl Database {
     fn check_format(&self) -> StoreResult<()> {
         let query = "SELECT format FROM little_raft_state";
         let format: u32 = self.sandbox.connection.query_row(query, [], |row| row.get(0))?;
-        if format != FORMAT {
+        if !(1..=FORMAT).contains(&format) {
             return Err(format!(
                 "the database has format version {format}, but this release of little_raft_sqlite \
-                 only reads version {FORMAT}. Run the release that wrote it, or a later release"
+                 only reads up to {FORMAT}. Run the release that wrote it, or a later release"
             )
             .into());
         }
@@ -370,6 +374,7 @@ pub fn checkpoint(database: &mut Database, records: &Records) -> StoreResult<()>
     for record in records {
         sandbox.execute_own("REPLACE INTO little_raft_records VALUES (?, ?)", record)?;
     }
+    sandbox.numbering.borrow_mut().checkpoint(sandbox)?;
     let update = "UPDATE little_raft_state SET engine = ?, draws = ?";
     sandbox.execute_own(update, (engine(), database.draws))?;
     sandbox.reset_deferred_keys()?;
@@ -591,7 +596,19 @@ pub fn roll_back(database: &mut Database) -> StoreResult<()> {
     database.draws =
         connection.query_row("SELECT draws FROM little_raft_state", [], |row| row.get(0))?;
     // The statistics of an `ANALYZE` would survive the rollback.
-    Ok(database.sandbox.reload_schema()?)
+    database.sandbox.reload_schema()?;
+    Ok(database.sandbox.reload_feeds()?)
+}
+
+/// See `Durable::raise_rules`.
+pub fn raise_rules(database: &mut Database, rules: u32) -> StoreResult<()> {
+    if rules >= numbering::RULES {
+        database.restore_transaction()?;
+        let step = Step::NumberFeeds { inputs: database.inputs_now() };
+        step.run(&database.sandbox)?;
+        database.steps.get_mut().push(step);
+    }
+    Ok(())
 }
 
 /// A read-only database that stays at the last checkpoint.

@@ -36,6 +36,8 @@ pub struct Excerpt<E> {
     pub mark: Option<Mark>,
     /// The events from that number on, with their marks. They don't matter if that one is trimmed.
     pub events: Vec<(E, Option<Mark>)>,
+    /// If the event `from` is gone although older ones remain: the place in front of the next one.
+    pub end_of_gap: Option<Boundary>,
     /// The place after the last event that was pushed in the `other_group`, if we know it.
     pub end_of_other_group: Option<Boundary>,
 }
@@ -104,8 +106,9 @@ impl Viewpoint {
         if !self.continues(cursor, &excerpt)? {
             return Ok(Page { events: Vec::new(), next: unmoved, marks: Uncompared::default() });
         }
-        if cursor.number < excerpt.start.number {
-            return Err(Error::Trimmed { oldest: self.cursor(excerpt.start) });
+        let next = excerpt.end_of_gap.unwrap_or(excerpt.start);
+        if cursor.number < next.number {
+            return Err(Error::Trimmed { oldest: self.cursor(next) });
         }
         let (events, mut marks): (Vec<_>, Vec<_>) = excerpt.events.into_iter().unzip();
         if self.is_mixed {

@@ -190,6 +190,7 @@ impl<E: Clone> Feed<E> {
             end: self.end,
             mark: self.boundary(from).mark,
             events: events.map(|event| (event.value.clone(), event.mark)).collect(),
+            end_of_gap: None,
             end_of_other_group: other_group.and_then(end_of),
         }
     }

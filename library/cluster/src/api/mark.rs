@@ -17,7 +17,7 @@ thread_local! {
 }
 
 /// Not part of the public API. The place of a command in its group's log.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Origin {
     pub(crate) group: u64,
     pub(crate) index: Index,

@@ -5,7 +5,7 @@ use super::generator::short_name;
 use super::methods::AllMethods;
 use crate::command::{Action, Command, Outcome};
 use crate::context::microseconds;
-use crate::header::Program;
+use crate::header::{Program, RULES};
 use crate::migration::{MigrationResult, migrate, migrate_on_trial};
 use crate::service::{NoResult, Reply, Service};
 use crate::service_store::ServiceStore;
@@ -82,7 +82,8 @@ impl<S: Service> AnyService for Check<S> {
     }
 
     fn open(&self, dir: &Path) -> StoreResult<Box<dyn AnyState>> {
-        let (state_dir, state) = StateDir::open_state::<S>(dir)?;
+        let (state_dir, mut state) = StateDir::open_state::<S>(dir)?;
+        S::Kind::raise_rules(&mut state, RULES)?;
         let record = S::Kind::records(&state)?.remove(POSITION);
         Ok(Box::new(Held {
             state: RefCell::new(state),

@@ -200,6 +200,7 @@ impl<S: Service> ServiceStore<S> {
         let inner = self.inner.get_mut();
         let before = inner.own.header.version;
         inner.own.header.seed = Some(new_seed());
+        S::Kind::raise_rules(&mut inner.state, RULES)?;
         inner.migrate_to(S::VERSION)?.map_err(|failure| failure.text)?;
         Ok(before)
     }
@@ -573,6 +574,7 @@ impl<S: Service> Inner<S> {
                 return Err(outdated("the cluster follows the rules of a later Little Raft"));
             }
             Step::RaiseRules { rules, seed } => {
+                S::Kind::raise_rules(&mut self.state, rules)?;
                 header.rules = rules;
                 header.seed = Some(seed);
                 log::info!(

@@ -54,7 +54,7 @@ fn tables_of_a_newer_format_are_refused() {
     let dir = TempDir::new().unwrap();
     <Diary as Durable>::open(dir.path()).unwrap();
     let database = Connection::open(dir.path().join("db.sqlite")).unwrap();
-    database.execute("UPDATE little_raft_state SET format = 2", []).unwrap();
+    database.execute("UPDATE little_raft_state SET format = 3", []).unwrap();
     let error = <Diary as Durable>::open(dir.path()).err().unwrap().to_string();
-    assert!(error.contains("format version 2"), "{error}");
+    assert!(error.contains("format version 3"), "{error}");
 }

@@ -1,0 +1,163 @@
+//! Keeps the marks of a feed's events, which tie a cursor to the history that it came from.
+//!
+//! A mark depends on the log position of the call that pushed the event, and `recover` replays calls
+//! without their positions. So the marks are in a table of our own, which the digest leaves out.
+//!
+//! A second `INSERT` for each event would make a write noticeably slower. Instead, new marks wait
+//! in memory for the next checkpoint, which writes them in chunks.
+
+use crate::lexer::quote;
+use crate::sandbox::Sandbox;
+use little_raft_methods::macros::Mark;
+use rusqlite::{OptionalExtension, Result, Row, ffi};
+use std::ops::RangeInclusive;
+
+/// A row has the marks of consecutive events from one group, the last of which has the `number`.
+pub(crate) const CREATE_TABLE: &str = "
+    CREATE TABLE little_raft_marks (
+        feed TEXT NOT NULL, number INTEGER NOT NULL, group_tag INTEGER NOT NULL,
+        marks BLOB NOT NULL, PRIMARY KEY (feed, number));
+    CREATE INDEX little_raft_marks_by_group ON little_raft_marks (feed, group_tag, number);";
+
+/// The most marks in a row. Three such rows fit into a page, and a reader decodes a whole one.
+const CHUNK: usize = 64;
+
+/// The marks of one feed, by the numbers of its rows.
+///
+/// There is always a mark for the feed's end, even if all events are trimmed. The first mark is
+/// made when we begin to number the feed, and also stands for all events that the feed has by then.
+#[derive(Debug)]
+pub(crate) struct Marks {
+    feed: String,
+    /// The last number in the table, and its mark.
+    saved_end: u64,
+    last_saved: Mark,
+    /// The marks that follow `saved_end`.
+    unsaved: Vec<Mark>,
+}
+
+impl Marks {
+    /// Returns `None` if the table has no marks for this feed.
+    pub(crate) fn load(sandbox: &Sandbox, feed: &str) -> Result<Option<Marks>> {
+        let query = "SELECT * FROM little_raft_marks WHERE feed = ? ORDER BY number DESC LIMIT 1";
+        let read = |row: &Row<'_>| {
+            let saved_end = row.get("number")?;
+            let last_saved = decode(row, 0)?;
+            Ok(Marks { feed: feed.into(), saved_end, last_saved, unsaved: Vec::new() })
+        };
+        sandbox.prepare_own(query)?.query_row([feed], read).optional()
+    }
+
+    /// Writes the first mark of a feed that has had `end` events so far.
+    pub(crate) fn create(sandbox: &Sandbox, feed: &str, end: u64, mark: Mark) -> Result<Marks> {
+        insert(sandbox, feed, end, &[mark])?;
+        Ok(Marks { feed: feed.into(), saved_end: end, last_saved: mark, unsaved: Vec::new() })
+    }
+
+    pub(crate) fn feed(&self) -> &str {
+        &self.feed
+    }
+
+    /// How many events have been pushed.
+    pub(crate) fn end(&self) -> u64 {
+        self.saved_end + self.unsaved.len() as u64
+    }
+
+    pub(crate) fn last(&self) -> Mark {
+        *self.unsaved.last().unwrap_or(&self.last_saved)
+    }
+
+    pub(crate) fn push(&mut self, mark: Mark) {
+        self.unsaved.push(mark);
+    }
+
+    /// Goes back to an earlier [`end`](Self::end). There must have been no save since then.
+    pub(crate) fn truncate(&mut self, end: u64) {
+        self.unsaved.truncate((end - self.saved_end) as usize);
+    }
+
+    pub(crate) fn save(&mut self, sandbox: &Sandbox) -> Result<()> {
+        let of_one_group = self.unsaved.chunk_by(|a, b| group_tag(*a) == group_tag(*b));
+        for chunk in of_one_group.flat_map(|marks| marks.chunks(CHUNK)) {
+            self.saved_end += chunk.len() as u64;
+            insert(sandbox, &self.feed, self.saved_end, chunk)?;
+        }
+        self.last_saved = self.last();
+        self.unsaved = Vec::new();
+        Ok(())
+    }
+
+    /// Drops the rows that no reader of the feed's `table` can need. All marks must be saved.
+    pub(crate) fn trim(&self, sandbox: &Sandbox, table: &str) -> Result<()> {
+        debug_assert!(self.unsaved.is_empty());
+        let trim = format!(
+            "DELETE FROM little_raft_marks WHERE feed = ?1
+                AND number < coalesce((SELECT min(number) - 1 FROM main.{}), ?2)",
+            quote(table)
+        );
+        sandbox.execute_own(&trim, (&self.feed, self.saved_end))
+    }
+
+    pub(crate) fn delete(&self, sandbox: &Sandbox) -> Result<()> {
+        sandbox.execute_own("DELETE FROM little_raft_marks WHERE feed = ?", [&self.feed])
+    }
+
+    /// The marks with these numbers, up to the feed's end. The range must not begin before the
+    /// last event that was trimmed.
+    pub(crate) fn get(&self, sandbox: &Sandbox, numbers: RangeInclusive<u64>) -> Result<Vec<Mark>> {
+        let (mut next, last) = numbers.into_inner();
+        let mut marks = Vec::new();
+        while next <= last.min(self.saved_end) {
+            let query = "SELECT * FROM little_raft_marks WHERE feed = ? AND number >= ?
+                ORDER BY number LIMIT 1";
+            sandbox.prepare_own(query)?.query_row((&self.feed, next), |row| {
+                let end_of_chunk: u64 = row.get("number")?;
+                while next <= last.min(end_of_chunk) {
+                    marks.push(decode(row, end_of_chunk - next)?);
+                    next += 1;
+                }
+                Ok(())
+            })?;
+        }
+        let unsaved = next..=last.min(self.end());
+        marks.extend(unsaved.map(|number| self.unsaved[(number - self.saved_end - 1) as usize]));
+        Ok(marks)
+    }
+
+    /// The number of the last event that was pushed in a group.
+    pub(crate) fn end_of_group(&self, sandbox: &Sandbox, tag: u32) -> Result<Option<u64>> {
+        if let Some(position) = self.unsaved.iter().rposition(|it| group_tag(*it) == u64::from(tag))
+        {
+            return Ok(Some(self.saved_end + 1 + position as u64));
+        }
+        let query = "SELECT max(number) FROM little_raft_marks WHERE feed = ? AND group_tag = ?";
+        sandbox.prepare_own(query)?.query_row((&self.feed, tag), |row| row.get(0))
+    }
+}
+
+fn group_tag(mark: Mark) -> u64 {
+    let [tag, ..] = mark.to_numbers();
+    tag
+}
+
+fn insert(sandbox: &Sandbox, feed: &str, number: u64, marks: &[Mark]) -> Result<()> {
+    let mut bytes = Vec::with_capacity(marks.len() * size_of::<u128>());
+    for mark in marks {
+        let [_, index, since, chain] = mark.to_numbers();
+        let bits = u128::from(index) | u128::from(since | chain << 32) << 64;
+        bytes.extend_from_slice(&bits.to_le_bytes());
+    }
+    let row = (feed, number, group_tag(marks[0]), bytes);
+    sandbox.execute_own("INSERT INTO little_raft_marks VALUES (?, ?, ?, ?)", row)
+}
+
+/// The mark that has `later` marks after it in its row, or else the row's first.
+fn decode(row: &Row<'_>, later: u64) -> Result<Mark> {
+    let corrupt = || rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None);
+    let (marks, _) = row.get_ref("marks")?.as_blob().map_err(|_| corrupt())?.as_chunks();
+    let position = (marks.len() as u64).saturating_sub(later + 1);
+    let bits = u128::from_le_bytes(*marks.get(position as usize).ok_or_else(corrupt)?);
+    let since = u64::from((bits >> 64) as u32);
+    let numbers = [row.get("group_tag")?, bits as u64, since, (bits >> 96) as u64];
+    Mark::from_numbers(numbers).ok_or_else(corrupt)
+}

@@ -1,0 +1,245 @@
+//! Numbers the events of the feeds without gaps or repeats, and gives each one a mark.
+//!
+//! A feed's table has `AUTOINCREMENT`, but that promises too little. A row that `OR IGNORE` skips
+//! uses up a number. A statement that `OR FAIL` stops keeps its rows, but not its count. And any
+//! statement may edit that count in `sqlite_sequence`. A trigger of ours could not repair this,
+//! because the user's triggers run first, and can end the statement with `raise()`.
+//!
+//! So we count for ourselves. SQLite's update hook tells us which rows a statement has inserted,
+//! and [`settle`](Numbering::settle) compares them with our count. Nearly always, SQLite has chosen
+//! the right numbers, and we run no SQL. Otherwise we move the rows, and correct `sqlite_sequence`.
+//! Between any two statements, it therefore has each feed's end, which `Feed::end` and `pack` use.
+//!
+//! All this begins under rules 3, when [`begin`](Numbering::begin) creates the table of the marks.
+//! Until then we know of no feeds, and the numbers are SQLite's, as in release 0.4.
+
+use crate::digest::hash_row;
+use crate::lexer::quote;
+use crate::marks::{self, Marks};
+use crate::sandbox::Sandbox;
+use crate::schema::{self, FeedTable};
+use little_raft_codec::structure::mix_bytes;
+use little_raft_methods::macros::Mark;
+use rusqlite::config::DbConfig;
+use rusqlite::{OptionalExtension, Result};
+use std::mem::take;
+
+/// The first version of the rules under which we number the events.
+pub(crate) const RULES: u32 = 3;
+
+/// The feeds of one connection. It mirrors the open transaction, so whoever rolls that back must
+/// [`reload`](Self::reload) it.
+#[derive(Debug, Default)]
+pub(crate) struct Numbering {
+    feeds: Vec<NumberedFeed>,
+}
+
+#[derive(Debug)]
+struct NumberedFeed {
+    table: String,
+    /// See [`FeedTable::may_lose_count`].
+    may_lose_count: bool,
+    marks: Marks,
+    /// The feed's end at the beginning of each call that is running.
+    savepoints: Vec<u64>,
+}
+
+/// What we know about a statement that has just ended.
+#[derive(Clone, Copy)]
+pub(crate) struct Ended {
+    pub(crate) has_failed: bool,
+    pub(crate) may_edit_sequence: bool,
+}
+
+impl Numbering {
+    /// Takes over the numbering, unless we have done so before.
+    pub(crate) fn begin(&mut self, sandbox: &Sandbox) -> Result<()> {
+        if has_begun(sandbox)? {
+            return Ok(());
+        }
+        sandbox.connection.execute_batch(marks::CREATE_TABLE)?;
+        sandbox.execute_own("UPDATE little_raft_state SET format = 2", [])?;
+        self.reload(sandbox)
+    }
+
+    /// Reads the feeds from the database, and forgets the marks that were not saved. A feed that is
+    /// new gets its first mark, and one that was dropped loses them all.
+    pub(crate) fn reload(&mut self, sandbox: &Sandbox) -> Result<()> {
+        let previous = take(&mut self.feeds);
+        if has_begun(sandbox)? {
+            for table in schema::feeds(&sandbox.connection)? {
+                self.feeds.push(NumberedFeed::open(sandbox, table)?);
+            }
+            for NumberedFeed { marks, .. } in previous {
+                if self.feeds.iter().all(|feed| feed.marks.feed() != marks.feed()) {
+                    sandbox.keeping_counters(|| marks.delete(sandbox))?;
+                }
+            }
+        }
+        sandbox.watch_inserts(self.feeds.iter().map(|feed| feed.table.clone()).collect());
+        Ok(())
+    }
+
+    /// Writes the new marks to the database. No call may be running.
+    pub(crate) fn save(&mut self, sandbox: &Sandbox) -> Result<()> {
+        self.feeds.iter_mut().try_for_each(|feed| feed.marks.save(sandbox))
+    }
+
+    /// Like [`save`](Self::save), but also drops the marks of trimmed events.
+    pub(crate) fn checkpoint(&mut self, sandbox: &Sandbox) -> Result<()> {
+        self.save(sandbox)?;
+        self.feeds.iter().try_for_each(|feed| feed.marks.trim(sandbox, &feed.table))
+    }
+
+    pub(crate) fn begin_call(&mut self) {
+        for feed in &mut self.feeds {
+            feed.savepoints.push(feed.marks.end());
+        }
+    }
+
+    pub(crate) fn end_call(&mut self, keeps_changes: bool) {
+        for feed in &mut self.feeds {
+            let end_before = feed.savepoints.pop();
+            if !keeps_changes && let Some(end) = end_before {
+                feed.marks.truncate(end);
+            }
+        }
+    }
+
+    /// Numbers and marks the events that a statement has pushed. After an error, the caller must
+    /// roll the transaction back.
+    pub(crate) fn settle(&mut self, sandbox: &Sandbox, statement: Ended) -> Result<()> {
+        for (position, feed) in self.feeds.iter_mut().enumerate() {
+            feed.settle(sandbox, &sandbox.take_inserts(position), statement)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.feeds.is_empty()
+    }
+
+    /// Returns `None` unless we number the events in this table.
+    pub(crate) fn marks(&self, table: &str) -> Option<&Marks> {
+        let feed = self.feeds.iter().find(|feed| feed.table.eq_ignore_ascii_case(table))?;
+        Some(&feed.marks)
+    }
+}
+
+fn has_begun(sandbox: &Sandbox) -> Result<bool> {
+    sandbox.prepare_own("SELECT 1 FROM sqlite_schema WHERE name = 'little_raft_marks'")?.exists([])
+}
+
+impl NumberedFeed {
+    fn open(sandbox: &Sandbox, table: FeedTable) -> Result<NumberedFeed> {
+        let FeedTable { name: table, id, may_lose_count } = table;
+        let create = || {
+            // Under earlier rules, `OR FAIL` may have left the count behind the rows.
+            let query = format!(
+                "SELECT max(0, coalesce(max(CAST(seq AS INTEGER)), 0),
+                    coalesce((SELECT max(number) FROM main.{}), 0))
+                FROM main.sqlite_sequence WHERE name = ?",
+                quote(&table)
+            );
+            let end = sandbox.connection.query_row(&query, [&table], |row| row.get(0))?;
+            correct_sequence(sandbox, &table, end)?;
+            // The name tells apart the feeds that one command creates.
+            let name = || mix_bytes(id.as_bytes());
+            let mark = sandbox.inputs().origin.enter(|| Mark::next(None, 0, name));
+            Marks::create(sandbox, &id, end, mark)
+        };
+        let marks = match Marks::load(sandbox, &id)? {
+            Some(marks) => marks,
+            None => sandbox.keeping_counters(create)?,
+        };
+        Ok(NumberedFeed { table, may_lose_count, marks, savepoints: Vec::new() })
+    }
+
+    /// `rowids` are those that SQLite has given to the statement's events, in their order.
+    fn settle(&mut self, sandbox: &Sandbox, rowids: &[i64], statement: Ended) -> Result<()> {
+        // The hook also reports rows that an error has taken back. It takes back all or none.
+        let is_undone = statement.has_failed && !self.has_any(sandbox, rowids)?;
+        let rowids = if is_undone { &[] } else { rowids };
+        let first = self.marks.end().cast_signed().wrapping_add(1);
+        let is_misnumbered = rowids.iter().zip(0..).any(|(id, at)| *id != first.wrapping_add(at));
+        if is_misnumbered {
+            sandbox.keeping_counters(|| self.renumber(sandbox, rowids, first))?;
+        }
+        for _ in rowids {
+            self.mark_next(sandbox)?;
+        }
+        let Ended { has_failed, may_edit_sequence } = statement;
+        if is_misnumbered || has_failed || may_edit_sequence || self.may_lose_count {
+            correct_sequence(sandbox, &self.table, self.marks.end())?;
+        }
+        Ok(())
+    }
+
+    fn has_any(&self, sandbox: &Sandbox, rowids: &[i64]) -> Result<bool> {
+        let query = format!("SELECT 1 FROM main.{} WHERE number = ?", quote(&self.table));
+        for rowid in rowids {
+            if sandbox.prepare_own(&query)?.exists([rowid])? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Gives the rows consecutive numbers. One that the statement has deleted again keeps its
+    /// place, so that a reader is told about it.
+    fn renumber(&self, sandbox: &Sandbox, rowids: &[i64], first: i64) -> Result<()> {
+        let connection = &sandbox.connection;
+        let sql = format!("UPDATE main.{} SET number = ? WHERE number = ?", quote(&self.table));
+        let move_rows = || {
+            let mut update = connection.prepare(&sql)?;
+            // Each row first steps aside, because its new number may still belong to another.
+            for (rowid, position) in rowids.iter().zip(0..) {
+                update.execute([i64::MIN + position, *rowid])?;
+            }
+            for position in 0..rowids.len() as i64 {
+                update.execute([first.saturating_add(position), i64::MIN + position])?;
+            }
+            Ok(())
+        };
+        // The feed's own trigger refuses an update, and the user's triggers must not see it.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
+        let result = move_rows();
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;
+        result
+    }
+
+    fn mark_next(&mut self, sandbox: &Sandbox) -> Result<()> {
+        let number = self.marks.end();
+        let mut result = Ok(());
+        let content = || {
+            self.hash_event(sandbox, number + 1).unwrap_or_else(|error| {
+                result = Err(error);
+                0
+            })
+        };
+        let mark =
+            sandbox.inputs().origin.enter(|| Mark::next(Some(self.marks.last()), number, content));
+        self.marks.push(mark);
+        result
+    }
+
+    fn hash_event(&self, sandbox: &Sandbox, rowid: u64) -> Result<u64> {
+        let query = format!("SELECT * FROM main.{} WHERE number = ?", quote(&self.table));
+        let hash = sandbox.connection.query_row(&query, [rowid], hash_row).optional()?;
+        Ok(hash.unwrap_or_default())
+    }
+}
+
+/// Makes `AUTOINCREMENT` go on after `end`.
+fn correct_sequence(sandbox: &Sandbox, table: &str, end: u64) -> Result<()> {
+    let query = "SELECT count(*) <= 1 AND total(name != ?1) = 0 AND coalesce(max(seq), 0) IS ?2
+        FROM main.sqlite_sequence WHERE name = ?1 COLLATE NOCASE";
+    if sandbox.prepare_own(query)?.query_row((table, end), |row| row.get(0))? {
+        return Ok(());
+    }
+    sandbox.keeping_counters(|| {
+        let delete = "DELETE FROM main.sqlite_sequence WHERE name = ? COLLATE NOCASE";
+        sandbox.execute_own(delete, [table])?;
+        sandbox.execute_own("INSERT INTO main.sqlite_sequence VALUES (?, ?)", (table, end))
+    })
+}
