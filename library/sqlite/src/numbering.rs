@@ -232,9 +232,12 @@ impl NumberedFeed {
 
 /// Makes `AUTOINCREMENT` go on after `end`.
 fn correct_sequence(sandbox: &Sandbox, table: &str, end: u64) -> Result<()> {
-    let query = "SELECT count(*) <= 1 AND total(name != ?1) = 0 AND coalesce(max(seq), 0) IS ?2
-        FROM main.sqlite_sequence WHERE name = ?1 COLLATE NOCASE";
-    if sandbox.prepare_own(query)?.query_row((table, end), |row| row.get(0))? {
+    let query =
+        "SELECT name = ?1 AND seq IS ?2 FROM main.sqlite_sequence WHERE name = ?1 COLLATE NOCASE";
+    let mut check = sandbox.prepare_own(query)?;
+    let verdicts: Vec<bool> =
+        check.query_map((table, end), |row| row.get(0))?.collect::<Result<_>>()?;
+    if verdicts == [true] || (verdicts.is_empty() && end == 0) {
         return Ok(());
     }
     sandbox.keeping_counters(|| {

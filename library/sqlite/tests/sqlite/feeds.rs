@@ -11,6 +11,7 @@ use little_raft_sqlite::macros::HasDatabase;
 use little_raft_sqlite::{Database, ErrorKind, Feed, Result};
 use std::collections::BTreeSet;
 use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::Duration;
 use test_support::fixtures;
@@ -188,6 +189,20 @@ fn a_call_fails_as_a_whole_if_its_events_cannot_be_moved() {
     assert_eq!(error.kind(), ErrorKind::ForeignKey);
     replicas.call("INSERT INTO numbers (event) VALUES ('c')");
     assert_eq!(replicas.call(ALL), "1|a 2|c");
+}
+
+#[test]
+fn a_push_that_a_panic_interrupts_uses_no_number() {
+    let mut replicas = numbered(&["PRAGMA little_raft_feed = numbers"]);
+    replicas.both(|state| {
+        let savepoint = state.db.begin_write();
+        let push = "INSERT INTO numbers (event) VALUES ('lost') RETURNING number";
+        let run = || state.db.query_row::<()>(push, [], |_| panic!("while converting a row"));
+        catch_unwind(AssertUnwindSafe(run)).unwrap_err();
+        state.db.end_write(savepoint, Ok(Result::<()>::Ok(()))).unwrap_err();
+    });
+    replicas.call("INSERT INTO numbers (event) VALUES ('a')");
+    assert_eq!(replicas.call(ALL), "1|a");
 }
 
 #[test]
