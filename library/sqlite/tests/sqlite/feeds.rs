@@ -107,7 +107,7 @@ fn the_feed_of_every_release_goes_on_and_has_the_table_that_we_would_create() {
     let write = |dir: &Path| {
         let node = start_for_fixtures::<Numbers>(&dir.join("data"), None);
         node.client().push(4, 2).wait().unwrap().unwrap();
-        fs::write(dir.join("cursor"), node.cursor_at(3).unwrap().to_string()).unwrap();
+        fs::write(dir.join("cursor"), NUMBERS.cursor_in(&node, 3).unwrap().to_string()).unwrap();
     };
     let schema = |node: &Replicated<Numbers>| {
         let query = "SELECT sql FROM sqlite_schema WHERE tbl_name = 'numbers' ORDER BY name";
