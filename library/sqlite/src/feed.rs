@@ -115,7 +115,9 @@ impl<E> Feed<E> {
         let end_of_gap = Some(next).filter(|next| *next > lookup.from);
         let numbering = db.sandbox.numbering.borrow();
         let end_of_other_group = match numbering.marks(self.table).zip(lookup.other_group) {
-            Some((marks, tag)) => marks.end_of_group(&db.sandbox, tag).map_err(|it| db.sort(it))?,
+            Some((marks, tag)) => {
+                marks.end_of_group(&db.sandbox.connection, tag).map_err(|it| db.sort(it))?
+            }
             None => None,
         };
         Ok(Excerpt {
@@ -175,7 +177,7 @@ impl<E> Feed<E> {
     fn marks(&self, db: &Database, rows: RangeInclusive<u64>) -> Result<Vec<Mark>> {
         let numbering = db.sandbox.numbering.borrow();
         let Some(marks) = numbering.marks(self.table) else { return Ok(Vec::new()) };
-        marks.get(&db.sandbox, rows).map_err(|error| db.sort(error))
+        marks.get(&db.sandbox.connection, rows).map_err(|error| db.sort(error))
     }
 }
 

@@ -27,6 +27,7 @@ mod marks;
 mod migration;
 mod native;
 mod numbering;
+mod own;
 mod redo;
 mod rules;
 mod sandbox;

@@ -7,9 +7,9 @@
 //! in memory for the next checkpoint, which writes them in chunks.
 
 use crate::lexer::quote;
-use crate::sandbox::Sandbox;
+use crate::own::Own;
 use little_raft_methods::macros::Mark;
-use rusqlite::{OptionalExtension, Result, Row, ffi};
+use rusqlite::{Connection, OptionalExtension, Result, Row, ffi};
 use std::ops::RangeInclusive;
 
 /// A row has the marks of consecutive events from one group, the last of which has the `number`.
@@ -38,19 +38,21 @@ pub(crate) struct Marks {
 
 impl Marks {
     /// Returns `None` if the table has no marks for this feed.
-    pub(crate) fn load(sandbox: &Sandbox, feed: &str) -> Result<Option<Marks>> {
+    pub(crate) fn load(connection: &Connection, feed: &str) -> Result<Option<Marks>> {
         let query = "SELECT * FROM little_raft_marks WHERE feed = ? ORDER BY number DESC LIMIT 1";
         let read = |row: &Row<'_>| {
             let saved_end = row.get("number")?;
             let last_saved = decode(row, 0)?;
             Ok(Marks { feed: feed.into(), saved_end, last_saved, unsaved: Vec::new() })
         };
-        sandbox.prepare_own(query)?.query_row([feed], read).optional()
+        connection.prepare_own(query)?.query_row([feed], read).optional()
     }
 
     /// Writes the first mark of a feed that has had `end` events so far.
-    pub(crate) fn create(sandbox: &Sandbox, feed: &str, end: u64, mark: Mark) -> Result<Marks> {
-        insert(sandbox, feed, end, &[mark])?;
+    pub(crate) fn create(
+        connection: &Connection, feed: &str, end: u64, mark: Mark,
+    ) -> Result<Marks> {
+        insert(connection, feed, end, &[mark])?;
         Ok(Marks { feed: feed.into(), saved_end: end, last_saved: mark, unsaved: Vec::new() })
     }
 
@@ -76,11 +78,11 @@ impl Marks {
         self.unsaved.truncate((end - self.saved_end) as usize);
     }
 
-    pub(crate) fn save(&mut self, sandbox: &Sandbox) -> Result<()> {
+    pub(crate) fn save(&mut self, connection: &Connection) -> Result<()> {
         let of_one_group = self.unsaved.chunk_by(|a, b| group_tag(*a) == group_tag(*b));
         for chunk in of_one_group.flat_map(|marks| marks.chunks(CHUNK)) {
             self.saved_end += chunk.len() as u64;
-            insert(sandbox, &self.feed, self.saved_end, chunk)?;
+            insert(connection, &self.feed, self.saved_end, chunk)?;
         }
         self.last_saved = self.last();
         self.unsaved = Vec::new();
@@ -88,29 +90,31 @@ impl Marks {
     }
 
     /// Drops the rows that no reader of the feed's `table` can need. All marks must be saved.
-    pub(crate) fn trim(&self, sandbox: &Sandbox, table: &str) -> Result<()> {
+    pub(crate) fn trim(&self, connection: &Connection, table: &str) -> Result<()> {
         debug_assert!(self.unsaved.is_empty());
         let trim = format!(
             "DELETE FROM little_raft_marks WHERE feed = ?1
                 AND number < coalesce((SELECT min(number) - 1 FROM main.{}), ?2)",
             quote(table)
         );
-        sandbox.execute_own(&trim, (&self.feed, self.saved_end))
+        connection.execute_own(&trim, (&self.feed, self.saved_end))
     }
 
-    pub(crate) fn delete(&self, sandbox: &Sandbox) -> Result<()> {
-        sandbox.execute_own("DELETE FROM little_raft_marks WHERE feed = ?", [&self.feed])
+    pub(crate) fn delete(&self, connection: &Connection) -> Result<()> {
+        connection.execute_own("DELETE FROM little_raft_marks WHERE feed = ?", [&self.feed])
     }
 
     /// The marks with these numbers, up to the feed's end. The range must not begin before the
     /// last event that was trimmed.
-    pub(crate) fn get(&self, sandbox: &Sandbox, numbers: RangeInclusive<u64>) -> Result<Vec<Mark>> {
+    pub(crate) fn get(
+        &self, connection: &Connection, numbers: RangeInclusive<u64>,
+    ) -> Result<Vec<Mark>> {
         let (mut next, last) = numbers.into_inner();
         let mut marks = Vec::new();
         while next <= last.min(self.saved_end) {
             let query = "SELECT * FROM little_raft_marks WHERE feed = ? AND number >= ?
                 ORDER BY number LIMIT 1";
-            sandbox.prepare_own(query)?.query_row((&self.feed, next), |row| {
+            connection.prepare_own(query)?.query_row((&self.feed, next), |row| {
                 let end_of_chunk: u64 = row.get("number")?;
                 while next <= last.min(end_of_chunk) {
                     marks.push(decode(row, end_of_chunk - next)?);
@@ -125,13 +129,13 @@ impl Marks {
     }
 
     /// The number of the last event that was pushed in a group.
-    pub(crate) fn end_of_group(&self, sandbox: &Sandbox, tag: u32) -> Result<Option<u64>> {
+    pub(crate) fn end_of_group(&self, connection: &Connection, tag: u32) -> Result<Option<u64>> {
         if let Some(position) = self.unsaved.iter().rposition(|it| group_tag(*it) == u64::from(tag))
         {
             return Ok(Some(self.saved_end + 1 + position as u64));
         }
         let query = "SELECT max(number) FROM little_raft_marks WHERE feed = ? AND group_tag = ?";
-        sandbox.prepare_own(query)?.query_row((&self.feed, tag), |row| row.get(0))
+        connection.prepare_own(query)?.query_row((&self.feed, tag), |row| row.get(0))
     }
 }
 
@@ -140,7 +144,7 @@ fn group_tag(mark: Mark) -> u64 {
     tag
 }
 
-fn insert(sandbox: &Sandbox, feed: &str, number: u64, marks: &[Mark]) -> Result<()> {
+fn insert(connection: &Connection, feed: &str, number: u64, marks: &[Mark]) -> Result<()> {
     let mut bytes = Vec::with_capacity(marks.len() * size_of::<u128>());
     for mark in marks {
         let [_, index, since, chain] = mark.to_numbers();
@@ -148,7 +152,7 @@ fn insert(sandbox: &Sandbox, feed: &str, number: u64, marks: &[Mark]) -> Result<
         bytes.extend_from_slice(&bits.to_le_bytes());
     }
     let row = (feed, number, group_tag(marks[0]), bytes);
-    sandbox.execute_own("INSERT INTO little_raft_marks VALUES (?, ?, ?, ?)", row)
+    connection.execute_own("INSERT INTO little_raft_marks VALUES (?, ?, ?, ?)", row)
 }
 
 /// The mark that has `later` marks after it in its row, or else the row's first.

@@ -273,7 +273,7 @@ impl Migration<'_> {
         sandbox.enforce_foreign_keys(has_keys).map_err(explain)?;
         let may_change_schema = !changes_rows && verb != "select";
         if may_change_schema {
-            sandbox.keeping_counters(|| sandbox.save_feeds()).map_err(explain)?;
+            sandbox.save_feeds().map_err(explain)?;
         }
         let result = sandbox.run_as(Author::Migration, |connection| {
             let mut statement = connection.prepare(sql)?;

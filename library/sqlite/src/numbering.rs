@@ -16,12 +16,12 @@
 use crate::digest::hash_row;
 use crate::lexer::quote;
 use crate::marks::{self, Marks};
-use crate::sandbox::Sandbox;
+use crate::own::Own;
 use crate::schema::{self, FeedTable};
 use little_raft_codec::structure::mix_bytes;
 use little_raft_methods::macros::Mark;
 use rusqlite::config::DbConfig;
-use rusqlite::{OptionalExtension, Result};
+use rusqlite::{Connection, OptionalExtension, Result};
 use std::mem::take;
 
 /// The first version of the rules under which we number the events.
@@ -52,43 +52,41 @@ pub(crate) struct Ended {
 }
 
 impl Numbering {
-    /// Takes over the numbering, unless we have done so before.
-    pub(crate) fn begin(&mut self, sandbox: &Sandbox) -> Result<()> {
-        if has_begun(sandbox)? {
+    /// Takes over the numbering, unless we have done so before. A reload must follow.
+    pub(crate) fn begin(connection: &Connection) -> Result<()> {
+        if has_begun(connection)? {
             return Ok(());
         }
-        sandbox.connection.execute_batch(marks::CREATE_TABLE)?;
-        sandbox.execute_own("UPDATE little_raft_state SET format = 2", [])?;
-        self.reload(sandbox)
+        connection.execute_batch(marks::CREATE_TABLE)?;
+        connection.execute_own("UPDATE little_raft_state SET format = 2", [])
     }
 
     /// Reads the feeds from the database, and forgets the marks that were not saved. A feed that is
     /// new gets its first mark, and one that was dropped loses them all.
-    pub(crate) fn reload(&mut self, sandbox: &Sandbox) -> Result<()> {
+    pub(crate) fn reload(&mut self, connection: &Connection) -> Result<()> {
         let previous = take(&mut self.feeds);
-        if has_begun(sandbox)? {
-            for table in schema::feeds(&sandbox.connection)? {
-                self.feeds.push(NumberedFeed::open(sandbox, table)?);
+        if has_begun(connection)? {
+            for table in schema::feeds(connection)? {
+                self.feeds.push(NumberedFeed::open(connection, table)?);
             }
             for NumberedFeed { marks, .. } in previous {
                 if self.feeds.iter().all(|feed| feed.marks.feed() != marks.feed()) {
-                    sandbox.keeping_counters(|| marks.delete(sandbox))?;
+                    connection.keeping_counters(|| marks.delete(connection))?;
                 }
             }
         }
-        sandbox.watch_inserts(self.feeds.iter().map(|feed| feed.table.clone()).collect());
         Ok(())
     }
 
     /// Writes the new marks to the database. No call may be running.
-    pub(crate) fn save(&mut self, sandbox: &Sandbox) -> Result<()> {
-        self.feeds.iter_mut().try_for_each(|feed| feed.marks.save(sandbox))
+    pub(crate) fn save(&mut self, connection: &Connection) -> Result<()> {
+        self.feeds.iter_mut().try_for_each(|feed| feed.marks.save(connection))
     }
 
     /// Like [`save`](Self::save), but also drops the marks of trimmed events.
-    pub(crate) fn checkpoint(&mut self, sandbox: &Sandbox) -> Result<()> {
-        self.save(sandbox)?;
-        self.feeds.iter().try_for_each(|feed| feed.marks.trim(sandbox, &feed.table))
+    pub(crate) fn checkpoint(&mut self, connection: &Connection) -> Result<()> {
+        self.save(connection)?;
+        self.feeds.iter().try_for_each(|feed| feed.marks.trim(connection, &feed.table))
     }
 
     pub(crate) fn begin_call(&mut self) {
@@ -107,12 +105,19 @@ impl Numbering {
     }
 
     /// Numbers and marks the events that a statement has pushed. After an error, the caller must
-    /// roll the transaction back.
-    pub(crate) fn settle(&mut self, sandbox: &Sandbox, statement: Ended) -> Result<()> {
+    /// roll the transaction back. `rowids_of` returns the new rows of one of the
+    /// [`tables`](Self::tables), given its position.
+    pub(crate) fn settle(
+        &mut self, connection: &Connection, rowids_of: impl Fn(usize) -> Vec<i64>, statement: Ended,
+    ) -> Result<()> {
         for (position, feed) in self.feeds.iter_mut().enumerate() {
-            feed.settle(sandbox, &sandbox.take_inserts(position), statement)?;
+            feed.settle(connection, &rowids_of(position), statement)?;
         }
         Ok(())
+    }
+
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &str> {
+        self.feeds.iter().map(|feed| feed.table.as_str())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -126,12 +131,14 @@ impl Numbering {
     }
 }
 
-fn has_begun(sandbox: &Sandbox) -> Result<bool> {
-    sandbox.prepare_own("SELECT 1 FROM sqlite_schema WHERE name = 'little_raft_marks'")?.exists([])
+fn has_begun(connection: &Connection) -> Result<bool> {
+    connection
+        .prepare_own("SELECT 1 FROM sqlite_schema WHERE name = 'little_raft_marks'")?
+        .exists([])
 }
 
 impl NumberedFeed {
-    fn open(sandbox: &Sandbox, table: FeedTable) -> Result<NumberedFeed> {
+    fn open(connection: &Connection, table: FeedTable) -> Result<NumberedFeed> {
         let FeedTable { name: table, id, may_lose_count } = table;
         let create = || {
             // Under earlier rules, `OR FAIL` may have left the count behind the rows.
@@ -141,44 +148,44 @@ impl NumberedFeed {
                 FROM main.sqlite_sequence WHERE name = ?",
                 quote(&table)
             );
-            let end = sandbox.connection.query_row(&query, [&table], |row| row.get(0))?;
-            correct_sequence(sandbox, &table, end)?;
+            let end = connection.query_row(&query, [&table], |row| row.get(0))?;
+            correct_sequence(connection, &table, end)?;
             // The name tells apart the feeds that one command creates.
             let name = || mix_bytes(id.as_bytes());
-            let mark = sandbox.inputs().origin.enter(|| Mark::next(None, 0, name));
-            Marks::create(sandbox, &id, end, mark)
+            let mark = Mark::next(None, 0, name);
+            Marks::create(connection, &id, end, mark)
         };
-        let marks = match Marks::load(sandbox, &id)? {
+        let marks = match Marks::load(connection, &id)? {
             Some(marks) => marks,
-            None => sandbox.keeping_counters(create)?,
+            None => connection.keeping_counters(create)?,
         };
         Ok(NumberedFeed { table, may_lose_count, marks, savepoints: Vec::new() })
     }
 
     /// `rowids` are those that SQLite has given to the statement's events, in their order.
-    fn settle(&mut self, sandbox: &Sandbox, rowids: &[i64], statement: Ended) -> Result<()> {
+    fn settle(&mut self, connection: &Connection, rowids: &[i64], statement: Ended) -> Result<()> {
         // The hook also reports rows that an error has taken back. It takes back all or none.
-        let is_undone = statement.has_failed && !self.has_any(sandbox, rowids)?;
+        let is_undone = statement.has_failed && !self.has_any(connection, rowids)?;
         let rowids = if is_undone { &[] } else { rowids };
         let first = self.marks.end().cast_signed().wrapping_add(1);
         let is_misnumbered = rowids.iter().zip(0..).any(|(id, at)| *id != first.wrapping_add(at));
         if is_misnumbered {
-            sandbox.keeping_counters(|| self.renumber(sandbox, rowids, first))?;
+            connection.keeping_counters(|| self.renumber(connection, rowids, first))?;
         }
         for _ in rowids {
-            self.mark_next(sandbox)?;
+            self.mark_next(connection)?;
         }
         let Ended { has_failed, may_edit_sequence } = statement;
         if is_misnumbered || has_failed || may_edit_sequence || self.may_lose_count {
-            correct_sequence(sandbox, &self.table, self.marks.end())?;
+            correct_sequence(connection, &self.table, self.marks.end())?;
         }
         Ok(())
     }
 
-    fn has_any(&self, sandbox: &Sandbox, rowids: &[i64]) -> Result<bool> {
+    fn has_any(&self, connection: &Connection, rowids: &[i64]) -> Result<bool> {
         let query = format!("SELECT 1 FROM main.{} WHERE number = ?", quote(&self.table));
         for rowid in rowids {
-            if sandbox.prepare_own(&query)?.exists([rowid])? {
+            if connection.prepare_own(&query)?.exists([rowid])? {
                 return Ok(true);
             }
         }
@@ -187,8 +194,7 @@ impl NumberedFeed {
 
     /// Gives the rows consecutive numbers. One that the statement has deleted again keeps its
     /// place, so that a reader is told about it.
-    fn renumber(&self, sandbox: &Sandbox, rowids: &[i64], first: i64) -> Result<()> {
-        let connection = &sandbox.connection;
+    fn renumber(&self, connection: &Connection, rowids: &[i64], first: i64) -> Result<()> {
         let sql = format!("UPDATE main.{} SET number = ? WHERE number = ?", quote(&self.table));
         let move_rows = || {
             let mut update = connection.prepare(&sql)?;
@@ -208,41 +214,40 @@ impl NumberedFeed {
         result
     }
 
-    fn mark_next(&mut self, sandbox: &Sandbox) -> Result<()> {
+    fn mark_next(&mut self, connection: &Connection) -> Result<()> {
         let number = self.marks.end();
         let mut result = Ok(());
         let content = || {
-            self.hash_event(sandbox, number + 1).unwrap_or_else(|error| {
+            self.hash_event(connection, number + 1).unwrap_or_else(|error| {
                 result = Err(error);
                 0
             })
         };
-        let mark =
-            sandbox.inputs().origin.enter(|| Mark::next(Some(self.marks.last()), number, content));
+        let mark = Mark::next(Some(self.marks.last()), number, content);
         self.marks.push(mark);
         result
     }
 
-    fn hash_event(&self, sandbox: &Sandbox, rowid: u64) -> Result<u64> {
+    fn hash_event(&self, connection: &Connection, rowid: u64) -> Result<u64> {
         let query = format!("SELECT * FROM main.{} WHERE number = ?", quote(&self.table));
-        let hash = sandbox.connection.query_row(&query, [rowid], hash_row).optional()?;
+        let hash = connection.query_row(&query, [rowid], hash_row).optional()?;
         Ok(hash.unwrap_or_default())
     }
 }
 
 /// Makes `AUTOINCREMENT` go on after `end`.
-fn correct_sequence(sandbox: &Sandbox, table: &str, end: u64) -> Result<()> {
+fn correct_sequence(connection: &Connection, table: &str, end: u64) -> Result<()> {
     let query =
         "SELECT name = ?1 AND seq IS ?2 FROM main.sqlite_sequence WHERE name = ?1 COLLATE NOCASE";
-    let mut check = sandbox.prepare_own(query)?;
+    let mut check = connection.prepare_own(query)?;
     let verdicts: Vec<bool> =
         check.query_map((table, end), |row| row.get(0))?.collect::<Result<_>>()?;
     if verdicts == [true] || (verdicts.is_empty() && end == 0) {
         return Ok(());
     }
-    sandbox.keeping_counters(|| {
+    connection.keeping_counters(|| {
         let delete = "DELETE FROM main.sqlite_sequence WHERE name = ? COLLATE NOCASE";
-        sandbox.execute_own(delete, [table])?;
-        sandbox.execute_own("INSERT INTO main.sqlite_sequence VALUES (?, ?)", (table, end))
+        connection.execute_own(delete, [table])?;
+        connection.execute_own("INSERT INTO main.sqlite_sequence VALUES (?, ?)", (table, end))
     })
 }

@@ -16,6 +16,7 @@ use crate::error::is_of_machine;
 use crate::functions::Inputs;
 use crate::json_indexes;
 use crate::migration::{self, RustSteps};
+use crate::numbering::Numbering;
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end, temp_store};
 use little_raft_methods::StoreResult;
@@ -87,7 +88,8 @@ impl Step {
             },
             Step::NumberFeeds { inputs } => {
                 sandbox.set_inputs(*inputs);
-                sandbox.numbering.borrow_mut().begin(sandbox)?;
+                Numbering::begin(&sandbox.connection)?;
+                sandbox.reload_feeds()?;
             }
             Step::Migrate { version, sql, rust_steps, is_final, inputs } => {
                 sandbox.set_inputs(*inputs);

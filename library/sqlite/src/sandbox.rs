@@ -4,7 +4,7 @@ use crate::error::{Error, is_conflict};
 use crate::functions::{Functions, Inputs, MAX_LENGTH};
 use crate::native;
 use crate::numbering::{Ended, Numbering};
-use crate::redo;
+use crate::own::{OWN_MARK, Own};
 use crate::rules::{Author, Permission, SNIPPET, TIME_ZONE, judge};
 use crate::schema::{self, GREATEST_ROWID};
 use little_raft_methods::should_yield;
@@ -18,8 +18,6 @@ use std::fs::File;
 use std::mem::{replace, take};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// Keeps our statements apart from those of the user in the cache, whose key is the text.
-const OWN_MARK: &str = "/* little_raft */";
 /// How many compiled statements we keep. It is arbitrary, but more than most programs have.
 const CACHED_STATEMENTS: usize = 256;
 /// SQLite calls the progress handler after this many instructions of its virtual machine.
@@ -185,53 +183,35 @@ impl Sandbox {
         run(&self.connection)
     }
 
-    /// Records the rows that are inserted into these tables from now on.
-    pub(crate) fn watch_inserts(&self, tables: Vec<String>) {
-        lock(&self.hooks).inserts = tables.into_iter().map(|table| (table, Vec::new())).collect();
-    }
-
-    /// The new rowids of the watched table at this position, from the latest statement.
-    pub(crate) fn take_inserts(&self, position: usize) -> Vec<i64> {
-        let (_, rowids) = &mut lock(&self.hooks).inserts[position];
-        take(rowids)
-    }
-
     /// Must follow each statement of the user's that writes. If this fails, the transaction is gone.
     pub(crate) fn settle_feeds(&self, statement: Ended) -> rusqlite::Result<()> {
-        if self.connection.is_autocommit() {
+        let connection = &self.connection;
+        if connection.is_autocommit() {
             return Ok(());
         }
-        let result = self.numbering.borrow_mut().settle(self, statement);
-        result.or_else(|error| redo::end_transaction(&self.connection).and(Err(error)))
+        let take_rowids = |position: usize| {
+            let (_, rowids) = &mut lock(&self.hooks).inserts[position];
+            take(rowids)
+        };
+        let settle = || self.numbering.borrow_mut().settle(connection, take_rowids, statement);
+        let result = self.inputs().origin.enter(settle);
+        if result.is_err() && !connection.is_autocommit() {
+            connection.execute_batch("ROLLBACK")?;
+        }
+        result
     }
 
     /// See [`Numbering::reload`].
     pub(crate) fn reload_feeds(&self) -> rusqlite::Result<()> {
-        self.numbering.borrow_mut().reload(self)
+        let mut numbering = self.numbering.borrow_mut();
+        let result = self.inputs().origin.enter(|| numbering.reload(&self.connection));
+        lock(&self.hooks).inserts = numbering.tables().map(|it| (it.into(), Vec::new())).collect();
+        result
     }
 
     /// See [`Numbering::save`].
     pub(crate) fn save_feeds(&self) -> rusqlite::Result<()> {
-        self.numbering.borrow_mut().save(self)
-    }
-
-    /// Runs writes of our own between two of the user's statements, the second of which may ask
-    /// for `changes()` or `last_insert_rowid()`.
-    pub(crate) fn keeping_counters<R>(
-        &self, write: impl FnOnce() -> rusqlite::Result<R>,
-    ) -> rusqlite::Result<R> {
-        let changes = self.connection.changes();
-        let rowid = self.connection.last_insert_rowid();
-        let result = write()?;
-        if self.connection.changes() != changes {
-            // The only way to set `changes()` is to change that many rows.
-            let fill = "WITH RECURSIVE counter (n) AS (SELECT 1 UNION ALL SELECT n FROM counter)
-                INSERT INTO little_raft_scratch SELECT NULL FROM counter LIMIT ?";
-            self.execute_own(fill, [changes])?;
-            self.execute_own("DELETE FROM little_raft_scratch", [])?;
-        }
-        native::set_last_insert_rowid(&self.connection, rowid);
-        Ok(result)
+        self.connection.keeping_counters(|| self.numbering.borrow_mut().save(&self.connection))
     }
 
     fn take_refusal(&self) -> Option<&'static str> {
@@ -344,11 +324,11 @@ impl Sandbox {
 
     /// Runs a statement of our own that is needed often.
     pub(crate) fn execute_own(&self, sql: &str, params: impl Params) -> rusqlite::Result<()> {
-        self.prepare_own(sql)?.execute(params).map(drop)
+        self.connection.execute_own(sql, params)
     }
 
     pub(crate) fn prepare_own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
-        self.connection.prepare_cached(&[OWN_MARK, sql].concat())
+        self.connection.prepare_own(sql)
     }
 
     /// Compiles a statement of a method, or takes it from the cache.

@@ -374,7 +374,7 @@ pub fn checkpoint(database: &mut Database, records: &Records) -> StoreResult<()>
     for record in records {
         sandbox.execute_own("REPLACE INTO little_raft_records VALUES (?, ?)", record)?;
     }
-    sandbox.numbering.borrow_mut().checkpoint(sandbox)?;
+    sandbox.numbering.borrow_mut().checkpoint(&sandbox.connection)?;
     let update = "UPDATE little_raft_state SET engine = ?, draws = ?";
     sandbox.execute_own(update, (engine(), database.draws))?;
     sandbox.reset_deferred_keys()?;

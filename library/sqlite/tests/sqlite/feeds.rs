@@ -2,7 +2,6 @@
 
 use crate::replicas::{Migrations, Replicas, statements};
 use crate::support::{Cluster, start_for_fixtures, wait_for, wait_until_enabled};
-use little_raft_codec::structure::mix;
 use little_raft_methods::macros::Durable;
 use little_raft_methods::offline::{pack, unpack};
 use little_raft_methods::testing::TestCluster;
@@ -11,6 +10,7 @@ use little_raft_sqlite::macros::HasDatabase;
 use little_raft_sqlite::{Database, ErrorKind, Feed, Result};
 use std::collections::BTreeSet;
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::Duration;
@@ -252,12 +252,18 @@ const SCHEMAS: [Migrations; 4] = {
     ]
 };
 
+fn roll(seed: u64, step: u64, which: u64) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((seed, step, which))
+}
+
 /// A statement whose events are greater than those of all earlier steps, except for duplicates.
 fn random_statement(seed: u64, step: u64) -> String {
-    let dice = |which: u64, below: u64| mix(mix(seed, step), which) % below;
+    let dice = |which: u64, below: u64| roll(seed, step, which) % below;
     let rule = ["ABORT", "FAIL", "IGNORE", "REPLACE", "ROLLBACK"][dice(0, 5) as usize];
     let value = |row| match dice(10 + row, 3) {
         0 => format!("({})", 10 * step.saturating_sub(1 + dice(20 + row, 2)) + row),
+        // `REPLACE` would delete the statement's own first event, which is no fault of the numbers.
+        1 if rule != "REPLACE" && dice(30 + row, 2) == 0 => format!("({})", 10 * step),
         _ => format!("({})", 10 * step + row),
     };
     let rows = Vec::from_iter((0..=dice(1, 4)).map(value)).join(", ");
@@ -280,10 +286,14 @@ fn whatever_the_statements_new_events_get_the_next_numbers_and_old_ones_keep_the
     for seed in 0..8 {
         let mut replicas = numbered(SCHEMAS[seed as usize % SCHEMAS.len()]);
         let (mut end, mut rows) = (0, BTreeSet::new());
-        for step in 0..50 {
+        for step in 0..60 {
+            // After `OR ROLLBACK`, this replica repeats its calls since the checkpoint.
+            if step == 20 {
+                replicas.steady.checkpoint();
+            }
             let sql = random_statement(seed, step);
             // The outer call goes on after any error, and an inner one may be undone.
-            let _ = replicas.both(|state| match mix(step, seed) % 5 {
+            let _ = replicas.both(|state| match roll(seed, step, 4) % 5 {
                 0 => state.run(vec![sql.clone(), "SELECT nonsense".into()]).map(drop),
                 1 => {
                     let outer = state.db.begin_write();
