@@ -3,11 +3,11 @@
 use crate::inventory::{arrangement_of, content_of};
 use crate::measure::Measure;
 use crate::named::{CodecError, digest_of};
-use crate::places::{Inventory, Place, is_unchecked};
+use crate::places::{Fields, Inventory, Place, is_unchecked};
 use crate::structure::{Between, Structure, mix, structure_of};
 use crate::values::MAX_DEPTH;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// A state is hashed together with its header, which takes one more level.
 const MAX_STATE_DEPTH: usize = MAX_DEPTH + 1;
@@ -83,9 +83,6 @@ pub fn digest_of_state(value: &impl Serialize) -> Result<StateDigest, CodecError
 pub fn digest_in_order(value: &impl Serialize) -> Result<u64, CodecError> {
     Ok(structure_of(value, Between::Releases, MAX_STATE_DEPTH)?.digest)
 }
-
-/// Paths of fields, such as `users.address.street`.
-pub type Fields = BTreeSet<String>;
 
 /// The fields in which two values differ, apart from their order. Pass two loads of the same bytes,
 /// to find a part that each copy writes differently, such as its own address.

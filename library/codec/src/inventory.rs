@@ -11,9 +11,9 @@
 //! cover.
 
 use crate::byte_list::{as_byte, is_byte, sum_of_bytes};
-use crate::measure::{Measure, keeps_order};
+use crate::measure::Measure;
 use crate::places::{Count, Inventory, Kind, Name, Place, PlaceID, ROOT, Tally};
-use crate::structure::{Between, mix, mix_bytes, structure_of};
+use crate::structure::{Between, keeps_order, mix, mix_bytes, structure_of};
 use crate::values::MAX_DEPTH;
 use serde::Serialize;
 use serde::de::value::Error;
@@ -63,8 +63,12 @@ impl Arrangement {
         self.ordered.get(&id).copied().unwrap_or(0)
     }
 
-    pub(crate) fn is_recursive(&self) -> bool {
-        !self.recursions.is_empty()
+    /// The place in which the outermost recursive type begins that has this place of `inventory`.
+    pub(crate) fn recursive_type_around(
+        &self, place: &Place, inventory: &Inventory,
+    ) -> Option<PlaceID> {
+        let around = inventory.ancestry(place).map(|it| it.id).chain([ROOT]);
+        around.filter(|id| self.recursions.iter().any(|it| it.outer == *id)).last()
     }
 
     /// A place, and all places whose lists may contain it.

@@ -24,11 +24,12 @@ pub mod structure;
 mod values;
 
 pub use blocks::Blocks;
-pub use digests::{FieldDigests, Fields, StateDigest, digest_of_state, digest_without};
+pub use digests::{FieldDigests, StateDigest, digest_of_state, digest_without};
 pub use digests::{digest, digest_exactly, digest_in_any_order, digest_in_order};
 pub use digests::{digests_in_order, field_of, varying_fields};
 pub use named::{CodecError, Encoded, decode, decode_and_compare, decode_exactly};
 pub use named::{encode, encode_command, encode_names, encode_state};
 pub use outline::Outline;
+pub use places::Fields;
 pub use snapshot::{Draft, Loadable, detached_copy, encode_large, encode_snapshot};
 pub use values::is_storing;

@@ -1,7 +1,7 @@
 //! What the sums of an [inventory](crate::inventory) cover. The walk is always the same, and the
 //! [`Measure`] decides what each number and each string adds.
 
-use crate::structure::{hash_in_any_order, mix, mix_bytes};
+use crate::structure::{hash_in_any_order, keeps_order, mix, mix_bytes};
 use std::sync::LazyLock;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,19 +104,5 @@ impl Measure {
             Measure::Content => Some(&BYTE_CONTENTS),
             _ => None,
         }
-    }
-}
-
-/// Whether a value that was declared with this type has an order of its own. Serde cannot tell a
-/// list from a set, nor a text from a set that writes itself as one. This is only a hint: two sums are
-/// not compared if it has been different for them.
-pub(crate) fn keeps_order(rust_type: &str) -> bool {
-    const POINTERS: [&str; 5] =
-        ["&", "alloc::boxed::Box<", "alloc::sync::Arc<", "alloc::borrow::Cow<", "'_, "];
-    const ORDERED: [&str; 5] =
-        ["alloc::vec::Vec<", "alloc::collections::vec_deque::", "alloc::string::", "str>", "["];
-    match POINTERS.iter().find_map(|pointer| rust_type.strip_prefix(pointer)) {
-        Some(target) => keeps_order(target),
-        None => ORDERED.iter().any(|name| rust_type.starts_with(name)),
     }
 }

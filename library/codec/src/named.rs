@@ -16,7 +16,7 @@
 use crate::inventory::inventory_of;
 use crate::lenient::Lenient;
 use crate::measure::Measure;
-use crate::places::{Count, Inventory, Kind, Place};
+use crate::places::{Count, Inventory, Place, check_names};
 use crate::seal::{self, Reader, Seal};
 use crate::structure::{Between, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
@@ -250,20 +250,6 @@ impl Footer {
         bytes.extend(length.to_le_bytes());
         bytes
     }
-}
-
-/// Fails if the reader has lost a field or a variant. We compare counts, because one variant of an
-/// `untagged` enum may have a field that another one lacks.
-pub(crate) fn check_names(
-    written: &Inventory, read: &Inventory, unchecked: &[&str], has_moved: impl Fn(&Place) -> bool,
-) -> Result<(), String> {
-    let known = |id| read.get(id).map_or(0, |ours| ours.count.known());
-    let is_lost = |theirs: &Place| known(theirs.id) < theirs.count.known() && !has_moved(theirs);
-    let Some((path, place)) = written.find(unchecked, is_lost) else { return Ok(()) };
-    Err(match place.kind {
-        Kind::Field => format!("it has a field `{path}` that this program lacks"),
-        Kind::Variant => format!("it has a variant `{}` that this program lacks", place.name),
-    })
 }
 
 fn check_values(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {

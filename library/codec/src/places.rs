@@ -3,6 +3,7 @@
 use crate::values::MAX_DEPTH;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::iter;
 
 /// The ID of a place, which is a hash of the names on the way to that place.
@@ -16,6 +17,9 @@ const USUAL_PLACES: usize = 12;
 
 /// The name of a field or a variant. Nearly all names are constants, which we need not copy.
 pub(crate) type Name = Cow<'static, str>;
+
+/// Paths of fields, such as `users.address.street`.
+pub type Fields = BTreeSet<String>;
 
 /// A footer lists these fields in this order.
 #[derive(Serialize, Deserialize)]
@@ -78,12 +82,35 @@ impl Inventory {
         names.join(".")
     }
 
+    /// The places within `outer`, or at it, that have the same name as `place`.
+    pub(crate) fn namesakes(
+        &self, place: &Place, outer: PlaceID,
+    ) -> impl Iterator<Item = &Place> + Clone {
+        let is_within =
+            move |it: &&Place| outer == ROOT || self.ancestry(it).any(|it| it.id == outer);
+        self.0.iter().filter(|it| it.name == place.name).filter(is_within)
+    }
+
     /// A place, and the fields around it from the inside out.
     pub(crate) fn ancestry<'a>(&'a self, place: &'a Place) -> impl Iterator<Item = &'a Place> {
         let parent = |place: &&Place| self.get(place.parent).filter(|parent| parent.id != ROOT);
         // The limit only matters if a faulty writer has sent us a cycle.
         iter::successors(Some(place), parent).take(MAX_DEPTH)
     }
+}
+
+/// Fails if the reader has lost a field or a variant. We compare counts, because one variant of an
+/// `untagged` enum may have a field that another one lacks.
+pub(crate) fn check_names(
+    written: &Inventory, read: &Inventory, unchecked: &[&str], has_moved: impl Fn(&Place) -> bool,
+) -> Result<(), String> {
+    let known = |id| read.get(id).map_or(0, |ours| ours.count.known());
+    let is_lost = |theirs: &Place| known(theirs.id) < theirs.count.known() && !has_moved(theirs);
+    let Some((path, place)) = written.find(unchecked, is_lost) else { return Ok(()) };
+    Err(match place.kind {
+        Kind::Field => format!("it has a field `{path}` that this program lacks"),
+        Kind::Variant => format!("it has a variant `{}` that this program lacks", place.name),
+    })
 }
 
 /// Whether a path is one of the `unchecked` fields, or lies within one.

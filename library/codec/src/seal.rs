@@ -13,11 +13,9 @@
 //!
 //! The seal follows the footer, within the footer's length. Release 0.3 ignores it.
 
-use crate::digests::Fields;
 use crate::inventory::{arrangement_of, inventory_of};
 use crate::measure::Measure;
-use crate::named::check_names;
-use crate::places::{Inventory, Place, PlaceID};
+use crate::places::{Fields, Inventory, Place, PlaceID, check_names};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -78,21 +76,25 @@ impl<V: Serialize> Reader<'_, V> {
         let order = arrangement_of(&loaded, Measure::Arrangement)?;
         // Another pointer or container changes the level at which a recursive type starts over. Its
         // data then falls into other places, but those have the same names, and the same total.
-        let has_moved = |place: &Place, ours: &Inventory, measure| {
-            let theirs = self.names.0.iter().filter(|it| it.name == place.name);
-            let ours = ours.0.iter().filter(|it| it.name == place.name);
-            order.is_recursive()
-                && total_count(theirs.clone()) == total_count(ours.clone())
-                && agree(theirs.filter_map(|it| self.seal.place(it.id)), ours, measure)
+        let has_moved = |place: &Place, ours: &Inventory, measure, names: &Inventory| {
+            let Some(root) = order.recursive_type_around(place, names) else { return false };
+            let theirs = self.names.namesakes(place, root);
+            let ours = ours.namesakes(place, root);
+            // If the writer has left one of them out, the totals say nothing.
+            let sealed: Option<Vec<_>> = theirs.clone().map(|it| self.seal.place(it.id)).collect();
+            total_count(theirs) <= total_count(ours.clone())
+                && sealed.is_none_or(|theirs| agree(theirs, ours, measure))
         };
         let differs = |place: &Place, ours: &Inventory, measure| {
             self.seal.place(place.id).is_some_and(|theirs| !agree([theirs], [place], measure))
-                && !has_moved(place, ours, measure)
+                && !has_moved(place, ours, measure, ours)
         };
         if !has_same_digest {
             let measure = Measure::Content;
             let ours = &inventory_of(&loaded, measure)?;
-            check_names(self.names, ours, self.unchecked, |it| has_moved(it, ours, measure))?;
+            check_names(self.names, ours, self.unchecked, |it| {
+                has_moved(it, ours, measure, self.names)
+            })?;
             loaded = self.confirm(loaded, ours, measure, |it| differs(it, ours, measure))?;
         }
         // This version may have turned a list into a set, or the like, which changes the sums within it.

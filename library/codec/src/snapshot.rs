@@ -2,18 +2,18 @@
 //! value, a snapshot must not drop anything, and it gets a [`Seal`].
 
 use crate::blocks::Blocks;
-use crate::digests::{Fields, varying_fields};
+use crate::digests::varying_fields;
 use crate::inventory::inventory_of;
 use crate::measure::Measure;
 use crate::named::{CodecError, Encoded, Footer, decode, encode_and_copy, split_footer};
 use crate::named::{digest_of, read, read_message_pack, shape_of};
-use crate::places::Place;
+use crate::places::{Fields, Place};
 use crate::seal::{self, Seal};
 use crate::values::{Format, write_message_pack, write_value};
 use rmp_serde::config::BytesMode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, BufWriter, ErrorKind, Write};
 use std::marker::PhantomData;
 
 /// Like [`encode_state`](crate::encode_state), but [`decode`] refuses to read the result as another
@@ -104,8 +104,10 @@ fn unsupported(reason: String) -> io::Error {
 }
 
 fn blocks_of(value: &impl Serialize) -> Result<Blocks, String> {
-    let mut blocks = Blocks::default();
-    write_message_pack(value, BytesMode::ForceIterables, &mut blocks).map(|()| blocks)
+    // Serde writes a few bytes at a time, for which a buffer is several times quicker.
+    let mut to = BufWriter::new(Blocks::default());
+    write_message_pack(value, BytesMode::ForceIterables, &mut to)?;
+    to.into_inner().map_err(|error| error.to_string())
 }
 
 /// Like [`encode_snapshot`], but saves memory by checking a [`Draft`], and writing the bytes again.
@@ -138,9 +140,15 @@ impl<V: Serialize + DeserializeOwned> Loadable<V> {
         Some(Loadable { bytes, value: PhantomData })
     }
 
-    /// Returns `None` if the value cannot be read from MessagePack.
-    pub fn load(&self) -> Option<V> {
-        read(&self.bytes).ok()
+    /// # Errors
+    /// If the value cannot be read from MessagePack.
+    pub fn load(&self) -> Result<V, CodecError> {
+        Ok(read(&self.bytes)?)
+    }
+
+    /// The bytes, which also have the order of each map.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
     }
 }
 

@@ -14,7 +14,6 @@
 //! The same walk also notices anything that MessagePack would change.
 
 use crate::byte_list::{is_byte, sum_of_bytes};
-use crate::measure::keeps_order;
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
 use std::sync::LazyLock;
@@ -80,6 +79,20 @@ impl Between {
     #[inline]
     fn is_between_states(self) -> bool {
         matches!(self, Between::Replicas | Between::Releases)
+    }
+}
+
+/// Whether a value that was declared with this type has an order of its own. Serde cannot tell a
+/// list from a set, nor a text from a set that writes itself as one. This is only a hint: two sums are
+/// not compared if it has been different for them.
+pub(crate) fn keeps_order(rust_type: &str) -> bool {
+    const POINTERS: [&str; 5] =
+        ["&", "alloc::boxed::Box<", "alloc::sync::Arc<", "alloc::borrow::Cow<", "'_, "];
+    const ORDERED: [&str; 5] =
+        ["alloc::vec::Vec<", "alloc::collections::vec_deque::", "alloc::string::", "str>", "["];
+    match POINTERS.iter().find_map(|pointer| rust_type.strip_prefix(pointer)) {
+        Some(target) => keeps_order(target),
+        None => ORDERED.iter().any(|name| rust_type.starts_with(name)),
     }
 }
 

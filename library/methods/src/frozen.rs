@@ -1,14 +1,17 @@
 //! A copy of a state in memory, to which we can return after a panic or the trial of a migration.
 //!
-//! A clone is the most faithful copy, because it also has what serde skips or changes. But it may
-//! share data with the state, as the clone of an `Arc<Mutex<_>>` does, and nothing in a type tells
-//! us so. We therefore encode the clone when we take it, and once more before we use it. If the two
-//! encodings differ, the clone has changed along with the state, and we decode the first encoding.
+//! A clone may share data with the state, as the clone of an `Arc<Mutex<_>>` does, even in a field
+//! that serde skips. Nothing in a type tells us so. We therefore go back to an encoding of the state,
+//! as a restart would.
 //!
-//! All writes wait while we take the copy, and hardly any copy is ever decoded. So we write plain
-//! MessagePack, without the codec's checks, which take several times as long.
+//! But a few states come back changed, or not at all, so we also keep a clone. We encode it once more
+//! before we use it. If the two encodings differ, it has changed along with the state.
+//!
+//! All writes wait while we take the copy, and hardly any copy is ever decoded. So we leave out the
+//! codec's checks, which take several times as long as the encoding.
 
 use little_raft_codec::structure::{Between, Structure, structure_of};
+use little_raft_codec::{Loadable, digest_in_any_order};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::mem::replace;
@@ -22,18 +25,17 @@ pub struct Frozen<S> {
     /// `None` once we know that the clone has changed.
     clone: Option<S>,
     /// `None` if the state cannot be serialized. Then we have to rely on the clone.
-    image: Option<Image>,
-    /// The codec's encoding, if the state has a `Some(None)`, which MessagePack writes as `None`.
+    image: Option<Image<S>>,
+    /// The checked encoding, if the state has a `Some(None)`, which the image has as `None`.
     exact: Option<Vec<u8>>,
 }
 
-/// All that serde sees of a value. Only `bytes` has the order of a map's entries, and only `digest`
-/// tells `Some(None)` from `None`.
-#[derive(Debug, PartialEq)]
-struct Image {
-    bytes: Vec<u8>,
-    digest: u64,
-    has_nested_none: bool,
+/// All that serde sees of a value. Only `encoding` has the order of lists and maps, and only the
+/// `structure` tells `Some(None)` from `None`.
+#[derive(Debug)]
+struct Image<S> {
+    encoding: Loadable<S>,
+    structure: Structure,
 }
 
 impl<S> Frozen<S> {
@@ -57,7 +59,7 @@ impl<S: Clone + Serialize + DeserializeOwned> Frozen<S> {
         *self = Frozen::empty();
         let clone = self.clone.insert(state.clone());
         self.image = Image::of(clone);
-        if self.image.as_ref().is_some_and(|image| image.has_nested_none) {
+        if self.image.as_ref().is_some_and(|image| image.structure.has_nested_none) {
             self.exact = attempt(|| little_raft_codec::encode(clone).ok());
         }
         true
@@ -66,41 +68,45 @@ impl<S: Clone + Serialize + DeserializeOwned> Frozen<S> {
     /// Puts `state` back to what it was, and returns whether that was possible. It is not if clones
     /// share data, and the type cannot read what it writes.
     pub(crate) fn restore(&mut self, state: &mut S, unchecked: &[&str]) -> bool {
-        let is_intact = |clone: &S| self.image.is_none() || Image::of(clone) == self.image;
-        if let Some(clone) = self.clone.take().filter(is_intact) {
-            // The old state goes first, so that we never have three. We keep the very clone that
-            // `image` describes, because another one might write a set in another order.
+        let decoded = attempt(|| self.decode(unchecked));
+        let digest = decoded.as_ref().and_then(|it| attempt(|| digest_in_any_order(it).ok()));
+        let is_exact = self.image.as_ref().is_some_and(|it| digest == Some(it.structure.digest));
+        let is_intact = |clone: &S| self.image.as_ref().is_none_or(|image| image.shows(clone));
+        if !is_exact && let Some(clone) = self.clone.take().filter(is_intact) {
+            drop(decoded);
+            // We keep the very clone that `image` describes, because another one might write a set in
+            // another order.
             *state = clone;
             self.clone = Some(replace(state, state.clone()));
             return true;
         }
-        let Some(decoded) = attempt(|| self.decode(unchecked)) else { return false };
-        *state = decoded;
-        true
+        decoded.map(|decoded| *state = decoded).is_some()
     }
 
     fn decode(&self, unchecked: &[&str]) -> Option<S> {
-        if let Some(bytes) = &self.exact {
-            return little_raft_codec::decode(bytes, unchecked).ok();
+        match &self.exact {
+            Some(bytes) => little_raft_codec::decode(bytes, unchecked).ok(),
+            None => self.image.as_ref()?.encoding.load().ok(),
         }
-        let from = rmp_serde::Deserializer::from_read_ref(&self.image.as_ref()?.bytes);
-        S::deserialize(&mut from.with_human_readable()).ok()
     }
 }
 
-impl Image {
-    fn of(value: &impl Serialize) -> Option<Image> {
-        let Structure { digest, size, has_nested_none, .. } = structure(value)?;
-        let mut bytes = Vec::with_capacity(size as usize);
-        // Serde always decodes enums with a `tag` as human-readable, so we have to write that way.
-        let mut to = rmp_serde::Serializer::new(&mut bytes).with_struct_map().with_human_readable();
-        attempt(|| value.serialize(&mut to).ok())?;
-        Some(Image { bytes, digest, has_nested_none })
+impl<S: Serialize + DeserializeOwned> Image<S> {
+    fn of(value: &S) -> Option<Image<S>> {
+        let structure = structure(value)?;
+        Some(Image { encoding: attempt(|| Loadable::of(value))?, structure })
+    }
+
+    fn shows(&self, value: &S) -> bool {
+        Image::of(value).is_some_and(|other| {
+            other.structure.digest == self.structure.digest
+                && other.encoding.bytes() == self.encoding.bytes()
+        })
     }
 }
 
 fn structure(value: &impl Serialize) -> Option<Structure> {
-    attempt(|| structure_of(value, Between::SameProgram, MAX_DEPTH).ok())
+    attempt(|| structure_of(value, Between::RoundTrip, MAX_DEPTH).ok())
 }
 
 /// A handwritten `Serialize` may well unwrap a lock that the method's panic has poisoned.

@@ -5,7 +5,7 @@ use crate::clock::Clock;
 use crate::header::Header;
 use crate::keys::KeyUsage;
 use crate::migration::MigrationResult;
-use crate::throttle::Throttle;
+use crate::throttle::{Count, Throttle};
 use crate::views::Views;
 use event_listener::Event;
 use little_raft_cluster::Error;
@@ -61,23 +61,6 @@ pub(crate) struct Summary {
     pub(crate) changes: u64,
     /// How many programs this store has enabled since it was opened, which includes a replay.
     pub(crate) enables: u64,
-}
-
-/// Counts the calls that are in some state. The count stays correct if a call is dropped.
-#[derive(Default)]
-pub(crate) struct Count {
-    token: Arc<()>,
-}
-
-impl Count {
-    /// Increments the count until the returned guard is dropped.
-    pub(crate) fn enter(&self) -> Arc<()> {
-        self.token.clone()
-    }
-
-    pub(crate) fn get(&self) -> usize {
-        Arc::strong_count(&self.token) - 1
-    }
 }
 
 impl Shared {

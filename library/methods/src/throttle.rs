@@ -13,7 +13,6 @@
 //! panicked only gets as many calls into the log as we could hold back if they all panicked. Its
 //! other calls wait, and then fail with `Busy`, including those that would have succeeded.
 
-use crate::shared::Count;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,6 +34,23 @@ pub(crate) struct Throttle {
     /// The methods that have panicked during this rest, each with its calls that are under way.
     suspects: BTreeMap<&'static str, Count>,
     slow_undos: u64,
+}
+
+/// Counts the calls that are in some state. The count stays correct if a call is dropped.
+#[derive(Default)]
+pub(crate) struct Count {
+    token: Arc<()>,
+}
+
+impl Count {
+    /// Increments the count until the returned guard is dropped.
+    pub(crate) fn enter(&self) -> Arc<()> {
+        self.token.clone()
+    }
+
+    pub(crate) fn get(&self) -> usize {
+        Arc::strong_count(&self.token) - 1
+    }
 }
 
 /// Lets a call into the log. Keep it until the call has its outcome.

@@ -77,14 +77,21 @@ fn hash_loaded<V: Serialize + DeserializeOwned>(
     bytes: Option<Loadable<V>>, header: Option<u64>, original: StateDigest, order: Order,
     exempt: &Fields,
 ) -> StoreResult<Scanned> {
-    let load = || bytes.as_ref()?.load();
     // Such a value is stored in another format, if at all.
-    let Some(copy) = load() else { return Ok(original.into()) };
+    let Some(bytes) = bytes else { return Ok(original.into()) };
+    let copy = bytes.load()?;
     let copy = &hashed(header, &copy);
     let mut scanned = hash_value(copy, order)?;
-    let load_again = || load().ok_or("the same bytes can only be loaded once");
     if scanned.digest.in_any_order != original.in_any_order {
-        scanned.varying = varying_fields(copy, &hashed(header, &load_again()?))?;
+        let second = bytes.load()?;
+        let second = &hashed(header, &second);
+        scanned.varying = varying_fields(copy, second)?;
+        let differs = digest_of_state(second)?.in_any_order != scanned.digest.in_any_order;
+        // No field has other values, so the entries of a list must have swapped some of theirs.
+        // `digest_without` ignores that.
+        if differs && scanned.varying.is_empty() {
+            scanned.varying.insert("(the pairing within lists)".into());
+        }
     }
     let exempt = exempt | &scanned.varying;
     if !exempt.is_empty() {
@@ -92,7 +99,7 @@ fn hash_loaded<V: Serialize + DeserializeOwned>(
         scanned.order.retain(|key, _| !exempt.contains(field_of(key)));
     } else if order == Order::ForSimulation {
         let in_order = digest_in_order(copy)?;
-        let is_stable = digest_in_order(&hashed(header, &load_again()?))? == in_order;
+        let is_stable = digest_in_order(&hashed(header, &bytes.load()?))? == in_order;
         scanned.digest.in_order = is_stable.then_some(in_order);
     }
     Ok(scanned)

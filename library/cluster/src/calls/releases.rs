@@ -8,7 +8,7 @@ use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
-use crate::monitor::rollout::{Sighting, find_laggard};
+use crate::util::rollout::{Sighting, find_laggard};
 use std::time::Instant;
 
 /// Roughly how much memory a waiting call takes.

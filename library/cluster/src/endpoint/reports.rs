@@ -4,7 +4,7 @@
 //! news of a follower is as fresh as that follower's latest answer, and every member hears from every
 //! other about twice a second. Release 0.4 ignores these bytes, and sends none.
 
-use crate::monitor::rollout::Sighting;
+use crate::util::rollout::Sighting;
 use little_raft::{Index, Membership, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -8,7 +8,6 @@
 //! * `group_health`: the leader's report on all members.
 //! * `placement`: decides when a leader hands over, and to whom.
 //! * `notes`: a few bytes that the user's program publishes to the other members.
-//! * `rollout`: decides whether all members have upgraded.
 //! * `announcements`: the log lines for a new leader, new members and an installed snapshot.
 
 pub(crate) mod announcements;
@@ -18,5 +17,4 @@ pub(crate) mod notes;
 pub(crate) mod peer_stats;
 pub(crate) mod placement;
 pub(crate) mod readiness;
-pub(crate) mod rollout;
 pub(crate) mod timeouts;

@@ -5,9 +5,9 @@
 //! process that has ended. We drop a note as soon as its member has restarted. While the member is
 //! merely down, we cannot know that, so each note says whether it is [confirmed](Note::is_confirmed).
 
-use super::rollout::Sighting;
 use crate::api::health::Note;
 use crate::protocol::message::{NoteUpdate, NoteVersion};
+use crate::util::rollout::Sighting;
 use bytes::Bytes;
 use little_raft::ReplicaID;
 use little_raft_system as system;

@@ -46,7 +46,7 @@ A node loads a snapshot when it starts or has fallen far behind, so the snapshot
 whole state. Look for
 - a field with `#[serde(skip)]`;
 - a `Serialize` and a `Deserialize` that do not match;
-- a `Clone` that shares data with the original, such as an `Arc`;
+- a `Clone` that shares data with the original, such as an `Arc`, beside `clones_are_independent`;
 - containers that reuse free slots, such as `Slab`, `SlotMap` and `StableGraph`: use a \
 `BTreeMap`;
 - a `PriorityQueue` with equal priorities, or a `HashMap` with a fixed hasher: their order is not \

@@ -259,7 +259,7 @@ mod shared {
     }
 }
 
-#[replicated]
+#[replicated(clones_are_independent)]
 impl Shares {
     pub fn increase(&mut self) -> u32 {
         let mut number = self.number.lock().unwrap_or_else(PoisonError::into_inner);

@@ -36,17 +36,31 @@ struct Blobs {
     db: Database,
 }
 
-#[replicated(sqlite = ["CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(200000))"])]
+#[replicated(sqlite = ["CREATE TABLE t (a, writes); INSERT INTO t VALUES (zeroblob(200000), 0)"])]
 impl Blobs {
     /// SQLite needs a temporary file to be able to undo a change of this size.
     pub fn overwrite_in_a_burst(&mut self) -> Result<usize> {
         take_all_descriptors();
-        self.db.execute("UPDATE t SET a = randomblob(length(a))", [])
+        self.db.execute("UPDATE t SET a = randomblob(length(a)), writes = writes + 1", [])
     }
 
-    pub fn is_overwritten(&self) -> Result<bool> {
-        self.db.query_row("SELECT a != zeroblob(length(a)) FROM t", [], |row| row.get(0))
+    pub fn writes(&self) -> Result<u32> {
+        self.db.query_row("SELECT writes FROM t", [], |row| row.get(0))
     }
+}
+
+/// Writes until a call has to wait, and returns the number of calls. A call gets through if another
+/// thread closes a file at the right moment, as a snapshot does.
+fn write_until_one_waits(blobs: &BlobsClient) -> u32 {
+    wait_until("the first read", || blobs.writes().wait().is_ok());
+    let mut calls = 0;
+    wait_until("a write that waits", || {
+        calls += 1;
+        let result = blobs.overwrite_in_a_burst().wait();
+        assert!(result == Ok(Ok(1)) || result == Err(Error::OutcomeUnknown.into()), "{result:?}");
+        result.is_err()
+    });
+    calls
 }
 
 /// The calls of its node time out soon, which is how we see that one is waiting.
@@ -64,11 +78,10 @@ fn a_large_write_waits_for_a_descriptor() {
     }
     let cluster = impatient_cluster();
     let blobs = cluster.start::<Blobs>(0).client();
-    wait_until("the first read", || blobs.is_overwritten().wait().is_ok());
-    assert_eq!(blobs.overwrite_in_a_burst().wait(), Err(Error::OutcomeUnknown.into()));
+    let calls = write_until_one_waits(&blobs);
     wait_until("the write", || {
         CLIENTS.lock().unwrap().clear();
-        blobs.is_overwritten().wait() == Ok(Ok(true))
+        blobs.writes().wait() == Ok(Ok(calls))
     });
 }
 
@@ -80,8 +93,7 @@ fn a_stop_keeps_its_deadline_while_sqlite_waits_for_a_descriptor() {
     let mut cluster = impatient_cluster();
     cluster.config.stop_timeout = Duration::from_secs(1);
     let node = cluster.start::<Blobs>(0);
-    wait_until("the first read", || node.client().is_overwritten().wait().is_ok());
-    assert_eq!(node.client().overwrite_in_a_burst().wait(), Err(Error::OutcomeUnknown.into()));
+    write_until_one_waits(&node.client());
     let began = Instant::now();
     thread::scope(|scope| {
         let stop = scope.spawn(move || node.stop());

@@ -312,6 +312,17 @@ fn another_pointer_or_container_around_the_same_tree_passes_the_seal_and_the_che
     }
 }
 
+#[test]
+fn a_tree_may_change_its_pointer_beside_a_new_field_with_the_same_name() {
+    #[derive(Serialize, Deserialize)]
+    struct Next {
+        accounts: BTreeMap<u8, Arc<plain::Comment>>,
+        #[serde(default = "rand::random")]
+        text: u64,
+    }
+    load_as::<Next>(&forum::<plain::Comment>(3), &[]).unwrap();
+}
+
 /// Writes its own address, as `CardinalityEstimator` of cardinality-estimator 1.0.3 does.
 #[derive(Default)]
 struct Address(Box<u8>);
@@ -351,6 +362,27 @@ fn a_field_that_differs_from_load_to_load_is_exempt_and_no_other_is() {
     };
     assert_eq!(digest(21), digest(21));
     assert_ne!(digest(21), digest(22));
+}
+
+#[test]
+fn a_set_that_is_written_with_its_positions_has_the_same_digest_everywhere() {
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(from = "Vec<(usize, u8)>", into = "Vec<(usize, u8)>")]
+    struct Numbered(HashSet<u8>);
+
+    impl From<Vec<(usize, u8)>> for Numbered {
+        fn from(list: Vec<(usize, u8)>) -> Numbered {
+            Numbered(list.into_iter().map(|(_, item)| item).collect())
+        }
+    }
+    impl From<Numbered> for Vec<(usize, u8)> {
+        fn from(Numbered(set): Numbered) -> Vec<(usize, u8)> {
+            set.into_iter().enumerate().collect()
+        }
+    }
+    let digest = |end| Scan::of_value(Numbered((0..end).collect())).run(&|| false).unwrap();
+    assert_eq!(digest(40), digest(40));
+    assert_ne!(digest(40), digest(41));
 }
 
 #[test]

@@ -51,10 +51,15 @@ impl Driver {
         }
     }
 
+    fn report(&self, round: Index) -> Option<PeerMessage> {
+        let (report, order, remarks) = self.state.report(round)?;
+        Some(PeerMessage::DigestReport { report, order, remarks })
+    }
+
     /// Sends our answer in a round to the leader. If it names varying fields, all members get it,
     /// including ourselves, so that the same fields are exempt everywhere in the next round.
     pub(super) fn send_report(&mut self, round: Index) {
-        let Some(report) = self.state.report(round) else { return };
+        let Some(report) = self.report(round) else { return };
         if let PeerMessage::DigestReport { remarks, .. } = &report
             && remarks.varying.is_empty()
         {
@@ -189,7 +194,7 @@ impl Driver {
 
             // The consistency check
             PeerMessage::DigestRequest(round) => {
-                if let Some(report) = self.state.report(round) {
+                if let Some(report) = self.report(round) {
                     output.send(from, report);
                 }
             }

@@ -3,6 +3,7 @@
 use super::*;
 use serde::Serializer;
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::sync::Mutex;
 use std::time::UNIX_EPOCH;
 
@@ -76,7 +77,7 @@ struct Bank {
     /// Serde cannot write a time before 1970.
     founded: Option<SystemTime>,
     #[serde(skip)]
-    skipped: u64,
+    has_opened_one: Locked<bool>,
 }
 
 const PLACES: [&str; 8] =
@@ -108,7 +109,7 @@ impl Bank {
                 *nested = nested.map_or(Some(None), |_| None);
             }
             "founded" => self.founded = Some(UNIX_EPOCH - Duration::from_secs(1)),
-            "skipped" => self.skipped += 1,
+            "once" if !replace(&mut *self.has_opened_one.lock().unwrap(), true) => self.plain += 1,
             _ => {}
         }
     }
@@ -181,12 +182,12 @@ fn a_panic_changes_nothing_wherever_clones_share_data_and_whenever_the_copy_was_
 }
 
 #[test]
-fn an_undo_keeps_what_serde_skips_unless_shared_data_has_changed() {
-    let (mut log, _) = opened_bank();
-    log.call("change", "skipped".to_string()).unwrap();
-    log.forget_copy();
-    log.panic_in("skipped");
-    assert_eq!(log.state().skipped, 1);
+fn a_shared_cache_that_serde_skips_has_no_say_in_an_undo() {
+    let (mut log, mut expected) = opened_bank();
+    log.call("change", "once".to_string()).unwrap();
+    expected.change("once");
+    log.panic_in("nowhere");
+    assert_eq!(log.state().contents(), expected.contents());
 }
 
 #[test]
