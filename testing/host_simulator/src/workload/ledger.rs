@@ -2,6 +2,7 @@
 //! history, and sometimes takes its time.
 
 use crate::checks::history::{self, CommandID, FOLLOWS_LOG, Summary};
+use crate::checks::saving;
 use crate::os::scheduler::{self, MachineID, NEVER, ThreadID, check, count, is_alive, machine};
 use crate::os::{self, dice};
 use crate::scenario::{GroupID, Kind, STRANGER, group_name, is_stormy, scenario};
@@ -182,6 +183,7 @@ impl Ledger {
             count("fatal commands");
             os::kill(scheduler::process());
         }
+        let began = scheduler::now();
         hang_if_chosen();
         let before = Summary { count: self.count, hash: self.hash, bonuses };
         let after = before.after(item.id, bonus);
@@ -191,6 +193,8 @@ impl Ledger {
         if !item.cost().is_zero() && !WORKS_IN_COMMITS.get() {
             scheduler::sleep(item.cost());
         }
+        let time = scheduler::now() - began;
+        saving::with(self.group, machine(), |saving| saving.on_command(time));
         if take_planned_panic() || ALWAYS_PANICS_ON.get() == Some(machine()) {
             count(PLANNED_PANICS);
             std::panic::resume_unwind(Box::new(PlannedPanic));
