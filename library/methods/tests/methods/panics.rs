@@ -2,22 +2,20 @@
 
 use crate::support::{Cluster, wait_for};
 use little_raft_methods::{CallError, Error, Replicated, replicated};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
-/// A clone takes this long, as that of a large state does.
-#[derive(Default, Serialize, Deserialize)]
-struct Weight {
-    millis: u64,
-}
+/// It takes as long to load as a large state does.
+#[derive(Clone, Default, Serialize)]
+struct Weight(());
 
-impl Clone for Weight {
-    fn clone(&self) -> Weight {
-        thread::sleep(Duration::from_millis(self.millis));
-        Weight { millis: self.millis }
+impl<'de> Deserialize<'de> for Weight {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Weight, D::Error> {
+        thread::sleep(Duration::from_millis(50));
+        Deserialize::deserialize(from).map(Weight)
     }
 }
 
@@ -29,10 +27,6 @@ struct Table {
 
 #[replicated]
 impl Table {
-    pub fn grow(&mut self, millis: u64) {
-        self.weight.millis = millis;
-    }
-
     pub fn write(&mut self) -> u64 {
         self.writes += 1;
         self.writes
@@ -54,7 +48,7 @@ fn start(call_timeout: Duration) -> (Cluster, Replicated<Table>) {
     cluster.config.consistency_check_interval = None;
     cluster.config.call_timeout = call_timeout;
     let node = cluster.start::<Table>(0);
-    wait_for("a write", || node.client().grow(0).wait().ok());
+    wait_for("a write", || node.client().write().wait().ok());
     wait_for("the snapshot after the start", || (snapshot_index(&node) > 1).then_some(()));
     (cluster, node)
 }
@@ -67,7 +61,6 @@ fn snapshot_index(node: &Replicated<Table>) -> usize {
 fn panics_that_are_slow_to_undo_do_not_stay_in_the_log() {
     let (_cluster, node) = start(Duration::from_secs(60));
     let table = node.client();
-    table.grow(2).wait().unwrap();
     let mut indexes = Vec::new();
     for number in 0..20 {
         assert_eq!(table.fail(number).wait(), Err(CallError::Panicked));
@@ -91,7 +84,6 @@ fn slow_calls_do_not_stay_in_the_log() {
 fn clients_that_keep_panicking_are_held_back_and_then_refused_while_others_write() {
     let (_cluster, node) = start(Duration::from_secs(4));
     let table = node.client();
-    table.grow(50).wait().unwrap();
     let panics = AtomicU64::new(0);
     let is_refused = AtomicBool::new(false);
     let next_number = AtomicU64::new(0);

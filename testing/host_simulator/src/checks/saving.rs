@@ -25,7 +25,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::path::Path;
-use std::time::Duration;
 
 type Message = little_raft::Message<Transition, SnapshotData>;
 type Update = little_raft::LogUpdate<Transition, SnapshotData>;
@@ -67,8 +66,6 @@ pub(crate) struct Saving {
     /// How many it has begun, and for how many of them we know another reason than the load.
     snapshots: usize,
     excuses: usize,
-    /// How long we have made its commands take.
-    command_time: Duration,
     /// Those that it has neither given to its core nor reported as failed, and when they began.
     unfinished: Vec<(Index, Time)>,
     /// The latest snapshot that its core has handed to the storage since the previous write.
@@ -95,6 +92,7 @@ pub(crate) fn on_start(group: GroupID, has_old_release: bool) {
     with(group, machine(), |saving| {
         *saving = Saving { has_old_release, errors_at_start, ..Saving::default() }
     });
+    ledger::with_command_time(group, take);
     allow_rewrite(machine());
 }
 
@@ -149,10 +147,6 @@ impl Saving {
     /// The replica has a reason for one more snapshot, such as a call.
     pub(crate) fn excuse_snapshot(&mut self) {
         self.excuses += 1;
-    }
-
-    pub(crate) fn on_command(&mut self, time: Duration) {
-        self.command_time += time;
     }
 
     pub(crate) fn on_loaded(&mut self, raft: &Raft) {
@@ -319,7 +313,8 @@ impl Saving {
         let interval = scenario.config.snapshot_bytes.max(state_bytes) * 7 / 8;
         let load = logs.bytes_up_to(index).saturating_sub(logs.bytes_up_to(self.base.unwrap_or(0)));
         // Each second of commands may call for one too, because a start would repeat them.
-        let seconds = if is_durable && has_file { 0 } else { self.command_time.as_secs() as usize };
+        let command_time = ledger::with_command_time(group, |time| *time);
+        let seconds = if is_durable && has_file { 0 } else { command_time.as_secs() as usize };
         let allowed = load / interval.max(1) + seconds + self.excuses + SPARE_SNAPSHOTS;
         let taken = self.snapshots;
         demand!(taken <= allowed, SNAPSHOT_COST, "it has taken {taken} for {load} bytes");

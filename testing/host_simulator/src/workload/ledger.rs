@@ -2,7 +2,6 @@
 //! history, and sometimes takes its time.
 
 use crate::checks::history::{self, CommandID, FOLLOWS_LOG, Summary};
-use crate::checks::saving;
 use crate::os::scheduler::{self, MachineID, NEVER, ThreadID, check, count, is_alive, machine};
 use crate::os::{self, dice};
 use crate::scenario::{GroupID, Kind, STRANGER, group_name, is_stormy, scenario};
@@ -18,6 +17,7 @@ use std::time::Duration;
 
 thread_local! {
     static SERIALIZED: RefCell<BTreeMap<ThreadID, Content>> = RefCell::default();
+    static COMMAND_TIMES: RefCell<BTreeMap<(GroupID, MachineID), Duration>> = RefCell::default();
     /// The machine on which the next command is going to panic.
     pub(crate) static APPLY_PANICS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// The machine on which all commands panic.
@@ -115,6 +115,12 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
+/// How long we have made the commands of this group take on the caller's machine.
+pub(crate) fn with_command_time<R>(group: GroupID, use_it: impl FnOnce(&mut Duration) -> R) -> R {
+    let machine = machine();
+    COMMAND_TIMES.with_borrow_mut(|times| use_it(times.entry((group, machine)).or_default()))
+}
+
 /// Now and then, takes longer than a time slice or even an election timeout.
 pub(crate) fn dawdle() {
     if SLOW_ON.get() == Some(machine()) {
@@ -194,7 +200,7 @@ impl Ledger {
             scheduler::sleep(item.cost());
         }
         let time = scheduler::now() - began;
-        saving::with(self.group, machine(), |saving| saving.on_command(time));
+        with_command_time(self.group, |total| *total += time);
         if take_planned_panic() || ALWAYS_PANICS_ON.get() == Some(machine()) {
             count(PLANNED_PANICS);
             std::panic::resume_unwind(Box::new(PlannedPanic));
