@@ -23,6 +23,8 @@ impl State for InMemory {
     type Command = (u64, u64);
     type Outcome = ();
 
+    const CLONES_ARE_INDEPENDENT: bool = true;
+
     fn apply(&mut self, (count, length): (u64, u64)) {
         for _ in 0..count {
             self.events.push("7".repeat(100));
