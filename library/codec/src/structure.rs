@@ -151,7 +151,10 @@ pub fn mix_bytes(bytes: &[u8]) -> u64 {
 /// Hashes a string of bytes, whatever their order. The hash of two strings together is the sum of
 /// their hashes.
 pub fn hash_in_any_order(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0, |sum, byte| sum.wrapping_add(mix(u64::from(*byte), 15)))
+    static HASHES: LazyLock<[u64; 256]> =
+        LazyLock::new(|| std::array::from_fn(|byte| mix(byte as u64, 15)));
+    let hashes = &*HASHES;
+    bytes.iter().fold(0, |sum, byte| sum.wrapping_add(hashes[usize::from(*byte)]))
 }
 
 impl Structure {

@@ -151,8 +151,7 @@ impl NumberedFeed {
             let end = connection.query_row(&query, [&table], |row| row.get(0))?;
             correct_sequence(connection, &table, end)?;
             // The name tells apart the feeds that one command creates.
-            let name = || mix_bytes(id.as_bytes());
-            let mark = Mark::next(None, 0, name);
+            let mark = Mark::next(None, 0, mix_bytes(id.as_bytes()));
             Marks::create(connection, &id, end, mark)
         };
         let marks = match Marks::load(connection, &id)? {
@@ -216,16 +215,11 @@ impl NumberedFeed {
 
     fn mark_next(&mut self, connection: &Connection) -> Result<()> {
         let number = self.marks.end();
-        let mut result = Ok(());
-        let content = || {
-            self.hash_event(connection, number + 1).unwrap_or_else(|error| {
-                result = Err(error);
-                0
-            })
-        };
-        let mark = Mark::next(Some(self.marks.last()), number, content);
-        self.marks.push(mark);
-        result
+        // Reading each event back would make a push noticeably slower.
+        let is_sampled = (number + 1).is_power_of_two();
+        let content = if is_sampled { self.hash_event(connection, number + 1)? } else { 0 };
+        self.marks.push(Mark::next(Some(self.marks.last()), number, content));
+        Ok(())
     }
 
     fn hash_event(&self, connection: &Connection, rowid: u64) -> Result<u64> {

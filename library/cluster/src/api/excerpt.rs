@@ -81,7 +81,7 @@ impl Viewpoint {
             let own = Boundary { number: cursor.number, mark: excerpt.mark };
             let unseen = match excerpt.end_of_other_group {
                 _ if is_match == Some(true) => Some(own),
-                Some(end) if end.number < cursor.number => Some(end),
+                Some(end) if end.number < cursor.number => may_follow(cursor, end).then_some(end),
                 Some(_) if is_match.is_none() => Some(own),
                 _ => None,
             };
@@ -118,4 +118,11 @@ impl Viewpoint {
         let mark = marks.last().copied().unwrap_or(unmoved.mark().or(excerpt.mark));
         Ok(Page { events, next: self.cursor(Boundary { number, mark }), marks: Uncompared(marks) })
     }
+}
+
+/// Whether a cursor beyond the `end` of its group's events may be from the same feed. It is not if its
+/// last event is the older one, as when the feed was replaced after the reader had seen it.
+fn may_follow(cursor: Cursor, end: Boundary) -> bool {
+    let marks = cursor.mark().zip(end.mark);
+    marks.is_none_or(|(seen, last)| seen.group == last.group && seen.index >= last.index)
 }

@@ -142,7 +142,7 @@ impl<E: Clone> Feed<E> {
     where
         E: Serialize,
     {
-        let content = || digest_of_state(&event).map_or(0, |digest| digest.in_any_order);
+        let content = digest_of_state(&event).map_or(0, |digest| digest.in_any_order);
         let mark = Mark::next(self.marks().next_back().flatten(), self.end, content);
         self.append(Event { value: event, mark: Some(mark) });
     }
@@ -326,6 +326,16 @@ mod tests {
             digest_of_state(&feed).unwrap().in_any_order
         };
         assert_ne!(digest([1, 2]), digest([2, 1]));
+    }
+
+    #[test]
+    fn one_wrong_event_changes_all_later_marks() {
+        let last_mark = |wrong: u64| {
+            let mut feed = Feed::default();
+            (0..30).for_each(|event| feed.push(event + u64::from(event == wrong)));
+            feed.boundary(30).mark
+        };
+        assert!((0..30).all(|wrong| last_mark(wrong) != last_mark(30)));
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub struct Mark {
     pub(crate) index: u64,
     /// The low bits of the number of the first event in `chain`.
     since: u32,
-    /// A hash of the origins of all events from that one up to this one.
+    /// A hash of the origins and contents of all events from that one up to this one.
     chain: NonZeroU32,
 }
 
@@ -68,13 +68,13 @@ impl Mark {
     /// The mark of the event with this number, which the current command is pushing. `previous` is the
     /// mark of the event before it.
     ///
-    /// Commands may push to two feeds alike, so a few events also add their `content`, which must be
-    /// the same in all releases. Hashing them all would make a write slower.
-    pub fn next(previous: Option<Mark>, number: u64, content: impl FnOnce() -> u64) -> Mark {
+    /// A bad release may push the right number of wrong events, and commands may push to two feeds
+    /// alike. So we also take a hash of the event's `content`. It is only computed once, so a later
+    /// change of the event's type does not affect the mark.
+    pub fn next(previous: Option<Mark>, number: u64, content: u64) -> Mark {
         let Origin { group, index, command } = Origin::current();
         let since = previous.map_or(number as u32, |previous| previous.since);
         let chain = previous.map_or(0, |previous| previous.chain.get());
-        let content = if number.wrapping_add(1).is_power_of_two() { content() } else { 0 };
         let chain =
             [group, index as u64, command as u64, content].into_iter().fold(chain.into(), mix);
         let chain = NonZeroU32::new(chain as u32).unwrap_or(NonZeroU32::MIN);

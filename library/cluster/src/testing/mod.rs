@@ -60,7 +60,7 @@ use std::thread;
 /// snapshot before each command. This audit panics, and names the likely cause, if it finds
 ///
 /// * an `apply` that is not deterministic;
-/// * clones that share their data, or a snapshot that is taken late;
+/// * a false promise that clones are independent, or a snapshot that is taken late;
 /// * a view that changes when another view ends, or during a restore;
 /// * a loaded copy that comes back changed or behaves differently, as with a skipped field;
 /// * a restore that leaves old data, or whose data is gone when the store is opened again;

@@ -124,6 +124,24 @@ fn a_cursor_does_not_fit_a_new_feed_however_long_that_is() {
 }
 
 #[test]
+fn a_reader_of_a_feed_that_was_replaced_before_a_backup_has_seen_none_of_the_new_one() {
+    let [before, after] = [(); 2].map(|()| Disks::new(1, 0));
+    let [replica] = before.bootstrap::<Replaced, 1>();
+    replica.submit(3).wait().unwrap();
+    let page = replica.follow(|Replaced(feed)| feed, Cursor::default(), 9, DEADLINE).wait();
+    replica.submit(2).wait().unwrap();
+    let file = before.dir(1).with_extension("backup");
+    replica.write_backup(&file).unwrap();
+
+    let config = after.config.clone().restoring();
+    let state = backup::read::<Replaced>(&file).unwrap();
+    let restored = after.host(1).start("main", config, state).unwrap();
+    let follow = |cursor| restored.follow(|Replaced(feed)| feed, cursor, 9, DEADLINE).wait();
+    let unseen = follow(page.unwrap().next).unwrap_err().first_unseen().unwrap();
+    assert_eq!(follow(unseen).unwrap().events, [0, 1]);
+}
+
+#[test]
 fn a_wait_ends_at_a_replica_that_is_cut_off_but_outlasts_an_election() {
     let mut cluster = TestCluster::start(calm(3), Numbers::default());
     let leader = cluster.wait_for_leader().unwrap();

@@ -36,7 +36,7 @@ pub(super) struct Viewed {
 impl Frozen {
     pub(super) fn of(spare: &mut Spare) -> Checked<Frozen> {
         spare.call(|store| {
-            // The scan of a `State` is ours, and only takes another clone.
+            // The scan of a `State` is ours, and is frozen just as its snapshot is.
             let scan = if store.is_value() { None } else { store.scan()? };
             Ok(Frozen { snapshot: store.snapshot()?, scan })
         })
