@@ -36,13 +36,15 @@ impl Origin {
 
     /// Runs a function as a part of this command.
     pub fn enter<R>(self, run: impl FnOnce() -> R) -> R {
-        struct Before(Origin);
+        struct Before {
+            origin: Origin,
+        }
         impl Drop for Before {
             fn drop(&mut self) {
-                ORIGIN.set(self.0);
+                ORIGIN.set(self.origin);
             }
         }
-        let _before = Before(ORIGIN.replace(self));
+        let _before = Before { origin: ORIGIN.replace(self) };
         run()
     }
 }

@@ -40,7 +40,6 @@ struct Inner {
 #[derive(Default)]
 struct Threads {
     lasting: Lasting,
-    running_jobs: usize,
     has_large_state: bool,
     is_closed: bool,
 }
@@ -83,7 +82,6 @@ impl Copiers {
 
     fn start(&self, job: Job) -> io::Result<()> {
         let mut threads = self.inner.threads.lock();
-        threads.running_jobs += 1;
         if matches!(threads.lasting, Lasting::Idle) {
             threads.lasting = Lasting::Assigned(job);
             self.inner.changed.notify_one();
@@ -91,11 +89,7 @@ impl Copiers {
         }
         drop(threads);
         let inner = self.inner.clone();
-        let spawned = thread::spawn_with_stack("raft copier", STACK_BYTES, move || inner.work(job));
-        if spawned.is_err() {
-            self.inner.threads.lock().running_jobs -= 1;
-        }
-        spawned.map(drop)
+        thread::spawn_with_stack("raft copier", STACK_BYTES, move || inner.work(job)).map(drop)
     }
 
     /// A job has found that the state is encoded in about this many bytes.
@@ -117,7 +111,6 @@ impl Inner {
         loop {
             let finish = job();
             let mut threads = self.threads.lock();
-            threads.running_jobs -= 1;
             let is_vacant = matches!(threads.lasting, Lasting::Absent);
             is_lasting |= is_vacant && threads.has_large_state;
             if is_lasting {
