@@ -4,8 +4,7 @@
 //! node when it starts and not at some later request.
 
 use crate::store::RELEASE;
-use crate::yaml;
-use little_raft_admin::escape;
+use crate::yaml::{self, YamlError};
 use little_raft_cluster::transport::is_loopback;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
@@ -430,11 +429,7 @@ impl Config {
     /// # Errors
     /// Fails if `text` is not a valid configuration.
     pub fn parse(text: &str) -> Result<Config, ConfigError> {
-        let unreadable = |error: serde_saphyr::Error| {
-            let line = error.location().map(|location| location.line());
-            let reason = escape(&without_location(error.to_string()));
-            ConfigError { line, file: None, reason }
-        };
+        let unreadable = |YamlError { line, reason }| ConfigError { line, file: None, reason };
         let mut config: Config = yaml::parse(text).map_err(unreadable)?;
         let outline: Outline = yaml::parse(text).map_err(unreadable)?;
         let node_lines = outline.nodes.iter().map(|node| node.referenced.line()).collect();
@@ -537,17 +532,6 @@ impl Config {
     /// network.
     pub fn monitoring_address(&self, address: &str) -> String {
         if is_loopback(address) { address.to_string() } else { self.listen_address(address) }
-    }
-}
-
-/// Strips the position from the parser's message, because [`ConfigError`] prints the line itself.
-fn without_location(text: String) -> String {
-    let text = text.strip_prefix("error: ").map(str::to_string).unwrap_or(text);
-    let location = text.find("line ").filter(|at| text[*at..].contains("column"));
-    match location {
-        Some(0) => text.split_once(": ").map_or(text.clone(), |(_, rest)| rest.to_string()),
-        Some(at) => text[..at].trim_end_matches([' ', '(']).trim_end_matches(" at").to_string(),
-        None => text,
     }
 }
 

@@ -1,6 +1,8 @@
 //! Reads configuration files, ours and etcd's, within limits. The path may name any file at all.
 
+use little_raft_admin::escape;
 use serde::de::DeserializeOwned;
+use serde_saphyr::{Error, MessageFormatter, UserMessageFormatter};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
@@ -24,8 +26,40 @@ pub fn read(path: &Path) -> io::Result<String> {
     String::from_utf8(bytes).map_err(|_| io::Error::new(ErrorKind::InvalidData, "it is not UTF-8"))
 }
 
-pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, serde_saphyr::Error> {
+/// Why a text is not the YAML that we expect.
+pub(crate) struct YamlError {
+    pub(crate) line: Option<u64>,
+    pub(crate) reason: String,
+}
+
+pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     let budget = serde_saphyr::budget! { max_depth: MAX_DEPTH };
-    let options = serde_saphyr::options! { budget: budget, with_snippet: false };
-    serde_saphyr::from_str_with_options(text, options)
+    // Templates often put all values in quotes.
+    let options =
+        serde_saphyr::options! { budget: budget, with_snippet: false, coerce_quoted_scalars: true };
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| YamlError {
+        line: error.location().map(|location| location.line()),
+        reason: escape(&describe(&error)),
+    })
+}
+
+/// The parser's own messages are for programmers, and name Rust's types.
+fn describe(error: &Error) -> String {
+    let text = match error {
+        Error::AliasError { error, .. } => return describe(error),
+        Error::InvalidScalar { ty: "boolean", .. } => "this must be true or false",
+        Error::InvalidScalar { .. } => "this must be a whole number, and not negative or huge",
+        Error::NullIntoString { .. } => "this setting has no value",
+        Error::Unexpected { expected: "mapping start", .. } => {
+            "expected settings, as `name: value`"
+        }
+        Error::Unexpected { expected: "sequence start", .. } => "expected a list, as `[one, two]`",
+        Error::Unexpected { expected: "string scalar" | "scalar", .. } => "expected a single value",
+        Error::SerdeInvalidType { .. } | Error::SerdeInvalidValue { .. } => {
+            "this is the wrong kind of value"
+        }
+        Error::SerdeInvalidLength { .. } => "this list has the wrong number of values",
+        _ => return UserMessageFormatter.format_message(error).into(),
+    };
+    text.into()
 }

@@ -105,9 +105,14 @@ fn call(config: &Config, call: Call) -> Result<Answer> {
     Err(format!("the call may or may not have succeeded: {errors:?}").into())
 }
 
+fn read_config() -> Result<Config> {
+    // Some editors begin a file with a byte order mark.
+    Ok(serde_json::from_str(fs::read_to_string("tally.json")?.trim_start_matches('\u{feff}'))?)
+}
+
 fn main() -> Result<()> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
-    let config: Config = serde_json::from_str(&fs::read_to_string("tally.json")?)?;
+    let config = read_config().map_err(|why| format!("cannot read tally.json: {why}"))?;
     let arguments = Vec::from_iter(env::args().skip(1));
     let answer = match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
         ["init", id] => {

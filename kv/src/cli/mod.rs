@@ -253,14 +253,16 @@ fn fail(output: Output, failure: &Failure) -> ExitCode {
 fn read_token(path: &Path) -> Result<String, Failure> {
     /// Far more than any token has. The path may name a wrong file of any size.
     const MAX_BYTES: usize = 4096;
+    const BYTE_ORDER_MARK: char = '\u{feff}';
     let mut text = String::new();
     File::open(path)
         .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_string(&mut text))
         .map_err(|error| Failure::usage(format!("cannot read --token-file: {error}")))?;
-    if text.len() > MAX_BYTES || text.trim().is_empty() {
+    let token = text.trim_start_matches(BYTE_ORDER_MARK).trim();
+    if text.len() > MAX_BYTES || token.is_empty() {
         return Err(Failure::usage(format!("--token-file must have 1 to {MAX_BYTES} bytes")));
     }
-    Ok(text.trim().into())
+    Ok(token.into())
 }
 
 async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {

@@ -7,9 +7,11 @@ use futures_util::future::select_all;
 use kv::config::{Config, is_any_port, without_port};
 use kv::database::Database;
 use kv::http;
+use little_raft_admin::exit_on_signal_as_pid_1;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -60,13 +62,14 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
 
 /// Runs the node `name` until a signal stops it.
 pub(crate) async fn run_node(mut config: Config, name: &str) -> Result<(), Failure> {
+    let exits_on_signal = exit_on_signal_as_pid_1()?;
     let own = config.node(name).map_err(|error| Failure::usage(error.to_string()))?;
     let Some(mut url) = config.client_urls(own).into_iter().next() else {
         return Err(Failure::usage(format!("{name} needs `http` in its own configuration")));
     };
     let listeners = config.listeners(own);
     // Resolving may block until our name appears in DNS. That is fine: nothing else is running yet,
-    // and a signal still kills the process.
+    // and a signal still ends the process.
     let resolve = |address: &str| {
         resolve_own(address).map_err(|error| {
             Failure::usage(format!(
@@ -85,6 +88,7 @@ pub(crate) async fn run_node(mut config: Config, name: &str) -> Result<(), Failu
     }
     let stop = stop_signal()?;
     limit_shutdown(&config)?;
+    exits_on_signal.store(false, SeqCst);
     raise_file_limit();
     let database = Database::start(config, name)
         .await

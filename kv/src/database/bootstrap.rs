@@ -1,8 +1,7 @@
 //! Creates a cluster, either empty or from a backup.
 //!
 //! The library creates a group once all initial members agree. An empty node consents to whatever
-//! another one plans, so `kv bootstrap` is a call to just one of them. The exception is a node with
-//! etcd's cluster token, which only creates an empty cluster that it plans itself, with the same token.
+//! another one with its cluster token plans, so `kv bootstrap` is a call to just one of them.
 
 use crate::config::{Config, NodeConfig, new_token};
 use crate::database::replica::{Plan, Replica, Shared, open_host};
@@ -68,7 +67,7 @@ pub(super) fn start_replica(
     let directory = Directory::at(&config.dir_of(own));
     let etcd_data = check_data(config, own, &directory)?;
     let consent = match etcd_data {
-        EtcdData::None if config.cluster_token.is_none() => Consent::ToAny,
+        EtcdData::None => Consent::ToAny,
         _ => Consent::ToRestore,
     };
     let (address, further_listeners) = bind_further_ports(&config.listeners(own).raft)?;

@@ -145,6 +145,7 @@ impl Replica {
         let Shared { tls, metrics, readers } = shared;
         let mut settings = settings(config);
         settings.consent = consent;
+        settings.cluster_token = config.cluster_token.clone().unwrap_or_default();
         // A bootstrap makes all seeds initial members, so leave out the nodes that join later.
         let initial_members =
             Vec::from_iter(config.initial_members().map(|node| dialable(&node.raft)));
@@ -161,9 +162,6 @@ impl Replica {
         }
         let _directory_lock = directory.keep_cleaners_out()?;
         let mut store = open_store(&directory, restored)?;
-        if let Some(token) = &config.cluster_token {
-            store.set_cluster_token(token);
-        }
         store.serve(config.release, readers.clone());
         let handle = host.start(GROUP, settings, store)?;
         let clock = Arc::<Mutex<Clock>>::default();

@@ -227,7 +227,7 @@ impl Database {
                  move that member here, run `{add}`. If a quorum has new addresses, stop all nodes, \
                  and restore what `kv recover` makes of their data directories"
             ),
-            NotMemberReason::Unwilling { .. } | NotMemberReason::OtherInitialMembers { .. } | NotMemberReason::OtherState { .. } => {
+            NotMemberReason::Unwilling { .. } | NotMemberReason::OtherInitialMembers { .. } | NotMemberReason::OtherState { .. } | NotMemberReason::OtherToken { .. } => {
                 format!("is empty, and cannot create the cluster: {}", self.explain_obstacle(reason))
             }
             _ => "is empty, and is waiting for a cluster; if this is a new one, start all nodes, and \
@@ -250,9 +250,8 @@ impl Database {
                 names(addresses)
             ),
             NotMemberReason::Unwilling { addresses } => format!(
-                "{} does not agree, and its log says why. Beside etcd's data, or with a cluster \
-                 token and --initial-cluster-state=existing, a node only accepts `kv bootstrap \
-                 --from FILE`, and with data of its own, nothing",
+                "{} does not agree, and its log says why. Beside etcd's data, a node only accepts \
+                 `kv bootstrap --from FILE`, and with data of its own, nothing",
                 names(addresses)
             ),
             NotMemberReason::OtherInitialMembers { address, initial_members } => {
@@ -263,12 +262,13 @@ impl Database {
                 )
             }
             NotMemberReason::OtherState { address } => {
-                format!(
-                    "{} has other data or another --initial-cluster-token; use the same snapshot \
-                     and the same token everywhere",
-                    name(address)
-                )
+                format!("{} has other data; use the same snapshot everywhere", name(address))
             }
+            NotMemberReason::OtherToken { address } => format!(
+                "{} has another --initial-cluster-token, so it waits for another cluster; check \
+                 --initial-cluster, or use the same token everywhere",
+                name(address)
+            ),
             NotMemberReason::Bootstrapping => "the initial members have not all agreed yet".into(),
             NotMemberReason::Lost => {
                 "this node has had data, or has crashed during a restore; repeat that restore, or \

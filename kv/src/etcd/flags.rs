@@ -2,7 +2,7 @@
 //! same rules as etcd. `flags.txt` says which flags exist, and which of them we ignore or refuse.
 
 use crate::config::Url;
-use crate::yaml;
+use crate::yaml::{self, YamlError};
 use little_raft_admin::escape;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -60,7 +60,10 @@ impl Flags {
             return flags.add_variables(&variables).map(|()| flags);
         };
         let text = read(file).map_err(|error| format!("cannot read {file}: {error}"))?;
-        let settings = yaml::parse(&text).map_err(|error| escape(&format!("{file}: {error}")))?;
+        let settings = yaml::parse(&text).map_err(|YamlError { line, reason }| {
+            let line = line.map(|line| format!("line {line}: ")).unwrap_or_default();
+            format!("{}: {line}{reason}", escape(file))
+        })?;
         let warnings = vec![format!("as in etcd, {file} replaces all flags and variables")];
         let mut flags = Flags { warnings, ..Flags::default() };
         flags.add_settings(None, &settings).map(|()| flags)

@@ -57,8 +57,6 @@ pub struct DurableStore {
     store: Store,
     disk: Disk,
     release: u32,
-    /// See [`set_cluster_token`](Self::set_cluster_token).
-    token_hash: u64,
     position: Option<Position>,
     /// Whether `store` has changed since the last commit.
     has_changed: bool,
@@ -127,7 +125,6 @@ impl DurableStore {
             store,
             disk,
             release: RELEASE,
-            token_hash: 0,
             position,
             has_changed: false,
             is_dirty: false,
@@ -142,13 +139,6 @@ impl DurableStore {
         self.release = release;
         self.readers = Some(readers);
         self.publish();
-    }
-
-    /// Nodes only create a cluster together if their stores have the same digest. So until the store
-    /// gets its first position, its digest covers `token`. The token is never stored, and means
-    /// nothing to a cluster that exists.
-    pub(crate) fn set_cluster_token(&mut self, token: &str) {
-        self.token_hash = crc32fast::hash(token.as_bytes()).into();
     }
 
     /// The current state. A clone of it can be read from any thread until `self` is dropped.
@@ -351,9 +341,7 @@ impl little_raft_cluster::Store for DurableStore {
     }
 
     fn digest(&self) -> StoreResult<Option<u64>> {
-        let digest = self.store.digest().wrapping_add_signed(self.store.revision);
-        let token_hash = if self.position.is_none() { self.token_hash } else { 0 };
-        Ok(Some(digest ^ token_hash))
+        Ok(Some(self.store.digest().wrapping_add_signed(self.store.revision)))
     }
 }
 

@@ -413,3 +413,24 @@ async fn a_transaction_that_only_reads_cannot_scan_all_keys_a_thousand_times() {
     assert_eq!(post(1).await, 200);
     assert_eq!(post(10).await, 429);
 }
+
+#[test]
+fn as_pid_1_a_node_obeys_sigterm_while_it_waits_for_its_name() {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--pid", "--net", "--kill-child"]);
+        command
+    };
+    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
+        return test_support::skip("`unshare` cannot create namespaces");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let node = "{ name: a, id: 1, raft: 'a.invalid:7101', http: 'a.invalid:2379' }";
+    std::fs::write(dir.path().join("cluster.yaml"), format!("cluster: c\nnodes: [{node}]"))
+        .unwrap();
+    let script = r#"(until grep -qs "appear in the DNS" log; do sleep 0.1; done; kill -TERM 1) &
+        exec "$0" serve --config cluster.yaml --name a 2> log"#;
+    let mut command = unshare();
+    command.args(["sh", "-c", script, env!("CARGO_BIN_EXE_kv")]).current_dir(&dir);
+    assert_eq!(command.status().unwrap().code(), Some(143));
+}

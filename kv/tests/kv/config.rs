@@ -1,6 +1,7 @@
 //! Tests the configuration's defaults and options, and that errors point to the right line.
 
 use kv::config::{Config, Limits};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -164,4 +165,47 @@ fn only_different_machines_may_share_a_local_metrics_address() {
 fn a_missing_file_is_named() {
     let error = Config::load(Path::new("/nowhere/cluster.yaml")).unwrap_err().to_string();
     assert!(error.starts_with("/nowhere/cluster.yaml: cannot be read"), "{error}");
+}
+
+#[test]
+fn numbers_and_booleans_may_be_quoted() {
+    let quoted =
+        LONG.replace("id: 4", "id: '4'").replace("true", "\"true\"").replace("200,", "'200',");
+    assert_eq!(Config::parse(&quoted), Config::parse(LONG));
+}
+
+#[test]
+fn no_refusal_speaks_of_rusts_types() {
+    let values = [
+        "",
+        "~",
+        "x",
+        "-1",
+        "1.5",
+        "1e99",
+        "true",
+        "[]",
+        "[1]",
+        "[1, 2, 3]",
+        "[[]]",
+        "{}",
+        "{a: 1}",
+    ];
+    let lines = Vec::from_iter(LONG.lines());
+    let mut texts = vec![format!("{LONG}---\n{LONG}"), format!("{LONG}{LONG}"), "[".repeat(99)];
+    texts.extend(values.map(String::from));
+    for (number, line) in lines.iter().enumerate() {
+        let (key, _) = line.split_once(':').unwrap();
+        for value in values {
+            texts.push(format!("{}\n{key}: {value}\n", lines[..number].join("\n")));
+        }
+    }
+    let reasons =
+        BTreeSet::from_iter(texts.iter().filter_map(|it| Some(Config::parse(it).err()?.reason)));
+    for reason in reasons {
+        println!("{reason}");
+        let words =
+            ["u64", "usize", "struct", "tuple", "Option", "deserializ", "event", "::", "from_"];
+        assert!(!words.iter().any(|word| reason.contains(word)), "{reason}");
+    }
 }

@@ -443,11 +443,11 @@ fn spawn_with_token(nodes: &mut Processes, own: usize, token: &str, state: &str)
 async fn only_nodes_with_the_same_token_create_a_cluster() {
     let nodes = &mut Processes::prepare(2, "");
     spawn_with_token(nodes, 0, "staging", "new");
-    for (state, obstacle) in [("existing", "does not agree"), ("new", "--initial-cluster-token")] {
+    for state in ["existing", "new"] {
         spawn_with_token(nodes, 1, "production", state);
         eventually("the first node gives up on the second", async || {
             let response = try_send(&nodes.http[0], "GET", "/readyz", &[], "", TIMEOUT).await;
-            response.is_ok_and(|it| it.text().contains(obstacle))
+            response.is_ok_and(|it| it.text().contains("another --initial-cluster-token"))
         })
         .await;
     }

@@ -100,7 +100,7 @@ async fn a_token_only_leaves_the_machine_in_clear_if_the_user_says_so() {
     let put = |node: &str, options: &[&str]| {
         let mut command = program(node);
         command.args(["put", "a", "apple", "--token-file", "/dev/stdin"]).args(options);
-        finish(&mut command, b"secret\n")
+        finish(&mut command, "\u{feff}secret\r\n".as_bytes())
     };
     put(&remote, &[]).fails(2, "--allow-plaintext");
     put(&remote, &["--allow-plaintext"]).prints("a is now at revision 2\n");

@@ -92,6 +92,15 @@ groups:
           summary: One more failure would stop {{ $labels.group }}.
           runbook: docs/runbook.md#replace-a-replica
 
+      # The first round of adding a secret takes a while.
+      - alert: RaftSecretIsOptional
+        expr: max by (job, namespace, app, address) (little_raft_secret_is_optional) == 1
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: The host at {{ $labels.address }} has a secret, but still lets in peers without it.
+          runbook: docs/runbook.md#the-secret
+
       - alert: RaftReplicaWarns
         expr: little_raft_warnings > 0
         for: 5m

@@ -425,3 +425,20 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="RaftGroupUnavailable", namespace="prod", app="kv"}', value: 1 }
+
+  - name: the second round of adding a secret is forgotten
+    interval: 1m
+    input_series:
+      - series: 'little_raft_secret_is_optional{job="j", group="g", address="a"}'
+        values: 1x20 0x5
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - { labels: '{alertname="RaftSecretIsOptional"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 23m
+        exp_samples: []

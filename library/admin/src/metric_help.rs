@@ -4,6 +4,9 @@ pub(crate) fn help_for(name: &str) -> &'static str {
     match name {
         "little_raft_phase" => "1 for the replica's current `phase`, and 0 for the others",
         "little_raft_warnings" => "how many warnings `status` shows",
+        "little_raft_secret_is_optional" => {
+            "1 if the host is beyond loopback, and accepts `none` beside a secret"
+        }
         "little_raft_is_leader" => "1 if the replica leads",
         "little_raft_term" => "the current term",
         "little_raft_leader_changes_total" => {

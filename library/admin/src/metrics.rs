@@ -119,6 +119,7 @@ impl Series<'_> {
         self.set("little_raft_is_leader", f64::from(is_leader(health)));
         self.set("little_raft_can_spare_a_voter", f64::from(health.can_spare_a_voter));
         self.set("little_raft_warnings", health.warnings.len() as f64);
+        self.set("little_raft_secret_is_optional", f64::from(health.is_secret_optional));
 
         // The following numbers are only 0 while the replica knows nothing.
         let known = |number: usize| (number > 0).then_some(number as f64);

@@ -215,7 +215,7 @@ impl Admin {
         let is_restoring = backup.try_exists()?;
         if is_restoring {
             match backup::restore(&backup, &mut store) {
-                Ok(()) => config = config.restoring(),
+                Ok(()) => config = config.restoring_from(&backup::verify(&backup)?),
                 // We may have been stopped just after the bootstrap.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     inspect(self.host.dir(), group).ok().flatten().ok_or(error)?;

@@ -366,6 +366,19 @@ fn a_nightly_backup_outlasts_lost_volumes_and_an_empty_group_and_goes_on_after_a
     assert_eq!(saved(), 0);
     drop(program);
 
+    let unrelated = machines.path("unrelated");
+    let program = start_without_volume();
+    machines.run(0, "bootstrap");
+    machines.run(0, &format!("backup {unrelated}"));
+    drop(program);
+    fs::remove_dir_all(&dir).unwrap();
+    machines.run(0, &format!("restore {unrelated} --group main"));
+    let program = machines.start(0);
+    program.replica.submit(1).wait().unwrap();
+    machines.fail(0, &nightly);
+    machines.run(0, &format!("backup {unrelated}"));
+    drop(program);
+
     let program = start_without_volume();
     machines.run(0, "bootstrap");
     program.replica.submit(9).wait().unwrap();

@@ -17,7 +17,6 @@ use crate::calls::Calls;
 use crate::calls::writes::Priority;
 use crate::monitor::notes::MAX_NOTE_BYTES;
 use crate::protocol::message::Change;
-use crate::protocol::meta::GroupID;
 use crate::protocol::packet::MAX_COMMAND_BYTES;
 use crate::replica::bootstrap;
 use crate::replica::shared::Shared;
@@ -453,9 +452,9 @@ impl<S: Store> Handle<S> {
     /// until the file is durable. The replica carries on meanwhile, and shows its
     /// [progress](Health::progress).
     ///
-    /// An earlier backup of this group is replaced atomically, and so is one of the group that it was
-    /// restored from. We keep the backup of any other group, so that a group that was created by
-    /// mistake cannot destroy the last copy of your data.
+    /// Only an earlier backup of this very group is replaced, and atomically. One from before this
+    /// group's restore, or from an earlier release, is kept as `FILE.kept-SECONDS`. Any other backup
+    /// stays where it is and the call fails, so that no group destroys the last copy of another's data.
     ///
     /// If the state is in memory, the backup first waits for a snapshot, a consistency check or
     /// another backup that has a copy of it. If the store has a [scan](Store::scan) but no digest, as
@@ -649,10 +648,11 @@ impl<S: Store> Handle<S> {
             let meters = self.shared.mailbox.meters.clone();
             // A replica that is still joining only knows its group once we have the view.
             let shared = self.shared.clone();
-            let group = move || shared.status.read(|status| status.group_id).map(GroupID);
+            let origin = move || shared.origin_of_backups();
             let Some(turns) = &self.shared.copy_turns else {
-                return self
-                    .with_view(encoder, move |writer| write_from(&file, group(), writer, &meters));
+                return self.with_view(encoder, move |writer| {
+                    write_from(&file, origin(), writer, &meters)
+                });
             };
             // We encode the copy in memory, so that a slow target does not make our turn longer.
             let turn = turns.join();
@@ -663,7 +663,7 @@ impl<S: Store> Handle<S> {
             let encoded = self.with_view(encoder, move |writer| encode_in_memory(writer, meter));
             drop(turn);
             self.shared.mailbox.wake();
-            write_from(&file, group(), encoded?, &meters)
+            write_from(&file, origin(), encoded?, &meters)
         })?;
         self.shared.confirm_backup().map_err(io::Error::other)
     }

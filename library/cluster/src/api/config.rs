@@ -37,6 +37,10 @@ pub struct Config {
     /// Whether an empty replica accepts a bootstrap that another initial member has started.
     /// Default: never.
     pub consent: Consent,
+    /// Empty replicas only bootstrap or restore a group together if they have the same token. Use
+    /// it if your clusters cannot have different names. It is not stored, and means nothing to a
+    /// group that exists. Default: empty.
+    pub cluster_token: String,
     /// Whether a replica asks to be made a voter, and lets others in that ask. Default: never.
     pub joining: Joining,
     /// The number of your program's release, for
@@ -88,6 +92,8 @@ pub struct Config {
     pub max_command_bytes: usize,
     /// Set by [`for_many_groups`](Self::for_many_groups).
     pub(crate) has_rare_heartbeats: bool,
+    /// Set by [`restoring_from`](Self::restoring_from).
+    pub(crate) lineage: Option<u16>,
 }
 
 /// Whether a replica plans to bootstrap its group. The replica only has such a plan if it is
@@ -141,6 +147,7 @@ impl Config {
             seeds: seeds.into_iter().map(|seed| seed.as_ref().into()).collect(),
             bootstrap: Bootstrap::Never,
             consent: Consent::Never,
+            cluster_token: String::new(),
             joining: Joining::Never,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
@@ -154,6 +161,7 @@ impl Config {
             max_pending_bytes: 64 << 20,
             max_command_bytes: DEFAULT_MAX_COMMAND_BYTES,
             has_rare_heartbeats: false,
+            lineage: None,
         }
     }
 
@@ -189,6 +197,8 @@ impl Config {
     ///
     /// Turn this off afterwards. Otherwise a sole initial member that loses its disk
     /// restores the old backup again, and nothing stops it.
+    ///
+    /// If you have the backup's file, prefer [`restoring_from`](Self::restoring_from).
     #[must_use]
     pub fn restoring(self) -> Config {
         Config { bootstrap: Bootstrap::Restore, ..self }
@@ -266,6 +276,10 @@ impl Config {
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
         self.seeds.iter().map(|seed| Address::parse(seed)).collect()
+    }
+
+    pub(crate) fn token(&self) -> u32 {
+        crc32fast::hash(self.cluster_token.as_bytes())
     }
 
     pub(crate) fn shortest_election_timeout(&self) -> Duration {

@@ -1,6 +1,6 @@
 //! Gets a state out of a group, so that it can become the initial state of a new group.
 
-use super::header::{BackupInfo, Header, MAGIC};
+use super::header::{BackupInfo, MAGIC, Origin};
 use super::target::{BackupTarget, explain};
 use crate::api::dyn_store::DynStore;
 use crate::api::error::READS_THE_MACHINE;
@@ -10,7 +10,6 @@ use crate::api::progress::{Meter, Meters};
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
 use crate::api::store::{Position, Store};
-use crate::protocol::meta::GroupID;
 use crate::protocol::snapshot::{SnapshotData, write_to_file, write_to_memory};
 use crate::storage::format::read_header;
 use crate::storage::paced::Paced;
@@ -25,8 +24,8 @@ use std::path::Path;
 pub(crate) const IF_CORRUPT: &str = "use another backup";
 
 /// Writes a state or a store to a file, and blocks until the file is durable. This backup belongs
-/// to no group, and atomically replaces any other backup. For a running replica,
-/// use [`Handle::write_backup`](crate::Handle::write_backup).
+/// to no group. It atomically replaces another such backup, and keeps a group's backup under another
+/// name. For a running replica, use [`Handle::write_backup`](crate::Handle::write_backup).
 ///
 /// ```
 /// use little_raft_cluster::backup;
@@ -55,15 +54,15 @@ pub(crate) const IF_CORRUPT: &str = "use another backup";
 /// file that is not a backup, and with [`ErrorKind::ResourceBusy`] if another backup is being written to
 /// the same path.
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
-    write_store(BackupTarget::create(file)?, store, None)
+    write_store(BackupTarget::create(file)?, store, Origin::Unknown)
 }
 
 pub(super) fn write_store(
-    target: BackupTarget, store: &dyn DynStore, group: Option<GroupID>,
+    target: BackupTarget, store: &dyn DynStore, origin: Origin,
 ) -> io::Result<()> {
     store.check_complete()?;
     let write = |encoder| {
-        write_from(&target.file, group, store.snapshot_with(encoder)?, &Meters::default())
+        write_from(&target.file, origin, store.snapshot_with(encoder)?, &Meters::default())
     };
     let written = with_large_stack(|| Encoder::try_both(write)).flatten();
     written.map_err(|error| target.explain(error))?;
@@ -83,10 +82,10 @@ pub(crate) fn encode_in_memory(writer: SnapshotWriter, meter: Meter) -> io::Resu
 /// Replaces the file's content. The calling thread needs a large stack, unless the view is encoded
 /// already.
 pub(crate) fn write_from(
-    file: &File, group: Option<GroupID>, writer: SnapshotWriter, meters: &Meters,
+    file: &File, origin: Origin, writer: SnapshotWriter, meters: &Meters,
 ) -> io::Result<()> {
     let meter = meters.start(SnapshotTask::BackingUp, None);
-    let header = Header::new(group, writer.version).encode()?;
+    let header = BackupInfo::new(origin, writer.version).encode()?;
     let mut to = file.try_clone()?;
     to.set_len(0)?;
     to.rewind()?;
@@ -127,7 +126,7 @@ pub fn copy(mut from: impl Read, to: &Path) -> io::Result<()> {
 /// [`ErrorKind::InvalidData`] if the file is damaged, or any error of the disk.
 pub fn verify(file: impl AsRef<Path>) -> io::Result<BackupInfo> {
     let (header, data) = open_with_header(file.as_ref())?;
-    data.restore(&Meters::default(), IF_CORRUPT, |_| Ok(header.info))
+    data.restore(&Meters::default(), IF_CORRUPT, |_| Ok(header))
 }
 
 /// Whether this is a backup that records the group that it was taken of.
@@ -190,11 +189,11 @@ fn open(path: &Path) -> io::Result<SnapshotData> {
     open_with_header(path).map(|(_, data)| data)
 }
 
-pub(crate) fn open_with_header(path: &Path) -> io::Result<(Header, SnapshotData)> {
+pub(crate) fn open_with_header(path: &Path) -> io::Result<(BackupInfo, SnapshotData)> {
     let open = || {
         let mut file = files().open(path, Access::Read)?;
         let beginning = read_header(&mut file)?;
-        let Some((header, rest)) = Header::decode(&beginning, path) else { return Ok(None) };
+        let Some((header, rest)) = BackupInfo::decode(&beginning) else { return Ok(None) };
         let data = SnapshotData::in_file(file, path, beginning.len() - rest.len(), drop)?;
         Ok(data.map(|data| (header, data)))
     };

@@ -1,235 +1,224 @@
 //! The beginning of a backup, which says when it was taken, and of which group.
 //!
 //! We record the group to protect the backup. Suppose that a cluster loses its disks, and somebody
-//! bootstraps it again by mistake. Its nightly job must not replace the last good backup with the
-//! empty state.
-//!
-//! Release 0.3 has to read our backups, and its format has no room for another field. So we only
-//! keep the time to the second, and put the [`Origin`] where the nanoseconds would be. Real
-//! nanoseconds never have the top bit set, which is how we recognize a backup without an origin.
+//! bootstraps it again by mistake, or that staging has a copy of production's nightly job. Neither
+//! must destroy the last good backup. So a backup only ever replaces one of its own group.
 
+use super::abridged::Abridged;
+use crate::api::config::Config;
 use crate::protocol::meta::{GroupID, Lineage};
 use crate::protocol::packet::encode_sized;
-use crate::storage::format::strip_format_line;
 use little_raft_system::unix_time;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 /// How each backup begins.
 pub(super) const MAGIC: &str = "little_raft_cluster backup";
 
-const HAS_ORIGIN: u32 = 1 << 31;
-const IS_RESTORED: u32 = 1 << 30;
-const HAS_LINEAGE: u32 = 1 << 29;
-const VALUE_MASK: u32 = HAS_LINEAGE - 1;
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
 
 /// The metadata of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BackupInfo {
-    /// When the backup was started, in whole seconds since 1970 by the clock of the machine that
-    /// wrote it.
+    /// When the backup was started, since 1970 by the clock of the machine that wrote it.
     pub taken_at: Duration,
     /// The [version](crate::SnapshotWriter::with_version) of the backup's data, if the store has
     /// one.
     pub version: Option<u32>,
+    #[serde(skip)]
+    origin: Origin,
 }
 
-/// The group that a backup comes from, in as much detail as fits.
+/// The group that a backup comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The backup comes from release 0.3, or was not taken of a group.
+    #[default]
+    Unknown,
+    Abridged(Abridged),
+    Whole(GroupID),
+}
+
+/// What becomes of the backup that has the name of a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Origin {
-    /// A group that began without a backup, with 29 bits of a hash of its ID.
-    Created { hash: u32 },
-    /// A group that was restored from a backup with an origin.
-    Descended { lineage: Lineage },
-    /// A group that was restored from a backup without an origin, or from data that the program had
-    /// loaded itself. It has the lowest 29 bits of the second in which that happened, which wrap
-    /// around every 17 years.
-    Restored { second: u32 },
+pub(super) enum Fate {
+    Replaced,
+    /// It may be our predecessor's, so our job has to go on. But it may also have data that we lack.
+    Renamed,
+    /// It stays, and the new backup fails.
+    Kept,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Header {
-    pub(super) info: BackupInfo,
-    /// `None` if the backup comes from release 0.3, or was not taken of a group.
-    origin: Option<Origin>,
-}
-
-/// A header as it is stored. Release 0.3 reads the first two fields as a `Duration`, which carries
-/// excess nanoseconds over into the seconds. We take that carry off `seconds`, so that every
-/// release shows the same time.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct Version2 {
+    taken_at: Duration,
+    version: Option<u32>,
+    group: GroupID,
+}
+
+/// Release 0.3 reads the first two fields as a `Duration`, which carries excess nanoseconds over
+/// into the seconds. So that carry is missing from `seconds`.
+#[derive(Serialize, Deserialize)]
+struct Version1 {
     seconds: u64,
     nanoseconds: u32,
     version: Option<u32>,
 }
 
 impl Origin {
-    fn of(group: GroupID) -> Origin {
-        if let Some(lineage) = group.inherited_lineage() {
-            return Origin::Descended { lineage };
-        }
-        if group.is_restored() {
-            return Origin::Restored { second: (group.created_at() / 1000) as u32 & VALUE_MASK };
-        }
-        let GroupID(bits) = group;
-        Origin::Created { hash: crc32fast::hash(&bits.to_le_bytes()) & VALUE_MASK }
+    /// Until all members have upgraded, the backup must be one that release 0.4 can restore.
+    pub(crate) fn of(group: GroupID, is_upgraded: bool) -> Origin {
+        if is_upgraded { Origin::Whole(group) } else { Origin::Abridged(Abridged::of(group)) }
     }
 
-    fn lineage(self) -> Lineage {
+    fn abridged(self) -> Option<Abridged> {
         match self {
-            Origin::Created { hash } => hash as Lineage,
-            Origin::Descended { lineage } => lineage,
-            Origin::Restored { second } => crc32fast::hash(&second.to_le_bytes()) as Lineage,
-        }
-    }
-
-    fn to_bits(self) -> u32 {
-        match self {
-            Origin::Created { hash } => HAS_ORIGIN | hash,
-            Origin::Descended { lineage } => {
-                HAS_ORIGIN | IS_RESTORED | HAS_LINEAGE | u32::from(lineage)
-            }
-            Origin::Restored { second } => HAS_ORIGIN | IS_RESTORED | second,
-        }
-    }
-
-    fn from_bits(bits: u32) -> Option<Origin> {
-        if bits & HAS_ORIGIN == 0 {
-            None
-        } else if bits & IS_RESTORED == 0 {
-            Some(Origin::Created { hash: bits & VALUE_MASK })
-        } else if bits & HAS_LINEAGE != 0 {
-            Some(Origin::Descended { lineage: bits as Lineage })
-        } else {
-            Some(Origin::Restored { second: bits & VALUE_MASK })
+            Origin::Unknown => None,
+            Origin::Abridged(group) => Some(group),
+            Origin::Whole(group) => Some(Abridged::of(group)),
         }
     }
 }
 
-impl Header {
+impl Config {
+    /// Like [`restoring`](Self::restoring), for a state from the backup that
+    /// [`backup::verify`](crate::backup::verify) has described. The new group then knows which backups
+    /// are its predecessor's, and never takes the name of an unrelated one.
+    #[must_use]
+    pub fn restoring_from(self, backup: &BackupInfo) -> Config {
+        Config { lineage: backup.lineage(), ..self.restoring() }
+    }
+}
+
+impl BackupInfo {
     /// The header of a backup that begins now.
-    pub(super) fn new(group: Option<GroupID>, version: Option<u32>) -> Header {
-        let info = BackupInfo { taken_at: Duration::from_secs(unix_time().as_secs()), version };
-        Header { info, origin: group.map(Origin::of) }
+    pub(super) fn new(origin: Origin, version: Option<u32>) -> BackupInfo {
+        BackupInfo { taken_at: unix_time(), version, origin }
     }
 
     pub(crate) fn lineage(&self) -> Option<Lineage> {
-        self.origin.map(Origin::lineage)
+        self.origin.abridged().map(Abridged::lineage)
     }
 
-    /// Whether this backup continues the series that `earlier` belongs to.
-    ///
-    /// A backup without an origin is related to all others, because the members of a group take turns
-    /// at writing backups while only some of them are upgraded.
-    pub(super) fn may_replace(&self, earlier: &Header) -> bool {
-        let Some((own, other)) = self.origin.zip(earlier.origin) else { return true };
-        match own {
-            Origin::Created { .. } => own == other,
-            Origin::Descended { lineage } => lineage == other.lineage(),
-            // Any backup from before the restore may be the one that this group began with.
-            Origin::Restored { second } => {
-                // The difference wraps around, so its upper half stands for the negative numbers.
-                let gap = second.wrapping_sub(earlier.info.taken_at.as_secs() as u32) & VALUE_MASK;
-                own == other || gap <= VALUE_MASK / 2
-            }
+    /// Clocks and lineages can mislead us, so they only choose between the fates that lose nothing.
+    pub(super) fn fate_of(&self, earlier: &BackupInfo) -> Fate {
+        // Different groups can have the same abridged ID if they were restored.
+        let is_ambiguous = matches!(
+            self.origin,
+            Origin::Abridged(Abridged::Descended { .. } | Abridged::Restored { .. })
+        );
+        if self.origin == earlier.origin && !is_ambiguous {
+            return Fate::Replaced;
         }
+        let Some((own, other)) = self.origin.abridged().zip(earlier.origin.abridged()) else {
+            return Fate::Renamed;
+        };
+        let are_whole =
+            matches!((self.origin, earlier.origin), (Origin::Whole(_), Origin::Whole(_)));
+        let is_from_before_upgrade = own == other && !are_whole;
+        let is_from_before_restore = match self.origin {
+            Origin::Whole(group) => earlier.taken_at.as_millis() <= group.created_at().into(),
+            _ => true,
+        };
+        let is_predecessors =
+            is_from_before_restore && own.may_descend_from(other, earlier.taken_at);
+        if is_from_before_upgrade || is_predecessors { Fate::Renamed } else { Fate::Kept }
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        let BackupInfo { taken_at, version } = self.info;
-        let nanoseconds = self.origin.map_or(0, Origin::to_bits);
+        let BackupInfo { taken_at, version, origin } = *self;
+        if let Origin::Whole(group) = origin {
+            return frame(2, &Version2 { taken_at, version, group });
+        }
+        let nanoseconds = origin.abridged().map_or(0, Abridged::to_bits);
         let seconds = taken_at.as_secs().saturating_sub((nanoseconds / NANOS_PER_SECOND).into());
-        let stored = encode_sized(&Stored { seconds, nanoseconds, version })?;
-        let checksum = crc32fast::hash(&stored).to_le_bytes();
-        Ok([format!("{MAGIC} 1\n").as_bytes(), &stored, &checksum].concat())
+        frame(1, &Version1 { seconds, nanoseconds, version })
     }
 
-    /// Decodes the first bytes of the file at `path`, and also returns the bytes after the header.
-    /// `None` if the header is damaged, or of another format.
-    pub(super) fn decode<'a>(bytes: &'a [u8], path: &Path) -> Option<(Header, &'a [u8])> {
-        let bytes = strip_format_line(bytes, MAGIC, path).ok()?;
-        let (Stored { seconds, nanoseconds, version }, rest) =
-            postcard::take_from_bytes(bytes).ok()?;
-        let checksum = crc32fast::hash(&bytes[..bytes.len() - rest.len()]);
-        let rest = rest.strip_prefix(&checksum.to_le_bytes())?;
+    /// Decodes the first bytes of a file, and also returns the bytes after the header. `None` if the
+    /// header is damaged, or of another format.
+    pub(super) fn decode(bytes: &[u8]) -> Option<(BackupInfo, &[u8])> {
+        if let Some((Version2 { taken_at, version, group }, rest)) = unframe(2, bytes) {
+            return Some((BackupInfo { taken_at, version, origin: Origin::Whole(group) }, rest));
+        }
+        let (Version1 { seconds, nanoseconds, version }, rest) = unframe(1, bytes)?;
         let seconds = seconds.checked_add((nanoseconds / NANOS_PER_SECOND).into())?;
-        let info = BackupInfo { taken_at: Duration::from_secs(seconds), version };
-        Some((Header { info, origin: Origin::from_bits(nanoseconds) }, rest))
+        let origin = Abridged::from_bits(nanoseconds).map_or(Origin::Unknown, Origin::Abridged);
+        Some((BackupInfo { taken_at: Duration::from_secs(seconds), version, origin }, rest))
     }
+}
+
+fn frame(format: u8, fields: &impl Serialize) -> io::Result<Vec<u8>> {
+    let fields = encode_sized(fields)?;
+    let checksum = crc32fast::hash(&fields).to_le_bytes();
+    Ok([format!("{MAGIC} {format}\n").as_bytes(), &fields, &checksum].concat())
+}
+
+fn unframe<F: DeserializeOwned>(format: u8, bytes: &[u8]) -> Option<(F, &[u8])> {
+    let bytes = bytes.strip_prefix(format!("{MAGIC} {format}\n").as_bytes())?;
+    let (fields, rest) = postcard::take_from_bytes(bytes).ok()?;
+    let checksum = crc32fast::hash(&bytes[..bytes.len() - rest.len()]);
+    Some((fields, rest.strip_prefix(&checksum.to_le_bytes())?))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Fate::{Kept, Renamed, Replaced};
     use super::*;
 
-    /// An arbitrary day in 2027.
+    /// An arbitrary day in 2027. The tests count seconds from there.
     const MONDAY: u64 = 1_799_020_800;
 
-    /// A backup of a group, with both times in seconds after `MONDAY`.
-    fn backup(created_at: u64, is_restored: bool, taken_at: u64) -> Header {
-        let group = GroupID((((MONDAY + created_at) * 1000) << 22) | u64::from(is_restored));
-        let info = BackupInfo { taken_at: Duration::from_secs(MONDAY + taken_at), version: None };
-        Header { info, origin: Some(Origin::of(group)) }
+    fn created(at: u64) -> GroupID {
+        GroupID(((MONDAY + at) * 1000) << 22)
+    }
+
+    fn restored(at: u64, from: Option<GroupID>) -> GroupID {
+        let GroupID(bits) = created(at);
+        let group = GroupID(bits | 1);
+        from.map_or(group, |from| group.with_lineage(Abridged::of(from).lineage()))
+    }
+
+    fn backup(origin: Origin, at: u64) -> BackupInfo {
+        let header =
+            BackupInfo { taken_at: Duration::from_secs(MONDAY + at), version: Some(3), origin };
+        assert_eq!(BackupInfo::decode(&header.encode().unwrap()), Some((header, &[][..])));
+        header
     }
 
     #[test]
-    fn a_backup_replaces_those_of_its_group_and_those_from_before_its_restore() {
-        let original = backup(0, false, 100);
-        let empty = backup(200, false, 300);
-        let restored = backup(200, true, 300);
-        let restored_again = backup(400, true, 500);
-        let restored_beside = backup(50, true, 300);
-        assert!(backup(0, false, 200).may_replace(&original));
-        assert!(!empty.may_replace(&original));
-        assert!(restored.may_replace(&original));
-        assert!(backup(200, true, 400).may_replace(&restored));
-        assert!(restored_again.may_replace(&restored));
-        assert!(!backup(0, false, 400).may_replace(&restored));
-        assert!(!backup(200, true, 600).may_replace(&restored_again));
-        assert!(!restored_beside.may_replace(&original));
-
-        let of_old_release = Header { origin: None, ..original };
-        assert!(original.may_replace(&of_old_release) && of_old_release.may_replace(&original));
-    }
-
-    /// A backup of a group that was restored from `source`.
-    fn descendant(source: Header) -> Header {
-        let group = GroupID::generate(true).with_lineage(source.lineage().unwrap());
-        Header::new(Some(group), None)
-    }
-
-    #[test]
-    fn a_group_that_knows_its_backup_only_replaces_those_of_its_lineage() {
-        let unrelated = backup(0, false, 100);
-        for original in [backup(10, false, 100), backup(10, true, 100)] {
-            let restored = descendant(original);
-            assert!(restored.may_replace(&original) && restored.may_replace(&restored));
-            assert!(descendant(restored).may_replace(&original));
-            assert!(!restored.may_replace(&unrelated));
-            assert!(!restored.may_replace(&descendant(unrelated)));
-            assert!(!original.may_replace(&restored));
-        }
-    }
-
-    #[test]
-    fn a_release_that_knows_no_origin_reads_the_same_second() {
-        for header in
-            [backup(0, false, 100), backup(200, true, 300), descendant(backup(0, false, 1))]
-        {
-            let bytes = header.encode().unwrap();
-            let path = Path::new("backup");
-            let (decoded, _) = Header::decode(&bytes, path).unwrap();
-            assert_eq!((decoded.info, decoded.origin), (header.info, header.origin));
-
-            let stored = strip_format_line(&bytes, MAGIC, path).unwrap();
-            let (info, checksum) = postcard::take_from_bytes::<BackupInfo>(stored).unwrap();
-            assert_eq!(info.taken_at.as_secs(), header.info.taken_at.as_secs());
-            assert_eq!(checksum.len(), size_of::<u32>());
+    fn only_a_groups_own_backup_is_replaced_and_only_a_predecessors_is_renamed() {
+        let new = |group| Origin::of(group, true);
+        let old = |group| Origin::of(group, false);
+        let production = created(0);
+        let stranger = created(1);
+        let staging = restored(200, Some(production));
+        let sibling = restored(250, Some(production));
+        let orphan = restored(200, None);
+        for (case, own, earlier, taken_at, fate) in [
+            ("the same group", new(staging), new(staging), 300, Replaced),
+            ("during an upgrade", old(production), old(production), 300, Replaced),
+            ("a restored group during an upgrade", old(staging), old(staging), 300, Renamed),
+            ("after an upgrade", new(production), old(production), 300, Renamed),
+            ("a restored group after an upgrade", new(staging), old(staging), 300, Renamed),
+            ("after an upgrade from 0.3", new(production), Origin::Unknown, 300, Renamed),
+            ("after a restore", new(staging), new(production), 100, Renamed),
+            ("after a restore of an old backup", new(staging), old(production), 100, Renamed),
+            ("after a restore of unknown data", new(orphan), new(production), 100, Renamed),
+            ("newer than the restore", new(staging), new(production), 300, Kept),
+            ("newer than the restore, and old", new(staging), old(production), 300, Kept),
+            ("newer than a restore of unknown data", new(orphan), new(production), 300, Kept),
+            ("a sibling's", new(staging), new(sibling), 300, Kept),
+            ("a successor's", new(production), new(staging), 300, Kept),
+            ("unrelated", new(staging), new(stranger), 100, Kept),
+            ("a group that was created by mistake", new(stranger), old(production), 0, Kept),
+            ("no group", Origin::Unknown, new(production), 100, Renamed),
+            ("no group either", Origin::Unknown, Origin::Unknown, 100, Replaced),
+        ] {
+            assert_eq!(backup(own, 400).fate_of(&backup(earlier, taken_at)), fate, "{case}");
         }
     }
 }

@@ -5,10 +5,11 @@
 //! longer run, [`inspect()`] tells you what each replica has, and [`recover()`] rebuilds the state
 //! from their directories.
 
-// `file` writes and reads backups, `header` says whose they are, `target` moves a new backup into
-// place, `recover` rebuilds a state from the logs of stopped replicas, and `inspect` describes one
-// such replica.
+// `file` writes and reads backups, `header` and `abridged` say whose they are, `target` moves a new
+// backup into place, `recover` rebuilds a state from the logs of stopped replicas, and `inspect`
+// describes one such replica.
 
+mod abridged;
 pub(crate) mod file;
 pub(crate) mod header;
 pub(crate) mod inspect;

@@ -8,6 +8,7 @@
 //! with the latest agreed digest as the replay passes it.
 
 use super::file::{unreadable, write_store};
+use super::header::Origin;
 use super::target::BackupTarget;
 use crate::api::address::check_group_name;
 use crate::api::dyn_store::DynStore;
@@ -19,7 +20,7 @@ use crate::api::store::{Owner, Position, Store};
 use crate::protocol::check::{CheckResult, Finding, Hashing};
 use crate::protocol::commands::queued_size;
 use crate::protocol::entry::{Transition, contains, last_entry};
-use crate::protocol::meta::{GroupID, MemberMeta, ReplicaMeta};
+use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::{AppliedFile, AppliedRecord};
 use crate::storage::crash_marker::{CommandPlace, CrashMarker};
@@ -49,7 +50,7 @@ pub struct Recovered<S> {
     pub state: S,
     /// The last entry of the log that was applied.
     pub last: LogId,
-    group: GroupID,
+    origin: Origin,
 }
 
 impl<S: Store> Recovered<S> {
@@ -64,7 +65,7 @@ impl<S: Store> Recovered<S> {
     /// Not part of the public API. The commands of kv and `little_raft_admin` use this.
     #[doc(hidden)]
     pub fn write_backup_to(&self, target: BackupTarget) -> io::Result<()> {
-        write_store(target, &self.state, Some(self.group))
+        write_store(target, &self.state, self.origin)
     }
 }
 
@@ -167,6 +168,7 @@ pub fn recover<S: Store>(
     let survivors = read_survivors(&dirs, group)?;
     let winner = elect(&survivors, group, &recovery)?;
     let fatal = find_fatal_command(&survivors, &recovery)?;
+    let origin = Origin::of(winner.member_meta.group, winner.member_meta.is_upgraded);
     if let Some(dir) = &recovery.state_dir {
         let refuse =
             |reason| io::Error::new(ErrorKind::InvalidInput, format!("{} {reason}", dir.display()));
@@ -176,7 +178,7 @@ pub fn recover<S: Store>(
         })?;
         let mut state = open(dir).map_err(to_io)?;
         if winner.rebuild(&survivors, source, &source.snapshot()?, fatal, None, &mut state)? {
-            return Ok(Recovered { state, group: winner.member_meta.group, last: winner.last });
+            return Ok(Recovered { state, origin, last: winner.last });
         }
         return Err(refuse(
             "has lost its state, or lacks entries that the other replicas have deleted. In the \
@@ -193,7 +195,7 @@ pub fn recover<S: Store>(
         };
         let mut state = open(&source.host_dir).map_err(to_io)?;
         if winner.rebuild(&survivors, source, &snapshot, fatal, agreed, &mut state)? {
-            return Ok(Recovered { state, group: winner.member_meta.group, last: winner.last });
+            return Ok(Recovered { state, origin, last: winner.last });
         }
     }
     if winner.has_diverged() {
@@ -479,6 +481,12 @@ impl Survivor {
         })?;
         result.map_err(|error| match Error::inside(&error) {
             Some(Error::Outdated(reason)) => unreadable(reason, &self.dir.path),
+            // The error's own advice is for a running replica.
+            Some(Error::DataDiffers(cause)) => io::Error::other(format!(
+                "the store of {} fails on its data: {cause}. Name another directory with \
+                 `--use-state-of`, or repair the data in a copy of this one, and recover from that",
+                source.host_dir.display()
+            )),
             _ => error,
         })
     }

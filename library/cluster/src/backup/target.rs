@@ -1,15 +1,17 @@
 //! Puts a new backup in its place, and harms nothing else.
 
-use super::header::{Header, MAGIC};
+use super::header::{BackupInfo, Fate, MAGIC};
 use crate::storage::files::{rename_open, sync_dir};
 use crate::storage::format::read_header;
+use crate::util::subjects::BACKUPS;
 use little_raft_system::descriptors::open_patiently;
-use little_raft_system::files;
 use little_raft_system::files::{Access, File, Metadata, RealFile};
 use little_raft_system::scratch::Listed;
+use little_raft_system::{files, unix_time};
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf, absolute};
+use std::time::Duration;
 
 /// A backup that is being written, for a tool that gets its bytes from another process.
 ///
@@ -47,7 +49,7 @@ impl BackupTarget {
         Ok(BackupTarget { path, partial: Listed::new(partial_path), file, may_overwrite: false })
     }
 
-    /// Sets whether we may also replace the backup of an unrelated group.
+    /// Sets whether we may also replace the backup of another group.
     #[must_use]
     pub fn overwriting(mut self, may_overwrite: bool) -> BackupTarget {
         self.may_overwrite = may_overwrite;
@@ -71,13 +73,15 @@ impl BackupTarget {
     /// Makes the backup durable under its final name.
     ///
     /// # Errors
-    /// [`ErrorKind::AlreadyExists`] if the backup of an unrelated group has that name, or
-    /// something that is not a backup has taken it in the meantime. Any error of the disk.
+    /// [`ErrorKind::AlreadyExists`] if another group's backup has that name, unless it is our
+    /// predecessor's, or if something that is not a backup has taken the name in the meantime. Any error of the disk.
     pub fn finish(self) -> io::Result<()> {
         let finish = || {
             self.file.sync_all()?;
-            if let Some(earlier) = find_earlier(&self.path)? {
-                self.check_related(&earlier)?;
+            if let Some(earlier) = find_earlier(&self.path)?
+                && !self.may_overwrite
+            {
+                self.make_way(BackupInfo::decode(&earlier).map(|(header, _)| header))?;
             }
             rename_open(&self.file, self.partial_path(), &self.path)?;
             // Without this fsync, a power loss could undo the rename.
@@ -92,18 +96,31 @@ impl BackupTarget {
         finish().map_err(|error| self.explain(error))
     }
 
-    /// We read our own header back, because another process may have written it.
-    fn check_related(&self, earlier: &Header) -> io::Result<()> {
+    /// Lets us take the name of the `earlier` backup, which is `None` if we cannot read its header.
+    fn make_way(&self, earlier: Option<BackupInfo>) -> io::Result<()> {
+        // We read our own header back, because another process may have written it.
         let mut file = self.file.try_clone()?;
         file.rewind()?;
-        let beginning = read_header(&mut file)?;
-        let own = Header::decode(&beginning, self.partial_path());
-        if self.may_overwrite || own.is_none_or(|(own, _)| own.may_replace(earlier)) {
-            return Ok(());
+        let own = BackupInfo::decode(&read_header(&mut file)?).map(|(header, _)| header);
+        match own.zip(earlier).map_or(Fate::Renamed, |(own, earlier)| own.fate_of(&earlier)) {
+            Fate::Replaced => Ok(()),
+            Fate::Renamed => self.rename_earlier(earlier.map_or_else(unix_time, |it| it.taken_at)),
+            Fate::Kept => Err(io::Error::new(
+                ErrorKind::AlreadyExists,
+                "a backup of another group has this name. If this group was created by mistake, \
+                 restore that backup. Otherwise choose another name, or pass `--overwrite`",
+            )),
         }
-        let text = "a backup of another group has this name. If this group was created by mistake, \
-             restore that backup. Otherwise choose another name, or pass `--overwrite`";
-        Err(io::Error::new(ErrorKind::AlreadyExists, text))
+    }
+
+    fn rename_earlier(&self, taken_at: Duration) -> io::Result<()> {
+        let mut names = (taken_at.as_secs()..=u64::MAX)
+            .map(|second| self.path.with_added_extension(format!("kept-{second}")));
+        let name =
+            names.find(|name| files().metadata(name).is_err()).ok_or(ErrorKind::AlreadyExists)?;
+        files().rename(&self.path, &name)?;
+        log::info!(target: BACKUPS, "an earlier backup is kept as {}", name.display());
+        Ok(())
     }
 
     pub(crate) fn explain(&self, error: io::Error) -> io::Error {
@@ -130,9 +147,9 @@ impl Drop for BackupTarget {
     }
 }
 
-/// Returns the header of the backup at `path`, if there is one that we can read. Fails if there is
-/// something else, because a mistyped path must not destroy a log.
-fn find_earlier(path: &Path) -> io::Result<Option<Header>> {
+/// Returns the first bytes of the backup at `path`, if there is one. Fails if there is something
+/// else, because a mistyped path must not destroy a log.
+fn find_earlier(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let refuse = |text| Err(io::Error::new(ErrorKind::AlreadyExists, text));
     if files().is_link(path) {
         return refuse("that is a symbolic link, which we would replace: name its target instead");
@@ -145,7 +162,7 @@ fn find_earlier(path: &Path) -> io::Result<Option<Header>> {
     if metadata.len > 0 && !metadata.is_dir {
         let beginning = read_header(&mut files().open(path, Access::Read)?)?;
         if beginning.starts_with(MAGIC.as_bytes()) {
-            return Ok(Header::decode(&beginning, path).map(|(header, _)| header));
+            return Ok(Some(beginning));
         }
     }
     refuse("a file that is not a backup already has this name: choose another name")

@@ -7,12 +7,12 @@ use crate::api::error::Error;
 use crate::api::excerpt::{Boundary, Excerpt, Lookup, Viewpoint};
 use crate::api::feed::Feed;
 use crate::api::store::Store;
+use crate::util::rollout::Rollout;
 use little_raft_system as system;
 use little_raft_system::thread::block_on;
 use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -144,9 +144,9 @@ impl<S: Store> Handle<S> {
     }
 
     fn viewpoint(&self) -> Result<Viewpoint, Error> {
-        let is_mixed = self.shared.is_mixed.load(Relaxed);
         self.shared.status.read(|status| {
             let group = status.group_id.ok_or(Error::NotCurrent)?;
+            let is_mixed = status.rollout == Rollout::Mixed;
             Ok(Viewpoint { group, applied: status.applied, is_mixed })
         })
     }

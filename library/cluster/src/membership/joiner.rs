@@ -3,10 +3,10 @@
 //!
 //! * **A response has a committed membership with our ID,** because we are an initial member or
 //!   were added. We join that group.
-//! * **All initial members are empty, and have the same plan to bootstrap,** or consent to it. Of
-//!   the members that have the plan, the one with the lowest address then generates the group's ID,
-//!   and stores its initial state. The others find their IDs in its responses, and get that state
-//!   as followers.
+//! * **All initial members are empty, and have the same plan to bootstrap,** or consent to it. They
+//!   must also have the same token. Of the members that have the plan, the one with the lowest
+//!   address then generates the group's ID, and stores its initial state. The others find their IDs
+//!   in its responses, and get that state as followers.
 //!
 //! A bootstrap has to be unanimous. If a majority were enough, two wiped disks would start a second
 //! group while the third one has the data. A plan is never stored, so a replica with the wrong
@@ -20,7 +20,7 @@ use crate::api::config::{Config, Consent, Joining};
 use crate::api::error::NotMemberReason;
 use crate::protocol::check::CheckMeta;
 use crate::protocol::discovery::{BootstrapPlan, DiscoveryRequest, DiscoveryResponse, Header};
-use crate::protocol::discovery::{Newcomer, Presence};
+use crate::protocol::discovery::{Newcomer, Presence, Token};
 use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, MemberMeta};
 use little_raft::ReplicaID;
@@ -37,6 +37,7 @@ pub(crate) struct Joiner {
     /// Set if our configuration or a call asks us to bootstrap the group.
     plan: Option<BootstrapPlan>,
     is_restore: bool,
+    token: Token,
     consent: Consent,
     /// Whether our host remembers that we had data.
     is_lost: bool,
@@ -75,6 +76,7 @@ pub(crate) struct Joiner {
 enum Heard {
     Joiner { id: ReplicaID, plan: Option<BootstrapPlan>, at: Instant },
     Consenting { id: ReplicaID, at: Instant },
+    OtherToken { at: Instant },
     Member { group: GroupID, committed: CommittedMembership },
 }
 
@@ -110,6 +112,7 @@ impl Joiner {
             previous,
             seeds,
             is_restore,
+            token: config.token(),
             consent,
             plan,
             is_lost,
@@ -195,14 +198,16 @@ impl Joiner {
 
     pub(crate) fn request(&self) -> DiscoveryRequest {
         let join = self.wants_to_join.then(|| self.own.clone());
-        DiscoveryRequest { nonce: self.nonce, join, plan: self.plan.clone() }
+        DiscoveryRequest { nonce: self.nonce, join, plan: self.plan.clone(), token: self.token }
     }
 
     pub(crate) fn on_request(
         &mut self, from: &Address, request: &DiscoveryRequest, now: Instant,
     ) -> DiscoveryResponse {
-        let other =
-            request.plan.as_ref().filter(|plan| plan.initial_members.contains(&self.own.address));
+        let is_for_us = |plan: &&BootstrapPlan| {
+            request.token == self.token && plan.initial_members.contains(&self.own.address)
+        };
+        let other = request.plan.as_ref().filter(is_for_us);
         // For the initial members that we list ourselves, we compare the plans in their responses.
         if let Some((own, other)) = self.plan.as_ref().zip(other)
             && !own.initial_members.contains(from)
@@ -213,7 +218,9 @@ impl Joiner {
         let presence = if other.is_some_and(|other| self.consents_to(other)) {
             Presence::Consenting
         } else {
-            let plan = if self.objection(now).is_none() { self.plan.clone() } else { None };
+            // A sender of release 0.4 would not compare the tokens.
+            let is_willing = request.token == self.token && self.objection(now).is_none();
+            let plan = if is_willing { self.plan.clone() } else { None };
             if let Some((own, other)) = plan.as_ref().zip(other) {
                 let is_same = compare(own, other, from.to_string()).is_ok();
                 self.has_backed_another |= is_same && *from < self.own.address;
@@ -264,12 +271,15 @@ impl Joiner {
 
     pub(crate) fn on_response(
         &mut self, from: Address, group_id: Option<GroupID>, header: &Header,
-        response: DiscoveryResponse, now: Instant,
+        response: DiscoveryResponse, token: Token, now: Instant,
     ) {
         if response.nonce != self.nonce {
             return;
         }
         let heard = match response.presence {
+            Presence::Joiner { .. } | Presence::Consenting if token != self.token => {
+                Heard::OtherToken { at: now }
+            }
             Presence::Joiner { plan } => Heard::Joiner { id: header.from, plan, at: now },
             Presence::Consenting => Heard::Consenting { id: header.from, at: now },
             Presence::Member(committed) => {
@@ -353,10 +363,12 @@ impl Joiner {
     }
 
     fn reason_without_plan(&self) -> NotMemberReason {
-        let silent = self
-            .discovery_targets()
-            .into_iter()
-            .filter(|address| !matches!(self.heard.get(address), Some(Heard::Joiner { .. })));
+        let silent = self.discovery_targets().into_iter().filter(|address| {
+            !matches!(
+                self.heard.get(address),
+                Some(Heard::Joiner { .. } | Heard::OtherToken { .. })
+            )
+        });
         let addresses = Vec::from_iter(silent.map(Address::to_string));
         if addresses.is_empty() {
             NotMemberReason::NoGroup
@@ -409,6 +421,9 @@ impl Joiner {
                 Some(Heard::Consenting { id, at }) if now - *at < self.response_lifetime => {
                     initial_members.insert(*id, address.clone());
                 }
+                Some(Heard::OtherToken { at }) if now - *at < self.response_lifetime => {
+                    return Err(NotMemberReason::OtherToken { address: name });
+                }
                 _ => silent.push(name),
             }
         }
@@ -454,7 +469,7 @@ mod tests {
         let is_due = from.take_due_targets(now).contains(&to.own.address);
         if is_due {
             let response = to.on_request(&from.own.address, &from.request(), now);
-            from.on_response(to.own.address.clone(), None, &to.header(), response, now);
+            from.on_response(to.own.address.clone(), None, &to.header(), response, to.token, now);
         }
         is_due
     }
@@ -491,7 +506,7 @@ mod tests {
         let committed = CommittedMembership::initial([(1, member.clone())].into());
         let presence = Presence::Member(committed);
         let response = DiscoveryResponse { nonce: empty.nonce, former_ids: Vec::new(), presence };
-        empty.on_response(member.clone(), group, &Header::default(), response, now);
+        empty.on_response(member.clone(), group, &Header::default(), response, 0, now);
 
         let header = Header { from: 1, to: Some(7), ..Header::default() };
         let request = PeerMessage::DiscoveryRequest(DiscoveryRequest::default());

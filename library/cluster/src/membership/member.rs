@@ -145,6 +145,10 @@ impl LocalMember {
         self.has_changed |= replace(&mut self.member_meta.check, check) != check;
     }
 
+    pub(crate) fn set_upgraded(&mut self, is_upgraded: bool) {
+        self.has_changed |= replace(&mut self.member_meta.is_upgraded, is_upgraded) != is_upgraded;
+    }
+
     pub(crate) fn nominations(&self) -> &Nominations {
         &self.member_meta.nominations
     }
@@ -400,7 +404,7 @@ impl LocalMember {
 
     pub(crate) fn request(&self) -> DiscoveryRequest {
         let join = self.next_id.map(|id| self.claim_seat(id));
-        DiscoveryRequest { nonce: self.nonce, join, plan: None }
+        DiscoveryRequest { nonce: self.nonce, join, ..DiscoveryRequest::default() }
     }
 
     pub(crate) fn response(&self, request: &DiscoveryRequest) -> DiscoveryResponse {

@@ -4,6 +4,7 @@
 use super::meta::{Addresses, CommittedMembership, HighWaterMarks, Incarnation, Seats, Succession};
 use super::nomination::Nominations;
 use super::stats::PeerStats;
+use super::trailing::or_default;
 use crate::api::address::Address;
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
@@ -43,7 +44,13 @@ pub(crate) struct DiscoveryRequest {
     pub(crate) join: Option<Newcomer>,
     /// The sender's plan, if it wants to bootstrap the group.
     pub(crate) plan: Option<BootstrapPlan>,
+    /// The token of `plan`.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) token: Token,
 }
+
+/// The CRC-32 of a `Config::cluster_token`. Release 0.4 sends none, which counts as the empty token.
+pub(crate) type Token = u32;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DiscoveryResponse {

@@ -3,16 +3,18 @@
 
 use super::check::{DigestReport, ScanRemarks, Urgency};
 use super::commands::Commands;
-use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
+use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Token};
 use super::entry::{StreamID, Transition};
 use super::meta::{GroupID, Incarnation};
 use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
-use super::stats::{GroupHealth, Rollout};
+use super::stats::GroupHealth;
+use super::trailing::or_default;
 use crate::api::address::Address;
 use crate::api::error::AddressError;
 use crate::api::pending::Wakers;
 use crate::api::phase::Phase;
+use crate::util::rollout::Rollout;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
 use little_raft_codec::FieldDigests;
@@ -46,7 +48,12 @@ pub(crate) enum PeerMessage {
     /// Asks who is at an address.
     DiscoveryRequest(DiscoveryRequest),
     /// The answer to a `DiscoveryRequest`, with the leader that its sender hears from.
-    DiscoveryResponse { response: DiscoveryResponse, leadership: Option<Leadership> },
+    DiscoveryResponse {
+        response: DiscoveryResponse,
+        leadership: Option<Leadership>,
+        #[serde(deserialize_with = "or_default")]
+        token: Token,
+    },
     /// Asks the leader for a part of the snapshot that it has announced.
     Fetch(Fetch),
     /// The leader's answer to a `Fetch`.
@@ -215,10 +222,8 @@ impl PeerMessage {
 
     /// Whether a [`Rollout`] follows this message. A leader and its followers keep sending these.
     pub(crate) fn tells_rollout(&self) -> bool {
-        match self {
-            PeerMessage::Raft(message) => matches!(message.body, Body::AppendResponse { .. }),
-            other => matches!(other, PeerMessage::GroupHealth { .. }),
-        }
+        let PeerMessage::Raft(message) = self else { return false };
+        matches!(message.body, Body::Append { .. } | Body::AppendResponse { .. })
     }
 
     pub(crate) fn into_packet(

@@ -3,6 +3,7 @@
 
 use super::check::CheckMeta;
 use super::nomination::Nominations;
+use super::trailing::or_default;
 use crate::api::address::Address;
 use crate::api::error::FenceReason;
 use crate::api::store::Owner;
@@ -70,6 +71,9 @@ pub(crate) struct MemberMeta {
     pub(crate) succession: Succession,
     pub(crate) seats: Seats,
     pub(crate) nominations: Nominations,
+    /// Whether all members have run release 0.5 at the same time. A start of 0.4 drops this field.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) is_upgraded: bool,
 }
 
 /// What we know about restored groups at our members' addresses; see `membership::succession`.
@@ -212,6 +216,7 @@ impl MemberMeta {
             check: CheckMeta::default(),
             succession: Succession::default(),
             nominations: Nominations::default(),
+            is_upgraded: false,
         }
     }
 

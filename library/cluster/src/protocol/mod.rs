@@ -14,6 +14,7 @@
 //! * `snapshot`: the bytes of a snapshot, and the messages that transfer them.
 //! * `meta`: a replica's metadata, including its incarnation history.
 //! * `identity`: the IDs that tie a log or a connection to its owner.
+//! * `trailing`: fields that an earlier release does not know.
 
 pub(crate) mod backlog;
 pub mod check;
@@ -29,3 +30,4 @@ pub(crate) mod nomination;
 pub(crate) mod packet;
 pub(crate) mod snapshot;
 pub(crate) mod stats;
+pub(crate) mod trailing;

@@ -3,6 +3,7 @@
 use super::check::OrderDifference;
 use crate::api::health::{LastCheck, MemberHealth, SnapshotProgress};
 use crate::api::phase::Phase;
+use crate::util::rollout::Rollout;
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -40,14 +41,6 @@ pub(crate) struct PeerStats {
     /// This follows the message, where release 0.4 ignores it.
     #[serde(skip)]
     pub(crate) rollout: Option<Rollout>,
-}
-
-/// What a replica of release 0.5 or later knows of its group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Rollout {
-    /// A member ran 0.4 when it last answered the leader.
-    Mixed,
-    Complete,
 }
 
 impl PeerStats {

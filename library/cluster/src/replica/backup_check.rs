@@ -7,12 +7,22 @@
 use super::shared::Shared;
 use crate::api::dyn_store::DynStore;
 use crate::api::error::Error;
+use crate::backup::header::Origin;
 use crate::protocol::message::Change;
+use crate::protocol::meta::GroupID;
+use crate::util::rollout::Rollout;
 use crate::util::ticker::TICK;
 use little_raft_system as system;
 use little_raft_system::thread;
 
 impl Shared {
+    pub(crate) fn origin_of_backups(&self) -> Origin {
+        self.status.read(|status| {
+            let is_upgraded = status.rollout == Rollout::Complete;
+            status.group_id.map_or(Origin::Unknown, |group| Origin::of(GroupID(group), is_upgraded))
+        })
+    }
+
     /// Blocks until a new round has confirmed our data, if the store needs that.
     pub(crate) fn confirm_backup(&self) -> Result<(), Error> {
         let has_checks = self.config.consistency_check_interval.is_some();

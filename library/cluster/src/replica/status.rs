@@ -12,6 +12,7 @@ use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
 use crate::storage::crash_marker::CommandPlace;
 use crate::storage::space::SpaceEstimate;
+use crate::util::rollout::Rollout;
 use little_raft::{Index, ReplicaID, Role, Status};
 use little_raft_system as system;
 use little_raft_system::files::Space;
@@ -34,6 +35,8 @@ pub(crate) struct ReplicaStatus {
     pub(crate) lifecycle: Lifecycle,
     /// The ID of our group, or `None` until we are a member.
     pub(crate) group_id: Option<u64>,
+    /// Whether all members run this release of the library.
+    pub(crate) rollout: Rollout,
     /// The addresses of the latest membership.
     pub(crate) members: Addresses,
     /// The voters among `members`. Unlike `core`, this field outlasts a stop.

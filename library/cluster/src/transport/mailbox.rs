@@ -1,6 +1,7 @@
 //! A replica in this process, as the network and other threads see it.
 
 use super::inbox::{Inbox, PeerEventKind, Received};
+use super::notices::Notices;
 use crate::api::address::Address;
 use crate::api::progress::Meters;
 use crate::util::logger::Logger;
@@ -20,8 +21,8 @@ pub(crate) struct Mailbox {
     id: AtomicUsize,
     pub(crate) address: Address,
     pub(crate) logger: Logger,
-    /// The connections that our host has refused, or that were refused to it.
-    pub(crate) refusals: Option<Arc<Logger>>,
+    /// What is wrong with our host's connections, if it has any.
+    pub(crate) notices: Option<Arc<Notices>>,
     pub(crate) meters: Meters,
     /// The address of each member that the group has had since our start, and whether it is still a
     /// member.
@@ -35,14 +36,14 @@ pub(crate) struct Mailbox {
 
 impl Mailbox {
     pub(crate) fn new(
-        id: ReplicaID, address: Address, name: String, refusals: Option<Arc<Logger>>,
+        id: ReplicaID, address: Address, name: String, notices: Option<Arc<Notices>>,
     ) -> Arc<Mailbox> {
         let (notify_msg, recv_msg) = bounded(1);
         Arc::new(Mailbox {
             id: AtomicUsize::new(id),
             address,
             logger: Logger::new(name),
-            refusals,
+            notices,
             meters: Meters::default(),
             members: Mutex::default(),
             inbox: Mutex::default(),

@@ -12,6 +12,7 @@
 //
 // * `inbox`: the packets and peer events that wait for a replica.
 // * `mailbox`: holds the inbox, and lets other threads wake or halt the replica.
+// * `notices`: the warnings about a host's connections.
 // * `sender`: the replica's own end, which sends packets and empties the inbox.
 // * `split`: cuts long messages into short ones.
 // * `memory`, `tcp`: the two networks.
@@ -19,6 +20,7 @@
 pub(crate) mod inbox;
 pub(crate) mod mailbox;
 pub(crate) mod memory;
+pub(crate) mod notices;
 pub(crate) mod sender;
 pub(crate) mod split;
 pub(crate) mod tcp;

@@ -40,6 +40,11 @@ impl Logger {
         &self.name
     }
 
+    /// The problem with this text is over.
+    pub(crate) fn forget(&self, text: &str) {
+        self.recent.lock().remove(text);
+    }
+
     pub(crate) fn forget_recent(&self) {
         self.recent.lock().clear();
     }

@@ -5,7 +5,12 @@
 //! upgraded, and then stopped for a rollback, just before B is upgraded. The latest words of both
 //! name the new release, but A comes back with the old one. So we must have heard from each member
 //! since the latest start of any other, which shows that their processes have run at the same time.
+//!
+//! The library asks the same about itself, through a [`Gate`], before it writes a new format.
 
+use little_raft::ReplicaID;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
@@ -36,6 +41,83 @@ pub(crate) fn find_laggard<M, T>(
     unconfirmed.map(|(member, _)| *member)
 }
 
+/// What a replica of release 0.5 or later knows of its group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Rollout {
+    /// A member ran 0.4 when it last answered the leader.
+    Mixed,
+    /// No member is known to run 0.4, but one that is silent might.
+    #[default]
+    Unconfirmed,
+    /// All members have run 0.5 at the same time, so none of them may go back.
+    Complete,
+}
+
+/// Keeps track of our own [`Rollout`]. A leader and its followers say what they know in each append
+/// and in each response, and release 0.4 says nothing.
+#[derive(Default)]
+pub(crate) struct Gate {
+    pub(crate) rollout: Rollout,
+    /// The followers that have answered us, each with the incarnation that did.
+    followers: BTreeMap<ReplicaID, Follower>,
+}
+
+struct Follower {
+    incarnation: Option<usize>,
+    is_upgraded: bool,
+    heard: RangeInclusive<Instant>,
+}
+
+impl Gate {
+    pub(crate) fn new(is_open: bool) -> Gate {
+        let rollout = if is_open { Rollout::Complete } else { Rollout::Unconfirmed };
+        Gate { rollout, followers: BTreeMap::new() }
+    }
+
+    pub(crate) fn on_leader(&mut self, said: Option<Rollout>) {
+        self.followers.clear();
+        // A leader that was down when the gate opened knows less than we do.
+        if self.rollout != Rollout::Complete || said != Some(Rollout::Unconfirmed) {
+            self.rollout = said.unwrap_or(Rollout::Mixed);
+        }
+    }
+
+    pub(crate) fn on_follower(
+        &mut self, id: ReplicaID, incarnation: Option<usize>, said: Option<Rollout>, now: Instant,
+    ) {
+        match said {
+            None => self.rollout = Rollout::Mixed,
+            Some(Rollout::Complete) if self.rollout != Rollout::Mixed => {
+                self.rollout = Rollout::Complete;
+            }
+            Some(_) => {}
+        }
+        if self.rollout == Rollout::Complete {
+            return;
+        }
+        let known = self.followers.get(&id).filter(|known| known.incarnation == incarnation);
+        let heard = known.map_or(now, |known| *known.heard.start())..=now;
+        self.followers.insert(id, Follower { incarnation, is_upgraded: said.is_some(), heard });
+    }
+
+    /// While we lead these `followers`, decides whether they have all upgraded.
+    pub(crate) fn check(&mut self, followers: &BTreeSet<ReplicaID>) {
+        self.followers.retain(|id, _| followers.contains(id));
+        let sighting = |id| {
+            let Follower { is_upgraded, heard, .. } = self.followers.get(id)?;
+            Some(Sighting { claim: *is_upgraded, heard: heard.clone() })
+        };
+        let sightings = Vec::from_iter(followers.iter().map(|id| (id, sighting(id))));
+        self.rollout = if self.followers.values().any(|follower| !follower.is_upgraded) {
+            Rollout::Mixed
+        } else if find_laggard(&sightings, None, |is_upgraded| *is_upgraded).is_some() {
+            Rollout::Unconfirmed
+        } else {
+            Rollout::Complete
+        };
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -59,5 +141,28 @@ mod tests {
         }
         let silent = [("only", seen(2, 0, 2))];
         assert_eq!(find_laggard(&silent, Some(at(3)), |_| true), Some(&"only"));
+    }
+
+    #[test]
+    fn the_gate_opens_once_all_followers_have_answered_with_the_new_release() {
+        use Rollout::{Complete, Mixed, Unconfirmed};
+        let mut now = Instant::now();
+        let mut gate = Gate::default();
+        for (id, incarnation, said, expected) in [
+            (2, 1, Some(Unconfirmed), Unconfirmed),
+            (3, 1, None, Mixed),
+            // 2 may have been stopped for a rollback before 3 was upgraded.
+            (3, 2, Some(Unconfirmed), Unconfirmed),
+            (2, 1, Some(Unconfirmed), Complete),
+        ] {
+            now += Duration::from_secs(1);
+            gate.on_follower(id, Some(incarnation), said, now);
+            gate.check(&[2, 3].into());
+            assert_eq!(gate.rollout, expected);
+        }
+        gate.on_leader(Some(Unconfirmed));
+        assert_eq!(gate.rollout, Complete);
+        gate.on_leader(None);
+        assert_eq!(gate.rollout, Mixed);
     }
 }

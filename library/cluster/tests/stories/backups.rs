@@ -3,8 +3,11 @@
 use crate::restarts::files_with;
 use crate::support::*;
 use little_raft_cluster::backup::{self, Recovery, recover};
+use little_raft_cluster::error::NotMemberReason;
+use little_raft_cluster::{Config, Error, Handle};
 use std::fs;
 use std::io::ErrorKind;
+use std::path::Path;
 use test_support::fixtures;
 
 #[test]
@@ -119,4 +122,87 @@ fn only_the_owner_can_read_a_host_and_its_backups() {
             unvisited.extend(fs::read_dir(path).unwrap().map(|file| file.unwrap().path()));
         }
     }
+}
+
+fn sums_in(dir: &Path) -> Vec<i64> {
+    let sum_in = |file: fs::DirEntry| backup::read::<Sum>(file.path()).unwrap().value;
+    let mut sums = Vec::from_iter(dir.read_dir().unwrap().map(|file| sum_in(file.unwrap())));
+    sums.sort();
+    sums
+}
+
+#[test]
+fn a_restored_group_keeps_its_predecessors_backup_and_leaves_newer_and_unrelated_ones_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let nightly = dir.path().join("nightly");
+    let disks = [(); 4].map(|()| Disks::new(1, 0));
+    let restore = |disks: &Disks, file: &Path| {
+        let config = disks.config.clone().restoring_from(&backup::verify(file).unwrap());
+        let replica =
+            disks.host(1).start("main", config, backup::read::<Sum>(file).unwrap()).unwrap();
+        replica.submit(1).wait().unwrap();
+        replica
+    };
+    let is_refused =
+        |result: std::io::Result<()>| result.unwrap_err().kind() == ErrorKind::AlreadyExists;
+
+    let production = disks[0].start::<Sum>(1);
+    production.submit(100).wait().unwrap();
+    production.write_backup(&nightly).unwrap();
+    let staging = restore(&disks[1], &nightly);
+    production.submit(42).wait().unwrap();
+    production.write_backup(&nightly).unwrap();
+    assert!(is_refused(staging.write_backup(&nightly)));
+    production.write_backup(&nightly).unwrap();
+    assert_eq!(sums_in(dir.path()), [142]);
+
+    let successor = restore(&disks[2], &nightly);
+    for _ in 0..2 {
+        successor.write_backup(&nightly).unwrap();
+        assert_eq!(sums_in(dir.path()), [142, 143]);
+    }
+
+    let other = dir.path().join("other");
+    disks[3].start::<Sum>(1).write_backup(&other).unwrap();
+    let elsewhere = Disks::new(1, 0);
+    assert!(is_refused(restore(&elsewhere, &other).write_backup(&nightly)));
+    assert_eq!(sums_in(dir.path()), [0, 142, 143]);
+}
+
+#[test]
+fn a_group_remembers_that_all_members_can_read_the_new_backups() {
+    let disks = Disks::new(3, 0);
+    let file = disks.dir(1).with_file_name("backup");
+    let is_new = |replica: &Handle<Sum>| {
+        let is_written = replica.write_backup(&file).is_ok();
+        is_written && fs::read(&file).unwrap().starts_with(b"little_raft_cluster backup 2")
+    };
+    let replicas = disks.bootstrap::<Sum, 3>();
+    wait_until("the gate", || replicas.iter().all(is_new));
+    drop(replicas);
+    let quorum = [1, 2].map(|id| disks.start::<Sum>(id));
+    insist(|| quorum[0].submit(1).wait());
+    assert!(quorum.iter().all(is_new));
+}
+
+#[test]
+fn a_waiting_replica_takes_no_part_in_the_restore_of_a_cluster_with_another_token() {
+    let disks = Disks::new(2, 0);
+    let file = disks.dir(1).with_file_name("backup");
+    backup::write(&file, &Sum { value: 7 }).unwrap();
+    let wait_with = |id, token: &str| {
+        let mut config = Config::new(&disks.config.seeds).consenting();
+        config.cluster_token = token.into();
+        disks.host(id).start("main", config, Sum::default()).unwrap()
+    };
+    let staging = wait_with(1, "staging");
+    for token in ["production", ""] {
+        let other = wait_with(2, token);
+        let reason = NotMemberReason::OtherToken { address: other.address().into() };
+        assert_eq!(staging.bootstrap_from(&file), Err(Error::NotMember(reason.clone())));
+        assert_eq!(staging.bootstrap(), Err(Error::NotMember(reason)));
+    }
+    let own = wait_with(2, "staging");
+    staging.bootstrap_from(&file).unwrap();
+    assert_eq!(insist(|| own.read(|sum| sum.value).wait()), 7);
 }

@@ -20,9 +20,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The guarantee lets a replica send this many commands before it knows what they cost, plus
-/// `GROWTH` for each that it has just had in flight.
+/// a little more than it has steadily had in flight.
 const FIRST_COMMANDS: u32 = 32;
-const GROWTH: u32 = 8;
 /// These only keep a run short.
 const MAX_BYTES: u32 = 10_000_000;
 const MAX_STEPS: u32 = 100;
@@ -65,9 +64,9 @@ impl Load {
             Some(writer) if chance(0.5) => vec![writer],
             _ => members.to_vec(),
         };
-        let cheap_before = one_of([0, 0, 2, 16]);
+        let cheap_before = one_of([0, 0, 2, 16, 128]);
         // A probe may just have been in flight too.
-        let at_risk = (FIRST_COMMANDS + GROWTH * cheap_before.max(1)) * writers.len() as u32;
+        let at_risk = (FIRST_COMMANDS + cheap_before * 9 / 8 + 1) * writers.len() as u32;
         // Even the cheapest commands add up to a few timeouts.
         let cheapest = 4.0 / f64::from(max_commands);
         let dearest = 0.5 / f64::from(at_risk);
@@ -225,7 +224,7 @@ pub(crate) fn load_beyond_the_guarantee() {
     let has_backlog = match dice::within(0..4) {
         0 => {
             count("floods that are suddenly costly");
-            load.cheap_before = 128;
+            load.cheap_before = 1_024;
             true
         }
         1 if scenario().kind != Kind::State => {

@@ -9,11 +9,11 @@ use little_raft_cluster::endpoint::TcpNetwork;
 use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Error, Host};
 use parking_lot::Mutex;
-use std::io::{self, ErrorKind, Write};
-use std::net::TcpStream;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
-use std::{env, fs};
+use std::{env, fs, thread};
 use test_support::free_address;
 
 const OLD: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
@@ -106,6 +106,7 @@ fn a_copy_of_the_program_gets_nothing_without_the_secret_and_both_sides_say_why(
 
 #[test]
 fn a_running_cluster_gets_a_secret_and_then_another_one() {
+    keep_warnings();
     let disks = Disks::new(3, 0);
     let mut replicas = Vec::from_iter((1..=3).map(|id| boot(&disks, id, "none")));
     let mut written = 0;
@@ -117,6 +118,43 @@ fn a_running_cluster_gets_a_secret_and_then_another_one() {
             written += 1;
             replicas.iter().for_each(|replica| assert_has(replica, 0..written));
         }
+    }
+    for address in disks.addresses.values() {
+        assert_eq!(warnings_with(&format!("host {address} closed a connection")), 0);
+    }
+}
+
+#[test]
+fn a_peer_that_hangs_up_is_not_said_to_lack_the_secret() {
+    keep_warnings();
+    let disks = Disks::new(2, 0);
+    let dying = TcpListener::bind(disks.address(2)).unwrap();
+    thread::spawn(move || {
+        for mut stream in dying.incoming().flatten() {
+            let _ = stream.read(&mut [0; 100]);
+        }
+    });
+    let _replica = boot(&disks, 1, OLD);
+    let peer = disks.address(2);
+    wait_for_warning(&format!("cannot reach {peer}: the peer hung up"));
+    assert_eq!(warnings_with(&format!("{peer}: the peer does not share")), 0);
+}
+
+#[test]
+fn a_host_beyond_loopback_warns_while_it_accepts_none_beside_a_secret() {
+    let both = &format!("{OLD},none")[..];
+    for (listen_at, secrets, warns) in [
+        ("0.0.0.0:0", both, true),
+        ("0.0.0.0:0", OLD, false),
+        ("0.0.0.0:0", "none", false),
+        ("127.0.0.1:0", both, false),
+    ] {
+        let disks = Disks::new(1, 0);
+        let transport = Transport::tcp_at(listen_at).with_secret(secrets).unwrap();
+        let host = Host::open_with(disks.dir(1), CLUSTER, disks.address(1), transport).unwrap();
+        let health = run(&host, "main", &disks.config).health();
+        assert_eq!(health.is_secret_optional, warns);
+        assert_eq!(health.warnings.iter().any(|it| it.contains("RAFT_SECRET")), warns);
     }
 }
 

@@ -331,3 +331,22 @@ fn an_ordinary_certificate_must_name_the_host_and_satisfy_the_program() {
     let traffic = host.traffic()[disks.address(2)];
     assert!(traffic.sent_bytes > 0 && traffic.received_bytes > 0);
 }
+
+#[test]
+fn a_renewed_certificate_that_lacks_our_address_is_not_loaded_and_the_health_says_so() {
+    let authority = Authority::new();
+    let disks = Disks::new(1, 0);
+    authority.sign("127.0.0.1", days(1, 365));
+    let [ca, certificate, key] = ["ca", "cert", "key"].map(|file| authority.path(file));
+    let tls = Tls::open_for_hosts(ca, certificate, key, |_| true).unwrap();
+    let host = Host::open_with(disks.dir(1), CLUSTER, disks.address(1), over_tcp(tls.clone()));
+    let replica = host.unwrap().start("main", disks.config.clone(), Sum::default()).unwrap();
+    let warns = || replica.health().warnings.iter().any(|it| it.contains("for the name 127.0.0.1"));
+    let expiry = tls.expires_at();
+
+    authority.sign("other.example", days(1, 500));
+    wait_until("the warning", warns);
+    assert_eq!(tls.expires_at(), expiry);
+    authority.sign("127.0.0.1", days(1, 500));
+    wait_until("the renewal", || tls.expires_at() > expiry && !warns());
+}

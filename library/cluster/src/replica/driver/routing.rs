@@ -8,7 +8,6 @@ use crate::protocol::backlog::decline_entries;
 use crate::protocol::message::{Change, Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::Fetch;
-use crate::protocol::stats::Rollout;
 use crate::replica::confirmations::Unconfirmed;
 use crate::replica::message_bus::{Delivery, Source};
 use crate::snapshot::receiver::Arrival;
@@ -18,7 +17,6 @@ use little_raft_system as system;
 use little_raft_system::simulator::Action;
 use std::io;
 use std::mem::take;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 /// Sending.
@@ -119,7 +117,6 @@ impl Driver {
         for Delivery { source, stats, message } in self.bus.receive() {
             if let Some(stats) = stats {
                 self.monitor.peers.insert(source.id, stats, now);
-                self.on_rollout(source.id, &message, stats.rollout);
             }
             if let Some(number) = source.incarnation() {
                 self.shared.notes.lock().on_incarnation(source.id, number);
@@ -131,18 +128,6 @@ impl Driver {
         }
         self.flush(output);
         for_core
-    }
-
-    /// A leader learns from its followers whether one of them runs 0.4, and tells them all.
-    fn on_rollout(&mut self, from: ReplicaID, message: &PeerMessage, rollout: Option<Rollout>) {
-        match message {
-            _ if !message.tells_rollout() => {}
-            PeerMessage::GroupHealth { .. } => {
-                self.shared.is_mixed.store(rollout != Some(Rollout::Complete), Relaxed);
-            }
-            _ if rollout.is_some() => _ = self.old_peers.remove(&from),
-            _ => _ = self.old_peers.insert(from),
-        }
     }
 
     /// Gives a message to the feature that it belongs to. Returns what the core gets, if anything.
@@ -180,7 +165,7 @@ impl Driver {
                 }
                 self.bus.on_discovery_request(source, request, self.leadership);
             }
-            PeerMessage::DiscoveryResponse { response, leadership } => {
+            PeerMessage::DiscoveryResponse { response, leadership, .. } => {
                 self.bus.on_discovery_response(source, response, leadership);
             }
 

@@ -52,6 +52,19 @@ pub(super) struct Credentials {
     pub(super) server: Arc<ServerConfig>,
     /// The lifetime of the certificate in our chain that expires first.
     pub(super) lifetime: Option<Range<SystemTime>>,
+    chain: Vec<CertificateDer<'static>>,
+    of_servers: Arc<WebPkiServerVerifier>,
+}
+
+impl Credentials {
+    /// Says why a peer that dials us at `address` would refuse our certificate.
+    pub(super) fn check_at(&self, address: &str, rule: Rule) -> Result<(), String> {
+        let name = rule.name_at(address).map_err(|error| error.to_string())?;
+        let Credentials { chain, of_servers, .. } = self;
+        let result =
+            of_servers.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now());
+        result.map(drop).map_err(explain)
+    }
 }
 
 impl Paths {
@@ -101,7 +114,7 @@ fn credentials(
         .map_err(explain)?;
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
-        .with_webpki_verifier(of_servers)
+        .with_webpki_verifier(of_servers.clone())
         .with_client_auth_cert(chain.clone(), key.clone_key())?;
     // Our connections are few and last long, so each can afford to check the certificates in full.
     server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -115,7 +128,13 @@ fn credentials(
         .filter_map(lifetime_of)
         .filter(|it| it.end >= SystemTime::now());
     let lifetime = lifetimes.min_by_key(|lifetime| lifetime.end);
-    Ok(Credentials { client: Arc::new(client), server: Arc::new(server), lifetime })
+    Ok(Credentials {
+        client: Arc::new(client),
+        server: Arc::new(server),
+        lifetime,
+        chain: chain.clone(),
+        of_servers,
+    })
 }
 
 fn name() -> ServerName<'static> {
@@ -192,6 +211,6 @@ fn read_all<T: PemObject>(path: &Path) -> io::Result<Vec<T>> {
     }
 }
 
-fn unusable(path: &Path, reason: impl Display) -> io::Error {
+pub(super) fn unusable(path: &Path, reason: impl Display) -> io::Error {
     io::Error::new(ErrorKind::InvalidInput, format!("cannot use {}: {reason}", path.display()))
 }

@@ -5,6 +5,7 @@ use super::frame::{ConnectionID, Frame, Hello, NEWEST_VERSION, OLDEST_VERSION, P
 use super::frame::{HEADER_BYTES, invalid};
 use super::handshakes::{Connections, Stage};
 use super::link::{Group, Link};
+use super::noise::UNKNOWN_SECRET;
 use super::outgoing::ensure_dialer;
 use super::peers::{MAX_SILENCE, Peers};
 use super::transport::{Credential, TIMEOUT, foreign_protocol};
@@ -17,6 +18,7 @@ use little_raft_system::streams::{Port, Stream};
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::{self, JoinHandle};
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -97,11 +99,15 @@ impl Acceptor {
         let stage = self.connections.lock().add(&socket, sender);
         let peers = self.peers.clone();
         thread::spawn("raft reader", move || {
-            if let Err(error) = serve(&peers, &socket, &stage)
-                && error.kind() == ErrorKind::InvalidData
-            {
-                let from = sender.map(|ip| format!(" from {ip}")).unwrap_or_default();
-                peers.refusals.warn(NETWORK, &format!("closed a connection{from}: {error}"));
+            let Err(error) = serve(&peers, &socket, sender, &stage) else { return };
+            let refusals = &peers.notices.refusals;
+            match error.kind() {
+                ErrorKind::InvalidData => refusals.warn(NETWORK, &closed(sender, &error)),
+                // During a rotation, the peer comes straight back with its next secret.
+                ErrorKind::PermissionDenied => {
+                    refusals.warn_if_lasting(NETWORK, &closed(sender, &error));
+                }
+                _ => {}
             }
         })?;
         Ok(())
@@ -112,9 +118,19 @@ impl Acceptor {
     }
 }
 
+fn closed(sender: Option<IpAddr>, reason: &dyn Display) -> String {
+    let from = sender.map(|ip| format!(" from {ip}")).unwrap_or_default();
+    format!("closed a connection{from}: {reason}")
+}
+
 /// Answers the handshake, and then delivers packets until the connection ends.
-fn serve(peers: &Arc<Peers>, socket: &Arc<dyn Stream>, stage: &Mutex<Stage>) -> io::Result<()> {
+fn serve(
+    peers: &Arc<Peers>, socket: &Arc<dyn Stream>, sender: Option<IpAddr>, stage: &Mutex<Stage>,
+) -> io::Result<()> {
     let (mut wire, credential) = peers.transport.prepare_accepted(&**socket)?;
+    if credential != Credential::Missing {
+        peers.notices.refusals.forget(&closed(sender, &UNKNOWN_SECRET));
+    }
     if credential == Credential::Valid
         && let stage @ Stage::Anonymous = &mut *stage.lock()
     {

@@ -43,7 +43,7 @@ pub(crate) mod transport;
 
 use super::mailbox::Mailbox;
 use super::sender::{Attachment, Dropped, PacketSender};
-use crate::api::address::{Address, check_group_name, is_loopback};
+use crate::api::address::{Address, check_group_name};
 use crate::protocol::packet::Packet;
 use crate::util::logger::Logger;
 use crate::util::subjects::NETWORK;
@@ -104,14 +104,14 @@ impl Multiplexer {
         cluster: &str, mut address: Address, mut transport: Transport,
     ) -> io::Result<Multiplexer> {
         let socket = listen(&transport, &address)?;
+        let mut reachable_at = address.to_string();
         if let Some(socket) = &socket {
             let bound = socket.local_addr()?;
-            transport.settle_access(bound.ip().to_canonical().is_loopback(), &bound.to_string())?;
+            reachable_at = bound.to_string();
             address = Address::parse(&with_real_port(address.as_str(), bound))?;
-        } else {
-            transport.settle_access(is_loopback(address.as_str()), address.as_str())?;
         }
-        let peers = Arc::new(Peers::new(cluster.into(), address, transport));
+        let notices = transport.settle_access(&reachable_at, &address)?;
+        let peers = Arc::new(Peers::new(cluster.into(), address, transport, notices));
         let incoming = Arc::new(Acceptor::new(peers.clone()));
         let listener =
             socket.map(|socket| Listener::start(socket, incoming.clone())).transpose()?;
@@ -156,8 +156,8 @@ impl Multiplexer {
         }
         let address = self.own_address();
         let name = format!("replica {address} of {group}");
-        let refusals = self.sockets.peers.refusals.clone();
-        let mailbox = Mailbox::new(id, address.clone(), name, Some(refusals));
+        let notices = self.sockets.peers.notices.clone();
+        let mailbox = Mailbox::new(id, address.clone(), name, Some(notices));
         let group = Arc::new(Group { name: group.into(), mailbox: mailbox.clone() });
         groups.insert(group.name.clone(), group.clone());
         Ok(PacketSender::new(mailbox, Box::new(TcpAttachment { network: self.clone(), group })))

@@ -8,7 +8,7 @@
 //!
 //! A record is a Noise message with its length in front of it, as a `u16`. All frames are inside the
 //! records, beginning with `Hello`. So a stranger learns nothing, and somebody who repeats a recorded
-//! message 1 cannot send a frame.
+//! message 1 cannot send a frame. An acceptor that lacks the secret answers with [`REFUSAL`].
 
 use super::frame::{invalid, read_array, refused};
 use super::secret::{Access, Secret};
@@ -24,9 +24,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 pub(super) const MAGIC: [u8; 6] = *b"LRAFTs";
+pub(super) const UNKNOWN_SECRET: &str =
+    "the peer has a secret that we lack: compare RAFT_SECRET on both hosts";
 const PROTOCOL: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 /// A public key and a tag.
 const HANDSHAKE_BYTES: usize = 48;
+/// What takes the place of message 2 if the acceptor cannot decrypt message 1.
+const REFUSAL: [u8; HANDSHAKE_BYTES] = [0; HANDSHAKE_BYTES];
 const LENGTH_BYTES: usize = size_of::<u16>();
 const TAG_BYTES: usize = 16;
 /// The content of a record. It is about a piece, so that a slow link shows progress as often as it
@@ -81,16 +85,24 @@ fn next_message(noise: &mut HandshakeState) -> io::Result<[u8; HANDSHAKE_BYTES]>
 pub(super) fn connect<'a>(
     mut socket: &'a dyn Stream, secret: &Secret,
 ) -> io::Result<Encrypted<'a>> {
-    const LACKS_IT: &str = "the peer does not share our secret: compare RAFT_SECRET on both hosts";
     let noise = builder(secret).and_then(snow::Builder::build_initiator);
     let mut noise = noise.map_err(io::Error::other)?;
     socket.write_all(&[&MAGIC[..], &next_message(&mut noise)?].concat())?;
-    // A peer that lacks the secret hangs up, whereas silence says nothing about the secret.
     let answer: [u8; HANDSHAKE_BYTES] = read_array(&mut socket).map_err(|it| match it.kind() {
-        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => refused(LACKS_IT),
+        // The peer may have died. But this is also how release 0.4 refuses a secret.
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => io::Error::new(
+            ErrorKind::ConnectionAborted,
+            "the peer hung up during the handshake: check that it runs, and what its log says",
+        ),
         _ => io::Error::other(format!("the peer does not answer the handshake: {it}")),
     })?;
-    noise.read_message(&answer, &mut []).map_err(|_| refused(LACKS_IT))?;
+    if answer == REFUSAL {
+        return Err(refused(
+            "the peer does not share our secret: compare RAFT_SECRET on both hosts",
+        ));
+    }
+    let is_foreign = |_| io::Error::other("the peer does not speak our protocol");
+    noise.read_message(&answer, &mut []).map_err(is_foreign)?;
     Encrypted::new(socket, noise)
 }
 
@@ -106,7 +118,8 @@ pub(super) fn accept<'a>(mut socket: &'a dyn Stream, ways: &[Access]) -> io::Res
             return Encrypted::new(socket, noise);
         }
     }
-    Err(invalid("the peer has a secret that we lack: compare RAFT_SECRET on both hosts"))
+    socket.write_all(&REFUSAL)?;
+    Err(refused(UNKNOWN_SECRET))
 }
 
 /// Performs the dialer's side of the handshake, and sends `content` in records.

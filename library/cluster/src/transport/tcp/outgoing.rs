@@ -115,7 +115,7 @@ impl Dialer {
         } else if peers.was_removed(to) {
             // Nobody needs to hear about a peer that is meant to be gone.
         } else if error.kind() == ErrorKind::PermissionDenied {
-            peers.refusals.warn(NETWORK, &format!("cannot reach {to}: {error}"));
+            peers.notices.refusals.warn(NETWORK, &format!("cannot reach {to}: {error}"));
         } else if !outage.is_logged {
             outage.is_logged = true;
             peers.logger.warn(NETWORK, &format!("cannot reach {to}: {error}"));
@@ -145,7 +145,10 @@ impl Dialer {
         let mut result = Ok(());
         for access in &self.peers.transport.access {
             result = self.serve(address, access);
-            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+            let may_be_refusal = |error: &io::Error| {
+                matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ConnectionAborted)
+            };
+            if !result.as_ref().is_err_and(may_be_refusal) {
                 break;
             }
         }

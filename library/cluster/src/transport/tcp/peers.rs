@@ -10,6 +10,7 @@ use super::link::{Group, Link};
 use super::transport::Transport;
 use crate::api::address::Address;
 use crate::transport::inbox::PeerEventKind;
+use crate::transport::notices::Notices;
 use crate::util::logger::Logger;
 use little_raft_system as system;
 use little_raft_system::Limit;
@@ -35,9 +36,7 @@ pub(super) struct Peers {
     pub(super) transport: Transport,
     pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
     pub(super) logger: Logger,
-    /// For connections that either side has refused. Each group shows these warnings in its health.
-    /// Strangers can cause any number of them, so they have a rate limit of their own.
-    pub(super) refusals: Arc<Logger>,
+    pub(super) notices: Arc<Notices>,
     /// Whether any of our groups has had rare heartbeats. We then report more often, and watch our
     /// peers.
     pub(super) has_rare_heartbeats: AtomicBool,
@@ -70,10 +69,12 @@ impl Drop for Peer {
 }
 
 impl Peers {
-    pub(super) fn new(cluster: String, own: Address, transport: Transport) -> Peers {
+    pub(super) fn new(
+        cluster: String, own: Address, transport: Transport, notices: Notices,
+    ) -> Peers {
         Peers {
             logger: Logger::new(format!("host {own}")),
-            refusals: Arc::new(Logger::new(format!("host {own}"))),
+            notices: Arc::new(notices),
             cluster,
             own,
             process: ProcessID(system::random()),

@@ -5,7 +5,7 @@
 //! a thread watches the files. The files may be on a mount that hangs, which is why no connection
 //! ever touches them.
 
-use super::certificates::{Content, Credentials, Paths, Rule, explain};
+use super::certificates::{Content, Credentials, Paths, Rule, explain, unusable};
 use super::frame::invalid;
 use crate::util::logger::Logger;
 use crate::util::subjects::NETWORK;
@@ -13,7 +13,9 @@ use little_raft_system::streams::Stream;
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread;
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
+use std::collections::BTreeSet;
 use std::io;
+use std::mem::replace;
 use std::ops::Range;
 use std::path::{Path, absolute};
 use std::sync::{Arc, Weak};
@@ -42,7 +44,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// # Renewal
 ///
 /// Just replace the files. We read them once a second, and new connections use them as soon as all
-/// three fit together. Until then, we keep the previous certificates and key and warn. We also warn
+/// three fit together and our peers would accept them. Until then, we keep the previous certificates
+/// and key, and warn in the log and in each replica's [health](crate::Handle::health). The log also warns
 /// during the last quarter of a certificate's life, beginning at most 30 days before its end.
 ///
 /// We neither check nor warn of the CA's own expiry. Replace its file with a rename, because half a
@@ -53,8 +56,17 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// was stolen, restart the processes afterwards.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    current: Arc<Mutex<Credentials>>,
+    current: Arc<Mutex<Current>>,
     rule: Rule,
+}
+
+#[derive(Debug)]
+struct Current {
+    credentials: Credentials,
+    /// The addresses at which peers dial the hosts that use these credentials.
+    addresses: BTreeSet<String>,
+    /// Why we have not loaded what is in the files now.
+    reload_error: Option<String>,
 }
 
 impl Tls {
@@ -89,7 +101,9 @@ impl Tls {
         let paths =
             Paths { ca: absolute(ca)?, certificate: absolute(certificate)?, key: absolute(key)? };
         let content = paths.read()?;
-        let current = Arc::new(Mutex::new(paths.verify(&content, rule)?));
+        let credentials = paths.verify(&content, rule)?;
+        let current = Current { credentials, addresses: BTreeSet::new(), reload_error: None };
+        let current = Arc::new(Mutex::new(current));
         let logger = Logger::new(format!("the certificate {}", paths.certificate.display()));
         let reloader = Reloader { paths, rule, content, logger, days_left: None };
         let watched = Arc::downgrade(&current);
@@ -100,13 +114,33 @@ impl Tls {
     /// When the certificate that new connections use expires, or an intermediate certificate if
     /// that is sooner. `None` if we cannot parse their dates.
     pub fn expires_at(&self) -> Option<SystemTime> {
-        Some(self.current.lock().lifetime.as_ref()?.end)
+        Some(self.current.lock().credentials.lifetime.as_ref()?.end)
+    }
+
+    /// From now on, a renewed certificate must be valid for this address. We only warn if the present
+    /// one is not, because a host without peers works all the same.
+    pub(super) fn serve_at(&self, address: &str) {
+        self.current.lock().addresses.insert(address.into());
+        for warning in self.warnings() {
+            log::warn!(target: NETWORK, "host {address} {warning}");
+        }
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let Current { credentials, addresses, reload_error } = &*self.current.lock();
+        let refusals = addresses.iter().filter_map(|it| credentials.check_at(it, self.rule).err());
+        let refusals =
+            refusals.map(|it| format!("has a certificate that peers refuse, because {it}"));
+        let reload_error = reload_error.iter().map(|error| {
+            format!("keeps its previous certificate until it restarts, because we {error}")
+        });
+        refusals.chain(reload_error).collect()
     }
 
     pub(super) fn connect<'a>(
         &self, mut socket: &'a dyn Stream, address: &str,
     ) -> io::Result<StreamOwned<ClientConnection, &'a dyn Stream>> {
-        let config = self.current.lock().client.clone();
+        let config = self.current.lock().credentials.client.clone();
         let name = self.rule.name_at(address)?;
         let mut connection = ClientConnection::new(config, name).map_err(io::Error::other)?;
         connection.complete_io(&mut socket).map_err(explain_handshake)?;
@@ -117,7 +151,7 @@ impl Tls {
     pub(super) fn accept<'a>(
         &self, mut socket: &'a dyn Stream,
     ) -> io::Result<StreamOwned<ServerConnection, &'a dyn Stream>> {
-        let config = self.current.lock().server.clone();
+        let config = self.current.lock().credentials.server.clone();
         let mut connection = ServerConnection::new(config).map_err(io::Error::other)?;
         connection.complete_io(&mut socket).map_err(explain_handshake)?;
         // The CA may also sign certificates for programs that are not replicas.
@@ -152,25 +186,37 @@ struct Reloader {
 
 impl Reloader {
     /// Runs until the last clone of the [`Tls`] is dropped.
-    fn run(mut self, watched: &Weak<Mutex<Credentials>>) {
+    fn run(mut self, watched: &Weak<Mutex<Current>>) {
+        let mut has_failed = false;
         while let Some(current) = watched.upgrade() {
-            let lifetime = current.lock().lifetime.clone();
+            let lifetime = current.lock().credentials.lifetime.clone();
             if let Some(lifetime) = lifetime {
                 self.warn_of_expiry(&lifetime);
             }
-            if let Err(error) = self.reload(&current) {
+            let error = self.reload(&current).err().map(|error| error.to_string());
+            if let Some(error) = &error {
                 self.logger
                     .warn_if_lasting(NETWORK, &format!("was not reloaded, because we {error}"));
             }
+            // The files are replaced one after the other, so a single failure means nothing.
+            let has_failed_before = replace(&mut has_failed, error.is_some());
+            current.lock().reload_error = if has_failed_before { error } else { None };
             drop(current);
             thread::sleep(RELOAD_INTERVAL);
         }
     }
 
-    fn reload(&mut self, current: &Mutex<Credentials>) -> io::Result<()> {
+    fn reload(&mut self, current: &Mutex<Current>) -> io::Result<()> {
         let content = self.paths.read()?;
         if content != self.content {
-            *current.lock() = self.paths.verify(&content, self.rule)?;
+            let renewed = self.paths.verify(&content, self.rule)?;
+            let Current { credentials, addresses, .. } = &mut *current.lock();
+            for address in addresses.iter().filter(|it| credentials.check_at(it, self.rule).is_ok())
+            {
+                let checked = renewed.check_at(address, self.rule);
+                checked.map_err(|reason| unusable(&self.paths.certificate, reason))?;
+            }
+            *credentials = renewed;
             self.content = content;
             self.days_left = None;
             let trusted = self.content.authorities.len();

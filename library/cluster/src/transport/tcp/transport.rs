@@ -5,6 +5,10 @@ use super::noise::{self, Keys};
 use super::secret::{self, Access};
 #[cfg(feature = "tls")]
 use super::tls::Tls;
+use crate::api::address::{Address, is_loopback};
+use crate::transport::notices::{Notices, SECRET_IS_OPTIONAL};
+use crate::util::logger::Logger;
+use crate::util::subjects::NETWORK;
 use little_raft_system::network;
 use little_raft_system::streams::Stream;
 use std::fmt;
@@ -143,7 +147,8 @@ impl Transport {
     ///
     /// `secrets` is a list of up to eight, separated by commas or white space. We dial with each in
     /// turn, and accept any of them, so a running cluster can go from `OLD` to `NEW,OLD` to `NEW`.
-    /// The entry `none` says that the network is trusted, and lets anybody in.
+    /// The entry `none` says that the network is trusted, and lets anybody in. Beyond loopback, a
+    /// host warns for as long as it has `none` beside a secret.
     ///
     /// ```
     /// use little_raft_cluster::transport::Transport;
@@ -160,13 +165,28 @@ impl Transport {
     }
 
     /// Fails if other machines could get in at `address` without a credential, and nobody has asked
-    /// for that.
-    pub(super) fn settle_access(&mut self, is_loopback: bool, address: &str) -> io::Result<()> {
+    /// for that. Our peers know us as `own`.
+    pub(super) fn settle_access(&mut self, address: &str, own: &Address) -> io::Result<Notices> {
+        let is_loopback = is_loopback(address);
         self.access = match self.has_tls() {
             true => vec![Access::Open],
             false => secret::choose(&self.access, is_loopback, address)?,
         };
-        Ok(())
+        let has_secret = self.access.iter().any(|access| *access != Access::Open);
+        let notices = Notices {
+            refusals: Logger::new(format!("host {own}")),
+            is_secret_optional: !is_loopback && has_secret && self.access.contains(&Access::Open),
+            certificate: Box::new(Vec::new),
+        };
+        if notices.is_secret_optional {
+            log::warn!(target: NETWORK, "host {own} {SECRET_IS_OPTIONAL}");
+        }
+        #[cfg(feature = "tls")]
+        if let Some(tls) = self.tls.clone() {
+            tls.serve_at(own.as_str());
+            return Ok(Notices { certificate: Box::new(move || tls.warnings()), ..notices });
+        }
+        Ok(notices)
     }
 
     fn has_tls(&self) -> bool {

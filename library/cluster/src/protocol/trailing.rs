@@ -1,0 +1,11 @@
+//! Lets a record gain a last field. Postcard ignores the bytes after a record, so an earlier release
+//! skips such a field. We only have to cope with its absence.
+
+use serde::{Deserialize, Deserializer};
+
+/// For `#[serde(deserialize_with)]`, on a field that is the very end of its packet or file.
+pub(crate) fn or_default<'de, D: Deserializer<'de>, V: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<V, D::Error> {
+    Ok(V::deserialize(deserializer).unwrap_or_default())
+}
