@@ -18,7 +18,8 @@ use std::sync::Arc;
 /// 1. The rules of 0.3.
 /// 2. Random numbers come from a seed in the log. A method that panics changes nothing. A migration
 ///    must not leave an index that SQLite gets wrong.
-/// 3. SQLite numbers and marks the events of its feeds.
+/// 3. SQLite numbers and marks the events of its feeds, limits the sizes in a write, and refuses
+///    more of the SQL that would corrupt an index.
 pub(crate) const RULES: u32 = 3;
 
 /// A header is cheap to clone. All times are in microseconds since 1970.

@@ -178,6 +178,9 @@ impl Database {
                  while the rows of another statement are being read",
             ));
         }
+        if let Some(refusal) = self.sandbox.refusal_of_replace(sql).map_err(|it| self.sort(it))? {
+            return Err(refusal);
+        }
         let values = redo::values_of(&self.sandbox.connection, &statement, params);
         let values = values.map_err(|error| self.sort(error))?;
         let write = Written { sql: sql.into(), values, inputs: self.sandbox.inputs() };

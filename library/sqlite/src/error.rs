@@ -29,7 +29,7 @@ pub enum ErrorKind {
     /// Another constraint is violated: `NOT NULL`, `CHECK`, the type of a column in a `STRICT`
     /// table, or a trigger's `RAISE`.
     Constraint,
-    /// A value or a row is larger than SQLite allows, a table has run out of `AUTOINCREMENT` keys,
+    /// A value or a row is larger than the limit, a table has run out of `AUTOINCREMENT` keys,
     /// or a full-text index has too many segments. In a read, it can also mean that this node lacks
     /// the memory or the temporary space for the query.
     TooBig,
@@ -37,7 +37,8 @@ pub enum ErrorKind {
     Conversion,
     /// [`Database::query_row`](crate::Database::query_row) found no row.
     NoRows,
-    /// The SQL is valid, but could make the nodes differ. The message says what to do instead.
+    /// The SQL is valid, but could make the nodes differ, or SQLite is known to get it wrong. The
+    /// message says what to do instead.
     Refused,
     /// Any other error in a statement, such as a syntax error or malformed JSON.
     Sql,

@@ -3,6 +3,7 @@
 //! Random numbers come from [`Inputs`], which are the same on every node. Of the math functions,
 //! which rusqlite's build leaves out, we add those whose results IEEE 754 fixes to the last bit.
 
+use crate::{native, sizes};
 use chacha20::ChaCha20;
 use chacha20::cipher::{KeyIvInit, StreamCipher};
 use little_raft_methods::macros::{Origin, Seed};
@@ -17,6 +18,7 @@ const VOLATILE: FunctionFlags = FunctionFlags::SQLITE_UTF8.union(FunctionFlags::
 pub(crate) const PURE: FunctionFlags = VOLATILE.union(FunctionFlags::SQLITE_DETERMINISTIC);
 
 /// The most bytes in a value or a row. This is SQLite's default, which a build may change.
+/// `sizes.rs` has a lower limit for writes.
 pub(crate) const MAX_LENGTH: i32 = 1_000_000_000;
 
 /// All that a statement may depend on, besides the database and its parameters.
@@ -86,6 +88,7 @@ impl Functions {
         connection.create_scalar_function("randomblob", 1, VOLATILE, move |context| {
             random_blob(&mut shared.inputs(), real(context, 0).unwrap_or_default())
         })?;
+        native::install_zeroblob(connection)?;
         install_math(connection)?;
         Ok(functions)
     }
@@ -96,7 +99,7 @@ impl Functions {
 }
 
 fn random_blob(inputs: &mut Inputs, length: f64) -> rusqlite::Result<Vec<u8>> {
-    if length > f64::from(MAX_LENGTH) {
+    if length > f64::from(MAX_LENGTH) || !sizes::admit_blob(length as u64) {
         // With a message, the statement would fail with `SQLITE_ERROR` instead of `SQLITE_TOOBIG`.
         return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_TOOBIG), None));
     }

@@ -92,7 +92,7 @@ pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResul
         connection
             .execute_batch("ROLLBACK TO little_raft_migration; PRAGMA defer_foreign_keys = ON")?;
         sandbox.reload_schema()?;
-        sandbox.reload_feeds()?;
+        sandbox.reload_rules()?;
         sandbox.set_inputs(inputs);
         run_once(sandbox, sql, steps, true)
             .map_err(|error| format!("{AMBIGUOUS}. With them: {error}"))?;
@@ -271,6 +271,12 @@ impl Migration<'_> {
         let has_keys =
             obeys_keys && self.foreign_keys.unwrap_or(self.cascades_by_default && changes_rows);
         sandbox.enforce_foreign_keys(has_keys).map_err(explain)?;
+        if has_keys
+            && changes_rows
+            && let Some(refusal) = sandbox.refusal_of_replace(sql).map_err(explain)?
+        {
+            return Err(refusal);
+        }
         let may_change_schema = !changes_rows && verb != "select";
         if may_change_schema {
             sandbox.save_feeds().map_err(explain)?;
@@ -284,7 +290,7 @@ impl Migration<'_> {
         sandbox.check_writes()?;
         let result = result.map_err(explain)?;
         if may_change_schema {
-            sandbox.reload_feeds().map_err(explain)?;
+            sandbox.reload_rules().map_err(explain)?;
         }
         sandbox
             .settle_feeds(Ended { has_failed: false, may_edit_sequence: true })

@@ -1,6 +1,6 @@
 //! What we need from SQLite's C interface, and rusqlite does not wrap: the clock, the time zone,
-//! how files are opened, the last rowid, the count of deferred violations, and the entry points and
-//! hidden errors of extensions.
+//! how files are opened, the last rowid, `zeroblob`, the count of deferred violations, and the entry
+//! points and hidden errors of extensions.
 //!
 //! With its own clock replaced, SQLite's date functions run unchanged and at full speed. They also
 //! know when they are called for an index, and refuse `'now'` there, which no wrapper could do.
@@ -8,6 +8,8 @@
 #![allow(unsafe_code)]
 
 use crate::error::is_of_machine;
+use crate::functions::PURE;
+use crate::sizes;
 use rusqlite::auto_extension::RawAutoExtension;
 use rusqlite::{Connection, OpenFlags, ffi};
 use std::cell::Cell;
@@ -59,6 +61,43 @@ pub(crate) fn memory_used() -> i64 {
 pub(crate) fn set_last_insert_rowid(connection: &Connection, rowid: i64) {
     // SAFETY: The handle is valid for as long as the connection is.
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), rowid) }
+}
+
+/// Replaces `zeroblob` with a copy that asks [`sizes::admit_blob`] first. A function that goes
+/// through rusqlite would have to allocate the zeros, and would read its argument differently.
+pub(crate) fn install_zeroblob(connection: &Connection) -> rusqlite::Result<()> {
+    unsafe extern "C" fn zeroblob(
+        context: *mut ffi::sqlite3_context, _count: c_int, arguments: *mut *mut ffi::sqlite3_value,
+    ) {
+        // SAFETY: SQLite passes a valid context, and the one argument that we have asked for.
+        unsafe {
+            let bytes = ffi::sqlite3_value_int64(*arguments).max(0).cast_unsigned();
+            // Both calls fail the statement if the blob is too big.
+            if sizes::admit_blob(bytes) {
+                ffi::sqlite3_result_zeroblob64(context, bytes);
+            } else {
+                ffi::sqlite3_result_error_toobig(context);
+            }
+        }
+    }
+    // SAFETY: The connection is open, and the function has no data that would need a destructor.
+    let code = unsafe {
+        ffi::sqlite3_create_function_v2(
+            connection.handle(),
+            c"zeroblob".as_ptr(),
+            1,
+            PURE.bits(),
+            null_mut(),
+            Some(zeroblob),
+            None,
+            None,
+            None,
+        )
+    };
+    match code {
+        ffi::SQLITE_OK => Ok(()),
+        _ => Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None)),
+    }
 }
 
 /// Opens a connection that uses our clock, and whose fsyncs reach the disk.
@@ -114,6 +153,14 @@ fn install() {
 unsafe extern "C" fn open_file(path: *const c_char, flags: c_int, mode: c_int) -> c_int {
     /// SQLite's own `open` is compiled for files above 2 GiB, even on a 32-bit system.
     const LARGE_FILE: c_int = cfg_select! { target_os = "linux" => libc::O_LARGEFILE, _ => 0 };
+    thread_local! {
+        static ABANDONED_PATH: Cell<*const c_char> = const { Cell::new(null()) };
+    }
+    // If SQLite cannot open a file for writing, it at once tries to open it for reading. That would
+    // double the wait, and might give it a file that it cannot write.
+    if ABANDONED_PATH.replace(null()) == path && flags & libc::O_ACCMODE == libc::O_RDONLY {
+        return -1;
+    }
     // SAFETY: SQLite passes a valid C string, and `open` takes its mode as an int.
     let open = || match unsafe { libc::open(path, flags | LARGE_FILE, mode) } {
         -1 => Err(std::io::Error::last_os_error()),
@@ -126,6 +173,9 @@ unsafe extern "C" fn open_file(path: *const c_char, flags: c_int, mode: c_int) -
         // SQLite only says "unable to open database file".
         if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) {
             log::error!("SQLite has given up waiting for a file descriptor: {error}");
+            if flags & libc::O_ACCMODE == libc::O_RDWR {
+                ABANDONED_PATH.set(path);
+            }
         }
         -1
     })

@@ -24,9 +24,6 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension, Result};
 use std::mem::take;
 
-/// The first version of the rules under which we number the events.
-pub(crate) const RULES: u32 = 3;
-
 /// The feeds of one connection. It mirrors the open transaction, so whoever rolls that back must
 /// [`reload`](Self::reload) it.
 #[derive(Debug, Default)]
@@ -52,11 +49,8 @@ pub(crate) struct Ended {
 }
 
 impl Numbering {
-    /// Takes over the numbering, unless we have done so before. A reload must follow.
+    /// Takes over the numbering. A reload must follow.
     pub(crate) fn begin(connection: &Connection) -> Result<()> {
-        if has_begun(connection)? {
-            return Ok(());
-        }
         connection.execute_batch(marks::CREATE_TABLE)?;
         connection.execute_own("UPDATE little_raft_state SET format = 2", [])
     }
@@ -131,7 +125,8 @@ impl Numbering {
     }
 }
 
-fn has_begun(connection: &Connection) -> Result<bool> {
+/// Whether the database follows rules 3.
+pub(crate) fn has_begun(connection: &Connection) -> Result<bool> {
     connection
         .prepare_own("SELECT 1 FROM sqlite_schema WHERE name = 'little_raft_marks'")?
         .exists([])

@@ -16,9 +16,10 @@ use crate::error::is_of_machine;
 use crate::functions::Inputs;
 use crate::json_indexes;
 use crate::migration::{self, RustSteps};
-use crate::numbering::Numbering;
+use crate::numbering::{self, Numbering};
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end, temp_store};
+use crate::sizes;
 use little_raft_methods::StoreResult;
 use rusqlite::types::Value;
 use rusqlite::{Connection, ErrorCode, Params, Statement};
@@ -36,8 +37,8 @@ pub(crate) enum Step {
     End { keeps_changes: bool },
     /// A statement of a call. A failed statement counts too, because `OR FAIL` keeps earlier rows.
     Write { write: Written, has_failed: bool },
-    /// We take over the numbering of the feeds.
-    NumberFeeds { inputs: Inputs },
+    /// The database follows rules 3 from now on.
+    RaiseRules { inputs: Inputs },
     Migrate {
         version: u32,
         sql: &'static str,
@@ -86,18 +87,23 @@ impl Step {
                 Err(error) if !has_failed || is_of_machine(&error) => return Err(error.into()),
                 _ => {}
             },
-            Step::NumberFeeds { inputs } => {
+            Step::RaiseRules { inputs } => {
                 sandbox.set_inputs(*inputs);
-                Numbering::begin(&sandbox.connection)?;
-                sandbox.reload_feeds()?;
+                if !numbering::has_begun(&sandbox.connection)? {
+                    Numbering::begin(&sandbox.connection)?;
+                    sizes::make_room_for_existing_rows(&sandbox.connection)?;
+                }
+                sandbox.reload_rules()?;
             }
             Step::Migrate { version, sql, rust_steps, is_final, inputs } => {
                 sandbox.set_inputs(*inputs);
                 migration::run(sandbox, sql, rust_steps)?;
                 acceptance::certify(sandbox, *is_final)?;
-                // The first migration is in no log. The others only have a seed under rules 2.
-                if *is_final && (*version == 1 || inputs.seed.is_some()) {
+                // The first migration is in no log. The others have a seed from rules 2 on.
+                if *is_final && (*version == 1 || numbering::has_begun(&sandbox.connection)?) {
                     json_indexes::check(&sandbox.connection)?;
+                } else if *is_final && inputs.seed.is_some() {
+                    json_indexes::check_under_rules_2(&sandbox.connection)?;
                 }
                 sandbox.connection.pragma_update(None, "user_version", version)?;
                 record_migration(&sandbox.connection, *version, sql)?;
@@ -152,7 +158,7 @@ pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
     // The rollback has undone migrations and settings in the file, but not in the connection's
     // caches. See `testing/findings/sqlite-reset-survives-rollback.sh`.
     sandbox.reload_schema()?;
-    sandbox.reload_feeds()?;
+    sandbox.reload_rules()?;
     steps.iter().try_for_each(|step| step.run(sandbox))
 }
 

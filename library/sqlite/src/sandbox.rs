@@ -3,28 +3,34 @@
 use crate::error::{Error, is_conflict};
 use crate::functions::{Functions, Inputs, MAX_LENGTH};
 use crate::native;
-use crate::numbering::{Ended, Numbering};
+use crate::numbering::{self, Ended, Numbering};
 use crate::own::{OWN_MARK, Own};
+use crate::replace::ReplaceGuard;
 use crate::rules::{Author, Permission, SNIPPET, TIME_ZONE, judge};
 use crate::schema::{self, GREATEST_ROWID};
+use crate::sizes::{self, Meter};
 use little_raft_methods::should_yield;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
-use rusqlite::{CachedStatement, Connection, Params, Statement};
+use rusqlite::{CachedStatement, Connection, ErrorCode, Params, Statement};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::mem::{replace, take};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// How many compiled statements we keep. It is arbitrary, but more than most programs have.
 const CACHED_STATEMENTS: usize = 256;
-/// SQLite calls the progress handler after this many instructions of its virtual machine.
-const INSTRUCTIONS_PER_TICK: i32 = 1000;
+/// SQLite calls the progress handler after this many instructions of its virtual machine. That
+/// is a few rows, which a statement may still write after it has repeated a blob too often.
+const INSTRUCTIONS_PER_TICK: i32 = 100;
 /// A read that takes more ticks than this makes way for the writes. That is enough for thousands of
 /// rows, and takes about as long as the checkpoint that it costs to move the read to a view.
-const TICKS_OF_A_QUICK_READ: u32 = 100;
+const TICKS_OF_A_QUICK_READ: u32 = 1000;
+
+/// The tables that a statement may write, each with the columns that it may update.
+pub(crate) type Writes = BTreeMap<String, BTreeSet<String>>;
 
 /// What the hooks of a connection share with the code that runs its statements.
 #[derive(Debug, Default)]
@@ -33,11 +39,16 @@ struct Hooks {
     /// Why the authorizer refused the latest statement. SQLite only says "not authorized".
     refusal: Option<&'static str>,
     has_written_greatest_rowid: bool,
+    /// See [`sizes::admit_row`]. The next tick comes at different rows on different nodes, but
+    /// [`Sandbox::check_writes`] fails on all of them.
+    has_repeated_a_blob: bool,
     /// The table of each feed, with the rowids that the latest statement has inserted there.
     inserts: Vec<(String, Vec<i64>)>,
     /// How many updates and deletes the authorizer has seen, including those in triggers and
     /// cascades.
     compiled_writes: u64,
+    /// Collects the writes during [`Sandbox::compile_for_writes`].
+    writes: Option<Writes>,
     /// The tables in which full-text indexes keep their settings.
     settings_tables: BTreeSet<String>,
     /// Whether one of the `settings_tables` may have been written since the schema was loaded.
@@ -56,6 +67,11 @@ pub(crate) struct Sandbox {
     hooks: Arc<Mutex<Hooks>>,
     functions: Functions,
     pub(crate) numbering: RefCell<Numbering>,
+    /// This and `max_length` are `None` before rules 3.
+    replace_guard: RefCell<Option<ReplaceGuard>>,
+    max_length: Cell<Option<i32>>,
+    /// The `max_length` that the latest statement of the user's ran with. A read has none.
+    latest_max_length: Cell<Option<i32>>,
     /// Whether the schema has a virtual table of an extension.
     has_extension_tables: Cell<bool>,
     /// Most schemas have neither virtual tables nor deferred foreign keys, which saves each call
@@ -88,6 +104,9 @@ impl Sandbox {
             if rowid == i64::MAX && action != Action::SQLITE_DELETE {
                 lock(&shared).has_written_greatest_rowid = true;
             }
+            if action != Action::SQLITE_DELETE && !sizes::admit_row(table) {
+                lock(&shared).has_repeated_a_blob = true;
+            }
             if action == Action::SQLITE_INSERT && database == "main" {
                 lock(&shared).on_insert(table, rowid);
             }
@@ -99,6 +118,9 @@ impl Sandbox {
             hooks,
             functions,
             numbering: RefCell::default(),
+            replace_guard: RefCell::default(),
+            max_length: Cell::new(None),
+            latest_max_length: Cell::new(None),
             has_extension_tables: Cell::new(false),
             has_virtual_tables: Cell::new(true),
             may_have_deferred_keys: Cell::new(true),
@@ -170,6 +192,9 @@ impl Sandbox {
             }
         }
         let previous = replace(&mut lock(&self.hooks).author, author);
+        let max_length = self.max_length.get().filter(|_| author != Author::Query);
+        self.latest_max_length.set(max_length);
+        let _limits = max_length.map(|length| Limits::impose(&self.connection, length));
         let clock = native::replace_clock(Some(self.inputs().time));
         let _restore = Restore { hooks: &self.hooks, author: previous, clock };
         // The user's code may run further statements while it reads a row. Only the outermost
@@ -178,6 +203,7 @@ impl Sandbox {
             self.take_refusal();
             let mut hooks = lock(&self.hooks);
             hooks.has_written_greatest_rowid = false;
+            hooks.has_repeated_a_blob = false;
             hooks.inserts.iter_mut().for_each(|(_, rowids)| rowids.clear());
         }
         run(&self.connection)
@@ -201,10 +227,15 @@ impl Sandbox {
         result
     }
 
-    /// See [`Numbering::reload`].
-    pub(crate) fn reload_feeds(&self) -> rusqlite::Result<()> {
+    /// Finds out which rules are in force, and what they mean for the present schema. See also
+    /// [`Numbering::reload`].
+    pub(crate) fn reload_rules(&self) -> rusqlite::Result<()> {
+        let connection = &self.connection;
+        let has_begun = numbering::has_begun(connection)?;
+        self.replace_guard.replace(has_begun.then(|| ReplaceGuard::new(connection)).transpose()?);
+        self.max_length.set(has_begun.then(|| sizes::max_length(connection)).transpose()?);
         let mut numbering = self.numbering.borrow_mut();
-        let result = self.inputs().origin.enter(|| numbering.reload(&self.connection));
+        let result = self.inputs().origin.enter(|| numbering.reload(connection));
         lock(&self.hooks).inserts = numbering.tables().map(|it| (it.into(), Vec::new())).collect();
         result
     }
@@ -222,13 +253,39 @@ impl Sandbox {
     /// Converts an error that the data caused. If we refused the statement, the result says why.
     pub(crate) fn explain(&self, error: &rusqlite::Error) -> Error {
         self.disk_failure.set(crate::error::disk_failure(error));
-        self.take_refusal().map_or_else(|| Error::of_data(error), Error::refused)
+        if let Some(reason) = self.take_refusal() {
+            return Error::refused(reason);
+        }
+        match (error.sqlite_error_code(), self.latest_max_length.get()) {
+            (Some(ErrorCode::TooBig), Some(max_length)) => sizes::too_big(max_length),
+            _ => Error::of_data(error),
+        }
+    }
+
+    /// See [`ReplaceGuard::refusal`].
+    pub(crate) fn refusal_of_replace(&self, sql: &str) -> rusqlite::Result<Option<Error>> {
+        self.replace_guard.borrow_mut().as_mut().map_or(Ok(None), |guard| guard.refusal(self, sql))
+    }
+
+    /// Compiles a statement, and also returns what it may write, with its triggers and cascades.
+    pub(crate) fn compile_for_writes(
+        &self, sql: &str,
+    ) -> rusqlite::Result<(Statement<'_>, Writes)> {
+        lock(&self.hooks).writes = Some(Writes::new());
+        let statement = self.connection.prepare(sql);
+        let writes = lock(&self.hooks).writes.take().unwrap_or_default();
+        Ok((statement?, writes))
     }
 
     /// Fails if the latest statements wrote something that we can only detect afterwards. The
     /// caller must undo them.
     pub(crate) fn check_writes(&self) -> Result<(), Error> {
-        if take(&mut lock(&self.hooks).has_written_greatest_rowid) {
+        let mut hooks = lock(&self.hooks);
+        if take(&mut hooks.has_repeated_a_blob) {
+            hooks.has_written_greatest_rowid = false;
+            return Err(sizes::too_many_rows());
+        }
+        if take(&mut hooks.has_written_greatest_rowid) {
             return Err(Error::refused(GREATEST_ROWID));
         }
         Ok(())
@@ -353,6 +410,41 @@ impl Sandbox {
     }
 }
 
+/// Holds one statement to the limits of `sizes.rs`, until this is dropped.
+struct Limits<'a> {
+    connection: &'a Connection,
+    previous_length: i32,
+    previous_meter: Option<Meter>,
+}
+
+impl Limits<'_> {
+    fn impose(connection: &Connection, max_length: i32) -> Limits<'_> {
+        // Setting a limit only fails for a negative number.
+        let previous = connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, max_length);
+        let previous_meter = sizes::replace_meter(Some(Meter::default()));
+        Limits { connection, previous_length: previous.unwrap_or(MAX_LENGTH), previous_meter }
+    }
+}
+
+impl Drop for Limits<'_> {
+    fn drop(&mut self) {
+        let _ = self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, self.previous_length);
+        sizes::replace_meter(self.previous_meter.take());
+    }
+}
+
+fn note_write(writes: &mut Writes, action: AuthAction<'_>) {
+    match action {
+        AuthAction::Update { table_name, column_name } => {
+            writes.entry(table_name.into()).or_default().insert(column_name.into());
+        }
+        AuthAction::Insert { table_name } | AuthAction::Delete { table_name } => {
+            writes.entry(table_name.into()).or_default();
+        }
+        _ => {}
+    }
+}
+
 /// Whether a statement may name `sqlite_sequence`. The authorizer cannot tell us, because SQLite
 /// does not ask it about a cached statement.
 fn names_sequence(sql: &str) -> bool {
@@ -368,6 +460,9 @@ impl Hooks {
     }
 
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
+        if let Some(writes) = &mut self.writes {
+            note_write(writes, context.action);
+        }
         match context.action {
             AuthAction::Update { .. } | AuthAction::Delete { .. } => self.compiled_writes += 1,
             AuthAction::Insert { table_name } => {
@@ -389,6 +484,9 @@ impl Hooks {
     fn tick(&mut self) -> bool {
         self.ticks = self.ticks.saturating_add(1);
         if self.max_memory.is_some_and(|bytes| native::memory_used() > bytes) {
+            return true;
+        }
+        if self.has_repeated_a_blob && self.author != Author::Library {
             return true;
         }
         matches!(self.author, Author::Method | Author::Query)

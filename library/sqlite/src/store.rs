@@ -12,7 +12,7 @@ use crate::functions::Inputs;
 use crate::redo::{self, Step};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use crate::{acceptance, digest, native, numbering, schema, space, vacuum, wal};
+use crate::{acceptance, digest, json_indexes, native, schema, space, vacuum, wal};
 use little_raft_methods::StoreResult;
 use little_raft_methods::macros::{
     Records, SCRATCH_PREFIX, WriteSnapshot, check_room, migration_target, open_patiently,
@@ -50,8 +50,12 @@ const SETTINGS: &str = "
     PRAGMA journal_size_limit = 67108864;";
 
 /// The newest format version of our own tables. [`CREATE_OWN_TABLES`] makes those of version 1, and
-/// version 2 adds the marks of the feeds.
+/// version 2 adds the marks of the feeds, and a limit for large rows.
 const FORMAT: u32 = 2;
+
+/// The version of the rules from which we number the events of the feeds, limit sizes, and refuse
+/// what `replace.rs` describes.
+const RULES: u32 = 3;
 
 /// `little_raft_scratch` only serves to set `changes()`.
 ///
@@ -72,6 +76,7 @@ const CREATE_OWN_TABLES: &str = "
 const DROP_OWN_TABLES: &str = "
     DROP TABLE IF EXISTS little_raft_records;
     DROP TABLE IF EXISTS little_raft_keys;
+    DROP TABLE IF EXISTS little_raft_limits;
     DROP TABLE IF EXISTS little_raft_marks;
     DROP TABLE IF EXISTS little_raft_migrations;
     DROP TABLE IF EXISTS little_raft_state;
@@ -110,7 +115,7 @@ impl Database {
     fn in_memory_at(program: Program, target: u32) -> StoreResult<Database> {
         let mut database = Database::connect(Place::Memory, program)?;
         database.create()?;
-        raise_rules(&mut database, numbering::RULES)?;
+        raise_rules(&mut database, RULES)?;
         for version in 2..=target {
             migrate(&mut database, version)?;
         }
@@ -171,6 +176,16 @@ impl Database {
                     .into(),
             );
         }
+        // Migration 1 can never be edited once a cluster has run it, so later rules do not apply to
+        // its statements. But we can refuse real damage, unless another migration may repair it.
+        if self.program.migrations.len() == 1 {
+            find_damage(&self.sandbox.connection).map_err(|error| {
+                format!(
+                    "migration 1 leaves the database damaged: {error}. If an UPDATE replaces a row, \
+                     delete that row first. If a cluster has run it, add a migration with REINDEX"
+                )
+            })?;
+        }
         Ok(())
     }
 
@@ -179,13 +194,17 @@ impl Database {
         self.check_format()?;
         self.check_migrations()?;
         self.sandbox.reload_schema()?;
-        self.sandbox.reload_feeds()?;
+        self.sandbox.reload_rules()?;
         let connection = &self.sandbox.connection;
         let query = "SELECT engine, draws FROM little_raft_state";
         let (written_by, draws): (String, u64) =
             connection.query_row(query, [], |row| row.try_into())?;
         self.draws = draws;
         acceptance::check_still_usable(&self.sandbox)?;
+        // An earlier release may have let such an index through, and the node has to start.
+        if let Err(error) = json_indexes::check(connection) {
+            log::warn!("{error}");
+        }
         if written_by != engine() {
             // An index on `round(price, 2)` holds what the other version computed. If our version
             // rounds differently, it misses rows, or reports the file as corrupt.
@@ -521,14 +540,18 @@ pub fn size_hint(database: &Database) -> u64 {
 /// Fails if a page is damaged, or if an index does not match its table. A snapshot would carry that
 /// damage to followers and into backups, until a single call could stop a quorum.
 fn check_structure(connection: &Connection) -> StoreResult<()> {
+    // The check looks each row up in each index. With the default cache of 2 MB instead of 64 MB,
+    // most of those lookups would read a page.
+    connection.execute_batch("PRAGMA cache_size = -65536")?;
+    find_damage(connection)
+}
+
+fn find_damage(connection: &Connection) -> StoreResult<()> {
     /// `integrity_check` also complains about things that plain SQL can cause: values that violate
     /// a constraint, and full-text indexes that were fed the wrong text. Such problems are the same
     /// on all nodes and stop no node, so they must not prevent a backup.
     const TOLERATED: [&str; 5] =
         [" value in ", "CHECK constraint", "imprecise floating-point", "fts5: ", "inverted index"];
-    // The check looks each row up in each index. With the default cache of 2 MB instead of 64 MB,
-    // most of those lookups would read a page.
-    connection.execute_batch("PRAGMA cache_size = -65536")?;
     // By default the check stops after 100 complaints, so tolerated ones could hide real damage.
     let mut check = connection.prepare(&format!("PRAGMA integrity_check({})", i32::MAX))?;
     for message in check.query_map([], |row| row.get(0))? {
@@ -597,14 +620,14 @@ pub fn roll_back(database: &mut Database) -> StoreResult<()> {
         connection.query_row("SELECT draws FROM little_raft_state", [], |row| row.get(0))?;
     // The statistics of an `ANALYZE` would survive the rollback.
     database.sandbox.reload_schema()?;
-    Ok(database.sandbox.reload_feeds()?)
+    Ok(database.sandbox.reload_rules()?)
 }
 
 /// See `Durable::raise_rules`.
 pub fn raise_rules(database: &mut Database, rules: u32) -> StoreResult<()> {
-    if rules >= numbering::RULES {
+    if rules >= RULES {
         database.restore_transaction()?;
-        let step = Step::NumberFeeds { inputs: database.inputs_now() };
+        let step = Step::RaiseRules { inputs: database.inputs_now() };
         step.run(&database.sandbox)?;
         database.steps.get_mut().push(step);
     }
@@ -685,7 +708,11 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
         redo::record_migration(connection, version, sql)?;
     }
     check_foreign_file(sandbox)?;
-    acceptance::certify(sandbox, applied.len() == migrations.len())?;
+    let is_final = applied.len() == migrations.len();
+    acceptance::certify(sandbox, is_final)?;
+    if is_final {
+        json_indexes::check(connection)?;
+    }
     database.draws = 0;
     checkpoint(database, &Records::new())?;
     Ok(version)

@@ -3,6 +3,7 @@
 // Only public methods are replicated.
 #![allow(unreachable_pub)]
 
+mod bugs;
 mod calls;
 mod cluster;
 #[cfg(unix)]
@@ -18,6 +19,7 @@ mod operator;
 mod random;
 mod releases;
 mod replicas;
+mod sizes;
 mod space;
 #[path = "../../../methods/tests/methods/support.rs"]
 mod support;

@@ -144,6 +144,12 @@ impl Replicas {
         }
     }
 
+    /// Opens the gate, as a cluster does once all of its members can follow these rules.
+    pub fn with_rules(mut self, rules: u32) -> Replicas {
+        self.both(|state| state.raise_rules(rules).unwrap());
+        self
+    }
+
     #[track_caller]
     pub fn both<R: PartialEq + std::fmt::Debug>(&mut self, run: impl Fn(&mut Sql) -> R) -> R {
         self.restless.restart(|_| {});

@@ -1,0 +1,174 @@
+//! Refuses an `UPDATE` that SQLite 3.55 gets wrong, as
+//! `testing/findings/sqlite-replace-own-parent.sh` shows.
+//!
+//! Under the conflict rule `REPLACE`, an `UPDATE` reads its row, deletes the rows that are in the
+//! way, and then writes its row. The deletion runs the `ON DELETE` actions of foreign keys, and
+//! their triggers. If those change the same row, SQLite still goes by what it read before, and
+//! leaves the indexes corrupt. An `INSERT` has no such row, so it is safe, and so is an upsert.
+//!
+//! The text of a statement does not say which rule applies. It may come from a table's definition,
+//! or from the `INSERT OR REPLACE` whose trigger has the `UPDATE`. So we ask SQLite two questions:
+//!
+//! 1. In which tables may an update replace a row? `EXPLAIN` shows that, even inside triggers.
+//! 2. Can deleting a row there lead back to the same table? The authorizer sees all tables that a
+//!    statement may write, through any chain of actions and triggers.
+//!
+//! The answers only depend on the statement and the schema, so all nodes refuse the same.
+
+use crate::error::Error;
+use crate::lexer::{self, quote};
+use crate::sandbox::Sandbox;
+use rusqlite::{Connection, Result, Statement};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+/// We forget all verdicts once we have this many. It is a few times the number of cached statements.
+const MAX_VERDICTS: usize = 1024;
+/// SQLite's `OPFLAG_ISUPDATE`, in the fifth operand of `Insert`.
+const IS_UPDATE: i64 = 0x04;
+
+/// Judges the statements for one schema, and must be replaced when that changes.
+#[derive(Debug)]
+pub(crate) struct ReplaceGuard {
+    /// These two spare nearly all statements the `EXPLAIN`.
+    may_have_actions: bool,
+    schema_says_replace: bool,
+    verdicts: HashMap<String, Option<Error>>,
+}
+
+impl ReplaceGuard {
+    pub(crate) fn new(connection: &Connection) -> Result<ReplaceGuard> {
+        let query = "SELECT total(sql LIKE '%references%delete%') > 0,
+                total(sql LIKE '%replace%') > 0
+            FROM (SELECT sql FROM sqlite_schema UNION ALL SELECT sql FROM sqlite_temp_schema)";
+        let (may_have_actions, schema_says_replace) =
+            connection.query_row(query, [], |row| row.try_into())?;
+        Ok(ReplaceGuard { may_have_actions, schema_says_replace, verdicts: HashMap::new() })
+    }
+
+    /// Why this statement must not run, if so. Foreign keys have to be on.
+    pub(crate) fn refusal(&mut self, sandbox: &Sandbox, sql: &str) -> Result<Option<Error>> {
+        if !self.may_have_actions || !(self.schema_says_replace || says_replace(sql)) {
+            return Ok(None);
+        }
+        if let Some(verdict) = self.verdicts.get(sql) {
+            return Ok(verdict.clone());
+        }
+        let verdict = judge(sandbox, sql)?;
+        if self.verdicts.len() == MAX_VERDICTS {
+            self.verdicts.clear();
+        }
+        self.verdicts.insert(sql.into(), verdict.clone());
+        Ok(verdict)
+    }
+}
+
+fn says_replace(sql: &str) -> bool {
+    sql.as_bytes().windows("replace".len()).any(|word| word.eq_ignore_ascii_case(b"replace"))
+}
+
+fn judge(sandbox: &Sandbox, sql: &str) -> Result<Option<Error>> {
+    // SQLite skips empty statements, but not after `EXPLAIN`.
+    let first = lexer::tokens(sql).into_iter().find(|token| !token.is(";"));
+    let explain = format!("EXPLAIN {}", &sql[first.map_or(0, |token| token.start)..]);
+    let (mut program, writes) = sandbox.compile_for_writes(&explain)?;
+    for table in tables_with_replacing_updates(&mut program)? {
+        if let Some(columns) = writes.get(&table)
+            && may_conflict(&sandbox.connection, &table, columns)?
+            && let Some(child) = child_that_leads_back(sandbox, &table)?
+        {
+            return Ok(Some(Error::refused(format!(
+                "this statement, or one of its triggers, updates {table} under the conflict rule \
+                 REPLACE. Deleting the conflicting row would run an ON DELETE action of {child}, \
+                 which can change {table} too, and SQLite then corrupts its indexes. Delete the \
+                 conflicting row first, and use OR ABORT"
+            ))));
+        }
+    }
+    Ok(None)
+}
+
+/// Reads the output of `EXPLAIN`, which is no stable interface. The tests notice if it changes.
+fn tables_with_replacing_updates(program: &mut Statement<'_>) -> Result<BTreeSet<String>> {
+    /// A row was deleted to make room for one that has yet to be written.
+    struct Replacement {
+        table: String,
+        has_sought_again: bool,
+    }
+    let mut by_cursor = BTreeMap::new();
+    let mut tables = BTreeSet::new();
+    let mut instructions = program.raw_query();
+    while let Some(instruction) = instructions.next()? {
+        let opcode: String = instruction.get("opcode")?;
+        let cursor: i64 = instruction.get("p1")?;
+        match opcode.as_str() {
+            // Only `REPLACE` deletes from a named table without counting that as a change.
+            "Delete" if instruction.get::<_, i64>("p2")? == 0 => {
+                if let Some(table) = instruction.get("p4")? {
+                    by_cursor.insert(cursor, Replacement { table, has_sought_again: false });
+                }
+            }
+            "NotFound" => {
+                by_cursor.entry(cursor).and_modify(|it| it.has_sought_again = true);
+            }
+            "Insert" | "IdxInsert" => {
+                let Some(replacement) = by_cursor.remove(&cursor) else { continue };
+                // A table `WITHOUT ROWID` gets no flag, but only an update looks for its row again.
+                let is_update = match opcode.as_str() {
+                    "Insert" => instruction.get::<_, i64>("p5")? & IS_UPDATE != 0,
+                    _ => replacement.has_sought_again,
+                };
+                if is_update {
+                    tables.insert(replacement.table);
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(tables)
+}
+
+/// Whether setting these columns may change a unique key. If one of them is a foreign key, SQLite
+/// also checks the keys that stay as they are.
+fn may_conflict(connection: &Connection, table: &str, columns: &BTreeSet<String>) -> Result<bool> {
+    // `pragma_table_info` leaves out the generated columns, and an expression has no name.
+    let query = r#"SELECT 1 WHERE ?2 = 'ROWID'
+        OR ?2 NOT IN (SELECT name FROM pragma_table_info(?1) WHERE NOT pk)
+        OR EXISTS (SELECT 1
+            FROM pragma_index_list(?1) AS indexes, pragma_index_xinfo(indexes.name) AS keys
+            WHERE indexes."unique" AND keys.key AND (indexes.partial OR keys.name IS NULL
+                OR keys.name = ?2 OR keys.name NOT IN (SELECT name FROM pragma_table_info(?1))))"#;
+    let mut is_in_key = connection.prepare(query)?;
+    for column in columns {
+        if is_in_key.exists((table, column))? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// A table whose `ON DELETE` action may end up writing to its parent.
+///
+/// Compiling a `DELETE` of the parent would include the parent's own triggers, which `REPLACE` does
+/// not fire. So we compile what each action does.
+fn child_that_leads_back(sandbox: &Sandbox, parent: &str) -> Result<Option<String>> {
+    let query = r#"SELECT tables.schema, tables.name, keys.on_delete = 'CASCADE',
+            group_concat(format('"%w" = NULL', keys."from"))
+        FROM pragma_table_list AS tables, pragma_foreign_key_list(tables.name, tables.schema) AS keys
+        WHERE keys."table" = ? COLLATE NOCASE AND keys.on_delete NOT IN ('NO ACTION', 'RESTRICT')
+        GROUP BY tables.name, tables.schema, keys.id ORDER BY tables.name, tables.schema, keys.id"#;
+    let mut statement = sandbox.connection.prepare(query)?;
+    let actions: Vec<(String, String, bool, String)> =
+        statement.query_map([parent], |row| row.try_into())?.collect::<Result<_>>()?;
+    for (schema, child, deletes, assignments) in actions {
+        let target = format!("{schema}.{}", quote(&child));
+        let action = match deletes {
+            true => format!("DELETE FROM {target}"),
+            false => format!("UPDATE OR ABORT {target} SET {assignments}"),
+        };
+        let (_, writes) = sandbox.compile_for_writes(&action)?;
+        if writes.contains_key(parent) {
+            return Ok(Some(child));
+        }
+    }
+    Ok(None)
+}
