@@ -97,10 +97,10 @@ fn refused(text: &str, line: u64, reason: &str) {
 
 #[test]
 fn syntax_errors_name_the_line() {
-    refused(&SHORT.replace("id: 2", "id: two"), 4, "invalid");
+    refused(&SHORT.replace("id: 2", "id: two"), 4, "whole number");
     refused(&format!("{SHORT}colour: red\n"), 5, "unknown field");
     refused(&format!("{SHORT}limits:\n  key_bites: 3\n"), 6, "unknown field");
-    refused(&format!("{SHORT}heartbeat_milliseconds: -1\n"), 5, "invalid");
+    refused(&format!("{SHORT}heartbeat_milliseconds: -1\n"), 5, "whole number");
     refused(&format!("{SHORT}cluster: twice\n"), 5, "duplicate");
     refused(&SHORT.replace("cluster: shop\n", ""), 1, "missing field");
     refused(&SHORT.replace(" }\n  - ", "\n  - "), 4, "");
