@@ -72,6 +72,7 @@ pub(crate) struct Subscription {
     inbox: u64,
     wake: Arc<Notify>,
     ranges: HashMap<i64, Arc<KeyRange>>,
+    _prompt: Option<little_raft_cluster::Subscription>,
 }
 
 impl Dispatcher {
@@ -101,11 +102,12 @@ impl Dispatcher {
 
     pub(crate) fn subscribe(self: &Arc<Self>) -> Subscription {
         let wake = Arc::new(Notify::new());
+        let _prompt = self.database.stay_prompt();
         let mut state = lock(&self.state);
         let inbox = state.next_inbox;
         state.next_inbox += 1;
         state.inboxes.insert(inbox, Inbox { pending: Pending::new(), wake: wake.clone() });
-        Subscription { dispatcher: self.clone(), inbox, wake, ranges: HashMap::new() }
+        Subscription { dispatcher: self.clone(), inbox, wake, ranges: HashMap::new(), _prompt }
     }
 
     /// Subscribes to the changes in `span` that come after `store`.

@@ -74,9 +74,13 @@ pub(crate) fn open(files: &TlsFiles) -> io::Result<Tls> {
 /// Returns the current TLS configuration of the client port.
 pub(crate) type ServerConfigs = Box<dyn Fn() -> ServerConfig + Send + Sync>;
 
-/// Sets up TLS for the clients of the node `name`, if they use it.
-pub(crate) fn open_for_clients(config: &Config, name: &str) -> io::Result<Option<ServerConfigs>> {
+/// Sets up TLS for the clients of the node `name`, if they use it. If they share the files of the Raft
+/// port, they only get the renewals that `peers` has accepted.
+pub(crate) fn open_for_clients(
+    config: &Config, name: &str, peers: Option<&Tls>,
+) -> io::Result<Option<ServerConfigs>> {
     let shared = config.tls.as_ref().filter(|tls| tls.clients);
+    let peers = shared.and(peers).cloned();
     let allows_anonymous = shared.is_some_and(|tls| !tls.require_client_certificates);
     let shared = shared.map(|tls| ClientTls {
         certificate: tls.certificate.clone(),
@@ -95,6 +99,7 @@ pub(crate) fn open_for_clients(config: &Config, name: &str) -> io::Result<Option
         while !publish.is_closed() {
             std::thread::sleep(RELOAD_PERIOD);
             match load() {
+                Ok(_) if peers.as_ref().is_some_and(|peers| !peers.has_loaded_files()) => {}
                 Ok(new) => drop(publish.send_replace(new)),
                 Err(error) if last_error.as_ref() == Some(&error) => {}
                 Err(error) => log::warn!("keeping the old files: {}", last_error.insert(error)),

@@ -41,8 +41,8 @@ Each run measures every system once, in a new cluster. The tables show the media
 --only LIST       Some of side-by-side,write,read,watch,failover,rolling-restart,cloud-disks,
                   control-plane and, for the library, commands,single-calls,groups,idle-groups,
                   snapshot,large-state,disk-space,distant-quorum. Default: all
---calls LIST      For side-by-side: the bytes of a write, nested or read.
-                  Default: 16,256,65536,nested,read
+--calls LIST      For side-by-side: the bytes of a write, nested, vec, everywhere or read.
+                  Default: 16,256,65536,nested,vec,everywhere,read
 --in-flight LIST  For side-by-side: calls in flight. Default: 1,16,256
 --load LIST       For write and read: clients x calls in flight per client.
                   Default: 1x1,16x16,16x64,256x1
@@ -130,6 +130,8 @@ fn parse(arguments: &[String]) -> Option<Options> {
             Call::Text(256),
             Call::Text(64 << 10),
             Call::Nested,
+            Call::Bytes,
+            Call::Everywhere,
             Call::Read,
         ],
         in_flight: vec![1, 16, 256],

@@ -23,17 +23,18 @@ use crate::store::{Allowance, Span, Store, check_export_reserve};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
+use little_raft_cluster::backup::abridge_header;
 use little_raft_cluster::health::{Phase, SnapshotProgress};
 use prost::Message;
 use std::collections::BTreeSet;
-use std::io;
+use std::io::{self, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::fs::File;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -153,8 +154,9 @@ impl Server {
 }
 
 /// `kv backup` asks for our own format, and etcd's clients expect theirs.
+#[derive(Clone, Copy)]
 pub(super) enum Format {
-    Kv,
+    Kv { is_abridged: bool },
     Etcd,
 }
 
@@ -182,13 +184,18 @@ impl Backup {
         let path = dir.path().join("backup");
         let target = path.clone();
         match format {
-            Format::Kv => database.backup(target).await?,
+            Format::Kv { .. } => database.backup(target).await?,
             Format::Etcd => {
                 spawn_blocking(move || write_snapshot(&server, &store, &target)).await??
             }
         }
-        let file = File::open(path).await?;
-        let remaining = file.metadata().await?.len();
+        let start = match format {
+            Format::Kv { is_abridged: true } => abridge_header(&path)?,
+            _ => 0,
+        };
+        let mut file = File::open(path).await?;
+        file.seek(SeekFrom::Start(start)).await?;
+        let remaining = file.metadata().await?.len() - start;
         Ok(Backup { file, remaining, context: Context::new(&SHA256), _dir: dir })
     }
 

@@ -7,7 +7,7 @@ use crate::database::Failure;
 use crate::proto::etcdserverpb::{Empty, SnapshotResponse, StatusResponse};
 use crate::proto::kv::caller::Credential;
 use crate::proto::kv::operator_server::Operator;
-use crate::proto::kv::{BackupPiece, InitialMembersResponse};
+use crate::proto::kv::{BackupPiece, BackupRequest, InitialMembersResponse};
 use crate::restore::check_upload;
 use crate::store::Access;
 use little_raft_cluster::store::create_dir;
@@ -102,8 +102,9 @@ impl Operator for Arc<Server> {
 
     type BackupStream = ResponseStream<SnapshotResponse>;
 
-    async fn backup(&self, request: Request<Empty>) -> RpcResult<Self::BackupStream> {
-        self.stream_backup(request, Format::Kv).await
+    async fn backup(&self, request: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
+        let format = Format::Kv { is_abridged: !request.get_ref().reads_version_2 };
+        self.stream_backup(request.map(|_| Empty {}), format).await
     }
 
     async fn bootstrap(&self, request: Request<Streaming<BackupPiece>>) -> RpcResult<Empty> {

@@ -13,6 +13,7 @@ use kv::proto::etcdserverpb::{
     Empty, Member, MemberAddRequest, MemberChange, MemberListRequest, MoveLeaderRequest,
     StatusResponse,
 };
+use kv::proto::kv::BackupRequest;
 use kv::proto::kv::operator_client::OperatorClient;
 use little_raft_admin::escape;
 use little_raft_cluster::backup::BackupTarget;
@@ -413,7 +414,8 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     // request first finds a node that is alive.
     list(client).await?;
     let patient = client.patient();
-    let asking = patient.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::backup);
+    let request = BackupRequest { reads_version_2: true };
+    let asking = patient.call(Repeat::Yes, request, OperatorClient::new, OperatorClient::backup);
     let mut pieces = tokio::select! {
         pieces = asking => pieces?,
         obstacle = report_progress(client, None) => return Err(obstacle),

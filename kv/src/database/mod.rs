@@ -188,7 +188,7 @@ impl Database {
         let metrics = Metrics::new()?;
         let files = config.tls.as_ref().map(|files| files.for_node(name));
         let tls = files.as_ref().map(tls::open).transpose()?;
-        let client_tls = tls::open_for_clients(&config, name)?;
+        let client_tls = tls::open_for_clients(&config, name, tls.as_ref())?;
         let (readers, store) = watch::channel(None);
         let starting = spawn_blocking({
             let config = config.clone();
@@ -338,6 +338,11 @@ impl Database {
         let mut store = self.store.clone();
         store.mark_unchanged();
         Changes(store)
+    }
+
+    /// While the result is alive, the leader sends each write to this node at once.
+    pub(crate) fn stay_prompt(&self) -> Option<little_raft_cluster::Subscription> {
+        self.replica.with(Handle::subscribe)
     }
 
     /// A linearizable read: returns a store with every write that was acknowledged before this
@@ -561,7 +566,7 @@ async fn follow_role(database: Arc<Database>, role: watch::Sender<Role>) {
     let essence = |update: Update| (update.leader, update.term, update.applied > 0);
     loop {
         // A new subscription begins with the current update, so this does not wait.
-        let mut subscription = database.replica.with(Handle::subscribe);
+        let mut subscription = database.replica.with(Handle::subscribe_idly);
         let mut next_update = async || subscription.as_mut()?.changed().await.ok();
         let seen = next_update().await;
         let Some(status) = database.node_status() else { return };

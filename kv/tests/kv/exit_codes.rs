@@ -14,8 +14,8 @@ use kv::proto::etcdserverpb::{
 };
 use kv::proto::health::health_server::{Health, HealthServer};
 use kv::proto::health::{CheckRequest, CheckResponse};
-use kv::proto::kv::BackupPiece;
 use kv::proto::kv::operator_server::{Operator, OperatorServer};
+use kv::proto::kv::{BackupPiece, BackupRequest};
 use kv::proto::v3electionpb::election_server::{Election, ElectionServer};
 use kv::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderChange, LeaderRequest, LeaderResponse,
@@ -73,7 +73,7 @@ impl Cluster for ScriptedNode {
 impl Operator for ScriptedNode {
     type BackupStream = Streaming<SnapshotResponse>;
 
-    async fn backup(&self, _: Request<Empty>) -> RpcResult<Self::BackupStream> {
+    async fn backup(&self, _: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
         Err(self.failure.clone())
     }
 

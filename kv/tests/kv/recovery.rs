@@ -5,6 +5,7 @@ use crate::cli::{finish, program, run};
 use crate::common::processes::Processes;
 use crate::common::{Cluster, TIMEOUT, eventually, send, try_send};
 use crate::formats::{apply, calls, put};
+use kv::proto::kv::{BackupRequest, operator_client::OperatorClient};
 use kv::store::DurableStore;
 use little_raft_cluster::Store as _;
 use rustix::process::{Pid, Signal, kill_process};
@@ -159,6 +160,15 @@ async fn only_the_same_cluster_or_a_restored_one_replaces_a_backup_unasked() {
 
     let other = Processes::start(1, "").await;
     back_up(&other).fails(5, "--overwrite");
+    // The client of 0.4 sends an empty request, and can only protect a file with a header that it reads.
+    let mut client = OperatorClient::connect(format!("http://{}", other.http[0])).await.unwrap();
+    let mut pieces = client.backup(BackupRequest::default()).await.unwrap().into_inner();
+    let whole = pieces.message().await.unwrap().unwrap().blob;
+    assert!(whole.starts_with(b"little_raft_cluster backup 1\n"));
+    let abridged = other.dir.path().join("abridged");
+    std::fs::write(&abridged, whole).unwrap();
+    little_raft_cluster::backup::verify(&abridged).unwrap();
+    assert!(little_raft_cluster::backup::is_of_a_group(&abridged));
     run("", &["import", file, "--from", &other.http[0]]).fails(5, "the backup of a cluster");
     assert_eq!(std::fs::read(file).unwrap(), good);
 

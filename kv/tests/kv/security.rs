@@ -247,6 +247,17 @@ async fn renewed_certificates_are_used_without_a_restart() {
     let open = old.connect(cluster.address(0), Some("ann"));
     try_put(open.clone()).await.unwrap();
 
+    // The Raft port refuses a certificate from an unknown CA, and so the client port must not use it.
+    let authority = std::fs::read(dir.path().join("ca.pem")).unwrap();
+    Ca::new().write_node(dir.path(), 2250);
+    std::fs::write(dir.path().join("ca.pem"), authority).unwrap();
+    let is_refused = async || {
+        let warnings = cluster.database(0).node_status().unwrap().health.warnings;
+        warnings.iter().any(|warning| warning.contains("keeps its previous certificate"))
+    };
+    eventually("the renewal is refused", is_refused).await;
+    try_put(old.connect(cluster.address(0), Some("ann"))).await.unwrap();
+
     let new = Ca::new();
     new.write_node(dir.path(), 2300);
     eventually("the metric follows", async || years_left().await > before + 99.0).await;

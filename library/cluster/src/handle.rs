@@ -198,7 +198,7 @@ impl<S: Store> Handle<S> {
 
     /// Subscribes to the changes of the leader and of the local state.
     pub fn subscribe(&self) -> Subscription {
-        Subscription::new(self.shared.status.watcher())
+        Subscription::new(self.shared.status.watcher(true))
     }
 
     /// Stops the replica cleanly, for all clones of this handle, and blocks until the replica has released
@@ -549,6 +549,12 @@ impl<S: Store> Handle<S> {
         self.shared.mailbox.halt();
     }
 
+    /// Like [`subscribe`](Self::subscribe), for a subscriber that only cares about the leader, and about
+    /// whether there is a state. A follower with such a subscriber still counts as idle.
+    pub fn subscribe_idly(&self) -> Subscription {
+        Subscription::new(self.shared.status.watcher(false))
+    }
+
     /// Returns a reference that does not keep the replica running.
     pub fn downgrade(&self) -> WeakHandle<S> {
         WeakHandle { shared: Arc::downgrade(&self.shared), store: PhantomData }
@@ -739,6 +745,7 @@ impl Shared {
 
     fn barrier_at(&self, Bookmark { group, index }: Bookmark) -> Pending<()> {
         let deadline = self.config.deadline();
+        self.status.on_use();
         let pending = self.update_calls(|calls, wakers| {
             self.lifecycle().admit_store_call()?;
             let own_group = self.status.read(|status| status.group_id);
@@ -788,19 +795,20 @@ impl Shared {
     }
 
     fn replace_data(&self) -> Pending<()> {
-        let pending = self.call(|calls, deadline| {
+        self.call(|calls, deadline| {
             self.lifecycle().admit_change()?;
             calls.repairs.begin(deadline)
-        });
-        self.mailbox.wake();
-        pending
+        })
     }
 
     /// Queues a call, and wakes the replica.
     fn call(
         &self, queue: impl FnOnce(&mut Calls, Instant) -> Result<Pending<()>, Error>,
     ) -> Pending<()> {
-        self.call_of_kind(CallKind::Operator, queue)
+        self.status.on_use();
+        let pending = self.call_of_kind(CallKind::Operator, queue);
+        self.mailbox.wake();
+        pending
     }
 
     fn call_of_kind(

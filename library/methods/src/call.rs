@@ -308,6 +308,8 @@ impl<S: Service> Node<S> {
     /// Waits until a blocking query should run again. It only fails if the replica stops.
     async fn wait_for_change(&self, changes: u64) -> Result<(), Error> {
         let _blocked = self.shared.blocked_queries.enter();
+        // A follower with a subscriber gets each entry at once.
+        let _subscription = self.handle.subscribe();
         let ran_at = system::now();
         let has_changed = || self.shared.summary.lock().changes != changes;
         let is_due = || has_changed() || system::now() - ran_at >= RERUN_INTERVAL;

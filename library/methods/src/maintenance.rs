@@ -148,7 +148,7 @@ impl<S: Service> Maintenance<S> {
 
     /// Runs until the replica has stopped.
     pub(crate) fn run(mut self) {
-        let mut subscription = self.handle.subscribe();
+        let mut subscription = self.handle.subscribe_idly();
         let mut has_state = false;
         let reason = loop {
             match poll_once(&mut subscription.changed()) {

@@ -96,6 +96,8 @@ pub enum Action<'a> {
     /// The replica begins or ceases to hide its state from callers because of the consistency
     /// check.
     Shows { is_trusted: bool },
+    /// The leader holds an append back from a spare follower.
+    HoldsBack,
     /// The replica is asked for a read index or a change.
     ReceivesRequest(RequestID),
     /// The replica answers with a read index.

@@ -39,6 +39,8 @@ pub enum Situation {
     SlowDisks,
     /// Every fsync takes about 30 ms. Beside a stream of writes, reads wait for none of them.
     CloudDisks,
+    /// Callers at the leader make one follower a spare. It lags by 10 ms at most, and stands in at once.
+    SpareFollower,
     /// A follower's fsyncs take up to 300 ms. Under a steady load, it gets within 4 s of the leader.
     SlowFollower,
     /// All machines crash with more uncommitted entries than may wait to be applied, and recover.
@@ -273,6 +275,8 @@ pub(crate) struct Scenario {
     pub(crate) clients: usize,
     pub(crate) max_burst: usize,
     pub(crate) think_time: Duration,
+    /// Whether nobody subscribes, and clients only call a leader, so that followers become spares.
+    pub(crate) has_idle_followers: bool,
     /// How likely it is that an `apply`, a read or a clone takes a while.
     pub(crate) slow_code: f64,
     /// How likely it is that a command from the new release is unknown to the old one.
@@ -444,6 +448,7 @@ impl Scenario {
             command_bytes: one_of([0, 0, 300, 2000]),
             clients,
             max_burst: one_of([1, 3, 8]),
+            has_idle_followers: false,
             think_time: heartbeat * (groups * clients * initial_members * one_of([1, 2, 8])) as u32,
             slow_code: one_of([0.0, 0.01, 0.1]),
             new_commands: one_of([0.0, 0.01, 0.2]),
@@ -457,7 +462,19 @@ impl Scenario {
             faults_end,
         };
         scenario.bootstraps_by_call = scenario.has_one_plan && chance(0.7);
+        if !has_slow_disks && chance(0.3) {
+            scenario.leave_followers_idle();
+        }
         scenario
+    }
+
+    /// A leader only has spares if the links and the disks are quick.
+    fn leave_followers_idle(&mut self) {
+        self.has_idle_followers = true;
+        self.latency = self.latency.min(Duration::from_micros(200));
+        self.fsync = self.fsync.min(Duration::from_micros(300));
+        self.think_time /= self.initial_members as u32;
+        self.small_limits = 0.7;
     }
 
     /// Three hosts with the default timeouts, little load, and no faults to begin with.
@@ -473,6 +490,7 @@ impl Scenario {
         self.has_stranger = false;
         self.state_bytes = 700;
         self.clients = 0;
+        self.has_idle_followers = false;
         self.new_commands = 0.0;
         self.operators = 0;
         self.latency = Duration::from_micros(200);
@@ -590,6 +608,16 @@ impl Scenario {
             }
             Situation::PausedDisks | Situation::ManyReaders => {
                 self.kind = Kind::State;
+                self.config.snapshot_bytes = 16 << 20;
+                self.config.consistency_check_interval = None;
+                self.slow_code = 0.0;
+                self.locks_per_preemption = 1_000_000;
+            }
+            Situation::SpareFollower => {
+                self.leave_followers_idle();
+                self.small_limits = 0.0;
+                self.kind = Kind::State;
+                self.command_bytes = 300;
                 self.config.snapshot_bytes = 16 << 20;
                 self.config.consistency_check_interval = None;
                 self.slow_code = 0.0;

@@ -79,6 +79,15 @@ impl Promise {
 }
 
 impl Slot {
+    fn take_result(&mut self) -> Option<Result<AnyOutcome, Error>> {
+        let result = self.result.take()?;
+        if let Some(call) = self.call {
+            let result = result.as_deref().map(|outcome| outcome as _).map_err(|error| error as _);
+            observe(Observation::Returning { call, result });
+        }
+        Some(result)
+    }
+
     fn count_if_done(&mut self, now: &mut Option<Instant>) {
         if let Some(result) = &self.result
             && let Some(Count { counters, kind, began_at }) = self.count.take()
@@ -145,16 +154,14 @@ fn unbox<V: 'static>(outcome: AnyOutcome) -> V {
 }
 
 fn wait_for(slot: &Mutex<Slot>) -> Result<AnyOutcome, Error> {
-    block_on(poll_fn(|context| poll_slot(slot, context)))
+    // A caller with many calls in flight finds most of them done, and needs no waker for those.
+    let result = slot.lock().take_result();
+    result.unwrap_or_else(|| block_on(poll_fn(|context| poll_slot(slot, context))))
 }
 
 fn poll_slot(slot: &Mutex<Slot>, context: &Context<'_>) -> Poll<Result<AnyOutcome, Error>> {
     let mut slot = slot.lock();
-    if let Some(result) = slot.result.take() {
-        if let Some(call) = slot.call {
-            let result = result.as_deref().map(|outcome| outcome as _).map_err(|error| error as _);
-            observe(Observation::Returning { call, result });
-        }
+    if let Some(result) = slot.take_result() {
         return Poll::Ready(result);
     }
     slot.waker = Some(context.waker().clone());

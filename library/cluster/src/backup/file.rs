@@ -18,7 +18,7 @@ use crate::util::stack::with_large_stack;
 use little_raft_codec::{decode, decode_exactly};
 use little_raft_system::files;
 use little_raft_system::files::{Access, File};
-use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
 pub(crate) const IF_CORRUPT: &str = "use another backup";
@@ -127,6 +127,21 @@ pub fn copy(mut from: impl Read, to: &Path) -> io::Result<()> {
 pub fn verify(file: impl AsRef<Path>) -> io::Result<BackupInfo> {
     let (header, data) = open_with_header(file.as_ref())?;
     data.restore(&Meters::default(), IF_CORRUPT, |_| Ok(header))
+}
+
+/// Puts a header of version 1 in front of the data, and returns the offset at which the backup now begins.
+///
+/// # Errors
+/// If the file is no backup, or the disk fails.
+pub fn abridge_header(file: &Path) -> io::Result<u64> {
+    let beginning = read_header(&mut files().open(file, Access::Read)?)?;
+    let (header, rest) = BackupInfo::decode(&beginning).ok_or(ErrorKind::InvalidData)?;
+    let abridged = header.abridged().encode()?;
+    let start = (beginning.len() - rest.len()).checked_sub(abridged.len());
+    let mut file = files().open(file, Access::Write)?;
+    let start = file.seek(SeekFrom::Start(start.ok_or(ErrorKind::InvalidData)? as u64))?;
+    file.write_all(&abridged)?;
+    Ok(start)
 }
 
 /// Whether this is a backup that records the group that it was taken of.

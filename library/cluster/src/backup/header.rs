@@ -103,6 +103,13 @@ impl BackupInfo {
         self.origin.abridged().map(Abridged::lineage)
     }
 
+    pub(super) fn abridged(self) -> BackupInfo {
+        BackupInfo {
+            origin: self.origin.abridged().map_or(Origin::Unknown, Origin::Abridged),
+            ..self
+        }
+    }
+
     /// Clocks and lineages can mislead us, so they only choose between the fates that lose nothing.
     pub(super) fn fate_of(&self, earlier: &BackupInfo) -> Fate {
         // Different groups can have the same abridged ID if they were restored.

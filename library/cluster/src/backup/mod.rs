@@ -25,6 +25,6 @@ pub use recover::{Recovered, Recovery, recover};
 // Not part of the public API. The commands of kv and `little_raft_admin` use these.
 #[doc(hidden)]
 pub use {
-    file::check_beginning, file::copy, file::is_of_a_group, little_raft_system::scratch,
-    target::BackupTarget,
+    file::abridge_header, file::check_beginning, file::copy, file::is_of_a_group,
+    little_raft_system::scratch, target::BackupTarget,
 };

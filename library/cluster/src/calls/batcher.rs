@@ -25,6 +25,9 @@ const MIN_WRITE_TIME: Duration = Duration::from_micros(200);
 const NEGLIGIBLE: usize = 2;
 /// With this many commands, each one's share of the fsync is small anyway.
 const ENOUGH: usize = 100;
+/// If entries are committed within this time, the commit ends a hold soon enough. An alarm would
+/// cost three wake-ups for each entry.
+const QUICK_COMMIT: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 pub(crate) struct Batcher {
@@ -35,6 +38,11 @@ pub(crate) struct Batcher {
     hold_until: Option<Instant>,
     /// The number of commands in the latest entry, which we expect again. 0 turns lingering off.
     expected: usize,
+    /// When we proposed the oldest entry in flight, and whether the previous one was committed quickly.
+    in_flight_since: Option<Instant>,
+    commits_quickly: bool,
+    /// The time for which we have last asked for an alarm.
+    alarm: Option<Instant>,
 }
 
 impl Batcher {
@@ -46,6 +54,18 @@ impl Batcher {
     /// If proposals are being held back, returns the time at which the hold expires.
     pub(crate) fn holds_until(&self, now: Instant) -> Option<Instant> {
         self.hold_until.filter(|until| now < *until)
+    }
+
+    /// Whether new proposals have to wait for the entries that are in flight.
+    pub(crate) fn is_holding(&self, now: Instant) -> bool {
+        self.is_writing() || self.holds_until(now).is_some()
+    }
+
+    /// Call this while proposals wait. Returns when the hold ends, if that needs a new alarm.
+    pub(crate) fn take_alarm(&mut self, now: Instant) -> Option<Instant> {
+        let end = self.holds_until(now)?;
+        let is_commit_near = self.commits_quickly && self.in_flight > 0;
+        (!is_commit_near && self.alarm.replace(end) != Some(end)).then_some(end)
     }
 
     /// Decides whether to wait for more commands than the `commands` that we have, and if so,
@@ -61,6 +81,7 @@ impl Batcher {
     /// Starts timing the write of a batch that we propose to the core. If more proposals are waiting
     /// than fit into it, a hold would only make that backlog longer.
     pub(crate) fn on_proposed(&mut self, now: Instant, has_backlog: bool) {
+        self.in_flight_since.get_or_insert(now);
         self.write_began_at = if has_backlog { None } else { Some(now) };
     }
 
@@ -74,15 +95,18 @@ impl Batcher {
     /// loop.
     pub(crate) fn on_turned_down(&mut self, retry_at: Instant) {
         self.write_began_at = None;
+        self.commits_quickly = false;
         self.hold_until = Some(retry_at);
     }
 
     /// Counts an applied transition, and ends the hold after the last one. Early in a term, some
     /// applied transitions are not our proposals, which at worst ends a hold too soon.
-    pub(crate) fn on_applied(&mut self) {
+    pub(crate) fn on_applied(&mut self, now: Instant) {
         self.in_flight = self.in_flight.saturating_sub(1);
         if self.in_flight == 0 {
             self.hold_until = None;
+            self.commits_quickly =
+                self.in_flight_since.take().is_some_and(|at| now - at < QUICK_COMMIT);
         }
     }
 
@@ -92,6 +116,7 @@ impl Batcher {
         let write_time = now - write_began_at;
         if self.in_flight > 0 {
             self.hold_until = Some(now + write_time);
+            self.commits_quickly &= self.in_flight_since.is_some_and(|at| now - at < QUICK_COMMIT);
         }
         if write_time < MIN_WRITE_TIME {
             self.expected = 0;
@@ -118,9 +143,9 @@ mod tests {
     #[test]
     fn the_next_entry_waits_until_all_of_the_previous_one_is_applied() {
         let (mut batcher, now) = after_an_entry(false);
-        batcher.on_applied();
+        batcher.on_applied(now);
         assert!(batcher.holds_until(now).is_some());
-        batcher.on_applied();
+        batcher.on_applied(now);
         assert_eq!(batcher.holds_until(now), None);
     }
 
@@ -137,7 +162,7 @@ mod tests {
         batcher.on_proposed(began, false);
         (0..16).for_each(|_| batcher.on_appended(1));
         batcher.on_persisted(began + write_time);
-        (0..16).for_each(|_| batcher.on_applied());
+        (0..16).for_each(|_| batcher.on_applied(began + write_time));
         (batcher, began + write_time)
     }
 

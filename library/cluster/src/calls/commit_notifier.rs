@@ -8,8 +8,7 @@
 //!
 //! The response to that heartbeat would only repeat the previous one, so the follower drops it.
 
-use crate::protocol::message::{RaftBody, RaftMessage};
-use little_raft::{Body, Index, LogId, ReplicaID, Term};
+use little_raft::{Body, Index, LogId, Message, ReplicaID, Term};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ impl CommitNotifier {
     }
 
     /// Remembers the core's latest `Append` to each waiting follower.
-    pub(crate) fn on_outgoing(&mut self, to: ReplicaID, body: &RaftBody) {
+    pub(crate) fn on_outgoing<T, D>(&mut self, to: ReplicaID, body: &Body<T, D>) {
         if let Some(sent) = self.waiting.get_mut(&to)
             && let Body::Append { prev, ref entries, commit, sent_at } = *body
         {
@@ -45,9 +44,9 @@ impl CommitNotifier {
 
     /// Returns the heartbeats to send. `has_proposals` says whether any proposals have yet to go
     /// into the log.
-    pub(crate) fn take_due(
+    pub(crate) fn take_due<T, D>(
         &mut self, commit: Index, has_proposals: bool,
-    ) -> Vec<(ReplicaID, RaftBody)> {
+    ) -> Vec<(ReplicaID, Body<T, D>)> {
         let mut due = Vec::new();
         for (id, sent) in &mut self.waiting {
             if let Some(sent) = sent
@@ -80,7 +79,7 @@ struct Acknowledged {
 }
 
 impl ResponseFilter {
-    pub(crate) fn is_repeat(&mut self, message: &RaftMessage) -> bool {
+    pub(crate) fn is_repeat<T, D>(&mut self, message: &Message<T, D>) -> bool {
         let Body::AppendResponse { success: true, last, sent_at, .. } = message.body else {
             return false;
         };
@@ -92,6 +91,7 @@ impl ResponseFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::message::{RaftBody, RaftMessage};
 
     /// An `Append` whose last entry has this index.
     fn append(index: Index, commit: Index) -> RaftBody {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     fn receivers(notifier: &mut CommitNotifier, commit: Index) -> Vec<ReplicaID> {
-        notifier.take_due(commit, false).into_iter().map(|(to, _)| to).collect()
+        notifier.take_due::<(), ()>(commit, false).into_iter().map(|(to, _)| to).collect()
     }
 
     #[test]

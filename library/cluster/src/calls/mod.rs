@@ -17,10 +17,11 @@
 //! | a repair of diverged data        | `repairs`         | none              |
 //! | a wait for a release             | `releases`        | none              |
 //!
-//! `window` decides how many writes a caller's side sends at once. Two more files make writes fast
-//! at the leader. `batcher` decides when to propose the next entry, and `commit_notifier` tells a
-//! follower at once that its commands are committed. `departure` finishes the open calls before a clean
-//! stop, and `handover` chooses a leader's successor. `tests` runs the two sides against each other.
+//! `window` decides how many writes a caller's side sends at once. Three more files make writes
+//! fast at the leader. `batcher` decides when to propose the next entry, `spares` holds it back from the
+//! followers that no quorum needs, and `commit_notifier` tells a follower at once that its commands are
+//! committed. `departure` finishes the open calls before a clean stop, and `handover` chooses a leader's
+//! successor. `tests` runs the two sides against each other.
 
 pub(crate) mod batcher;
 pub(crate) mod bootstrap;
@@ -34,6 +35,7 @@ pub(crate) mod reconfigure;
 pub(crate) mod releases;
 pub(crate) mod repairs;
 pub(crate) mod snapshots;
+pub(crate) mod spares;
 #[cfg(test)]
 mod tests;
 mod window;

@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// Takes requests of type `R` from any thread, gets each into the log at most once, and gives its
@@ -203,7 +203,11 @@ impl<R, A> Callers<R, A> {
     fn new(config: &Config) -> Self {
         // With the highest bit clear, the IDs never wrap around to 0.
         let next_id = AtomicU64::new((system::random() >> 1) + 1);
-        let desk = Arc::new(SharedDesk { desk: Mutex::new(Desk::new(config)), next_id });
+        let desk = Arc::new(SharedDesk {
+            desk: Mutex::new(Desk::new(config)),
+            next_id,
+            has_unsettled: AtomicBool::new(false),
+        });
         ticker::register(Arc::downgrade(&desk) as _).expect("a thread for timeouts");
         Callers { desk, types: PhantomData }
     }
@@ -293,6 +297,10 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
     /// Call this from the `StateMachine` method of the same name. `apply` changes your state, and
     /// returns the answer. It runs at every replica, wherever the caller waits.
     pub fn apply_transition(&self, attempt: Attempt<R>, apply: impl FnOnce(R) -> A) {
+        // Only this thread sends requests, so none can have become unsettled behind its back.
+        if !self.desk.has_unsettled.load(Relaxed) {
+            return drop(attempt.request.map(apply));
+        }
         let began = system::now();
         let answer = attempt.request.map(apply);
         let time = system::now() - began;
@@ -343,6 +351,8 @@ impl<R, A> fmt::Debug for Callers<R, A> {
 pub(crate) struct SharedDesk {
     desk: Mutex<Desk>,
     next_id: AtomicU64,
+    /// Lets a replica at which nobody waits apply requests without the lock and the clock.
+    has_unsettled: AtomicBool,
 }
 
 impl SharedDesk {
@@ -350,7 +360,9 @@ impl SharedDesk {
     pub(crate) fn with<V>(&self, use_it: impl FnOnce(&mut Desk, &mut Wakers) -> V) -> V {
         let mut wakers = Wakers::default();
         let mut desk = self.desk.lock();
-        use_it(&mut desk, &mut wakers)
+        let result = use_it(&mut desk, &mut wakers);
+        self.has_unsettled.store(desk.has_unsettled(), Relaxed);
+        result
     }
 }
 

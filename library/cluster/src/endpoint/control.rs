@@ -85,7 +85,8 @@ impl LatestStatus {
         }
     }
 
-    pub(super) fn set_status(&mut self, status: Status, now: Instant) {
+    /// Call this before [`set_status`](Self::set_status), if the members may have changed.
+    pub(super) fn track_members(&mut self, status: &Status) {
         let is_unchanged = |old: &Status| !old.is_changing && old.membership == status.membership;
         if !self.status.as_ref().is_some_and(is_unchanged) {
             self.settled_at = status.commit;
@@ -94,6 +95,9 @@ impl LatestStatus {
             self.settled = Some(status.membership.clone());
         }
         self.reports.on_members(&status.membership);
+    }
+
+    pub(super) fn set_status(&mut self, status: Status, now: Instant) {
         self.status = Some(status);
         self.reported_at = now;
     }

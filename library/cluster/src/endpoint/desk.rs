@@ -8,15 +8,17 @@ use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Wakers};
 use crate::api::store::AnyOutcome;
+use crate::calls::batcher::Batcher;
 use crate::calls::proposals::Proposals;
 use crate::calls::reads::Reads;
 use crate::calls::writes::{Priority, Writes};
 use crate::protocol::encodings::Proposed;
 use crate::protocol::entry::{StreamID, Transition};
 use crate::protocol::message::{Leadership, Output, PeerMessage, ReadRequestID};
+use crate::util::ticker::set_alarm;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use little_raft::{Index, ReadState, ReplicaID, Role, Status, Term};
+use little_raft::{Index, Membership, ReadState, ReplicaID, Role, Status, Term};
 use little_raft_system as system;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
@@ -63,6 +65,7 @@ struct Run {
 /// The leader's side, for one term.
 struct Office {
     proposals: Proposals,
+    batcher: Batcher,
     /// How many of the proposals the core has got, and has not answered for yet.
     offered: usize,
     /// Whether the core has turned them down, as it does during a handover.
@@ -107,17 +110,21 @@ impl Desk {
     pub(super) fn write(
         &mut self, request: Bytes, now: Instant, wakers: &mut Wakers,
     ) -> Result<Pending<()>, Error> {
-        self.admit(wakers)?;
+        // If other writes are waiting, the replica knows, and will send this one with them.
+        if !self.writes.has_waiting() {
+            self.wake(wakers);
+        }
+        self.admit()?;
         self.writes.begin(request, now + self.timeout, Priority::Normal)
     }
 
     pub(super) fn read(&mut self, now: Instant, wakers: &mut Wakers) -> Result<Pending<()>, Error> {
-        self.admit(wakers)?;
+        self.wake(wakers);
+        self.admit()?;
         self.reads.begin(now + self.timeout)
     }
 
-    fn admit(&mut self, wakers: &mut Wakers) -> Result<(), Error> {
-        self.wake(wakers);
+    fn admit(&self) -> Result<(), Error> {
         if self.run.is_departing {
             return Err(Error::Stopped);
         }
@@ -132,6 +139,15 @@ impl Desk {
         !self.writes.is_empty() || !self.reads.is_empty()
     }
 
+    /// Whether the log may have any request that a caller here waits for.
+    pub(super) fn has_unsettled(&self) -> bool {
+        self.writes.has_unsettled()
+    }
+
+    pub(super) fn has_proposals(&self) -> bool {
+        self.run.office.as_ref().is_some_and(|office| !office.proposals.is_empty())
+    }
+
     /// Fails the calls that are certain to have had no effect.
     pub(super) fn refuse_waiting(&mut self, error: &Error, wakers: &mut Wakers) {
         self.writes.fail_waiting(error, wakers);
@@ -144,8 +160,7 @@ impl Desk {
         let cutoff = now + patience.map_or(Duration::ZERO, |it| self.timeout.saturating_sub(it.0));
         self.writes.expire(cutoff, &Error::Timeout, wakers);
         self.reads.expire(cutoff, &Error::Timeout, wakers);
-        let has_proposals = self.run.office.as_ref().is_some_and(|it| !it.proposals.is_empty());
-        if has_proposals || self.has_open_calls() {
+        if self.has_proposals() || self.has_open_calls() {
             self.wake(wakers);
         }
     }
@@ -182,9 +197,17 @@ impl Desk {
         let Some(office) = self.run.office.as_mut().filter(|it| it.offered == 0) else {
             return Vec::new();
         };
-        let batch = office.proposals.next_batch(|| None);
-        office.offered = batch.len();
         office.are_reads_due = !office.read_requests.is_empty();
+        let Office { proposals, batcher, .. } = office;
+        if proposals.is_empty()
+            || batcher.is_holding(now)
+            || batcher.lingers(proposals.command_count(), now)
+        {
+            return Vec::new();
+        }
+        let batch = proposals.next_batch(|| None);
+        batcher.on_proposed(now, batch.len() < proposals.len());
+        office.offered = batch.len();
         batch
     }
 
@@ -196,10 +219,10 @@ impl Desk {
     pub(super) fn on_batch(&mut self, is_appended: bool) {
         let Some(office) = self.run.office.as_mut().filter(|it| it.offered > 0) else { return };
         office.is_put_off = !is_appended;
-        for _ in 0..take(&mut office.offered) {
-            if is_appended {
-                office.proposals.pop();
-            }
+        let offered = take(&mut office.offered);
+        if is_appended {
+            let commands = (0..offered).map(|_| office.proposals.pop()).sum();
+            office.batcher.on_appended(commands);
         }
     }
 
@@ -216,6 +239,13 @@ impl Desk {
 
     pub(super) fn on_applied_entry(&mut self, index: Index, term: Term, wakers: &mut Wakers) {
         self.run.has_applied_an_entry = true;
+        if let Some(office) = &mut self.run.office {
+            office.batcher.on_applied(system::now());
+            // A leader applies first, so the next entry can go out in this very iteration.
+            if self.writes.has_waiting() || office.has_work() {
+                self.wake(wakers);
+            }
+        }
         if index != self.run.applied + 1 {
             return self.skip_to(index, term, wakers);
         }
@@ -282,18 +312,36 @@ impl Desk {
         // A leader that is cut off takes several election timeouts to step down, and its callers
         // should not have to wait for that.
         let is_in_touch = self.run.office.as_mut().is_none_or(|it| it.has_heard_quorum(status));
-        if is_leader && status.membership.all_voters().len() == 1 {
+        if is_leader && is_sole_voter(&status.membership) {
             // Nobody could take over from the only voter, however long it is stuck.
             self.run.patience = None;
         } else if status.leader.is_some() && is_in_touch {
             self.run.patience = Some((election, now + election));
         }
         self.check_hooks(status, now, wakers);
+        if let Some(office) = &mut self.run.office {
+            office.batcher.on_persisted(now);
+        }
         self.send_calls(now, wakers);
-        if self.refusal.is_none() && self.run.office.as_ref().is_some_and(Office::has_work) {
-            self.wake(wakers);
+        if self.refusal.is_none() {
+            self.schedule_work(now, wakers);
         }
         take(&mut self.run.outbox)
+    }
+
+    /// If we lead, makes sure that the core comes back for our reads, and for our next batch as soon as
+    /// the batcher allows one.
+    fn schedule_work(&mut self, now: Instant, wakers: &mut Wakers) {
+        let Some(office) = &mut self.run.office else { return };
+        let is_holding = office.batcher.is_holding(now);
+        if (office.has_work() || self.writes.has_waiting())
+            && let Some((end, notify)) = office.batcher.take_alarm(now).zip(self.notify.clone())
+        {
+            set_alarm(end, notify);
+        }
+        if !office.read_requests.is_empty() || (office.has_work() && !is_holding) {
+            self.wake(wakers);
+        }
     }
 
     /// Takes note of whether we are a member, and of the `exclusion` that keeps us from the log, if any.
@@ -325,7 +373,9 @@ impl Desk {
         let mut output = Output::default();
         self.handle(from, message, &mut output);
         self.route(output, wakers);
-        self.wake(wakers);
+        if self.run.office.is_some() {
+            self.wake(wakers);
+        }
     }
 
     fn handle(&mut self, from: ReplicaID, message: PeerMessage, output: &mut Output) {
@@ -352,7 +402,11 @@ impl Desk {
             return self.refuse_waiting(&Error::NotLeader { leader: leadership.leader }, wakers);
         }
         let mut output = Output::default();
-        self.writes.send(leadership, now, &mut output);
+        // Only a write that finds the queue empty wakes the replica. So while we could not propose the
+        // writes anyway, it is cheaper to leave them in the queue.
+        if !self.run.office.as_ref().is_some_and(|office| office.batcher.is_holding(now)) {
+            self.writes.send(leadership, now, &mut output);
+        }
         self.reads.send(leadership, now, &mut output);
         self.route(output, wakers);
     }
@@ -418,6 +472,7 @@ impl Office {
     fn new(term: Term) -> Office {
         Office {
             proposals: Proposals::new(term),
+            batcher: Batcher::default(),
             offered: 0,
             is_put_off: false,
             read_requests: ReadRequests::new(),
@@ -440,6 +495,10 @@ impl Office {
     fn has_work(&self) -> bool {
         !self.read_requests.is_empty() || !(self.proposals.is_empty() || self.is_put_off)
     }
+}
+
+fn is_sole_voter(membership: &Membership) -> bool {
+    membership.voters.len() == 1 && membership.outgoing.is_subset(&membership.voters)
 }
 
 impl Drop for Desk {

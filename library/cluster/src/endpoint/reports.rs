@@ -21,6 +21,8 @@ pub(crate) struct Report {
     /// The replica's term, if it has been a member and has no leader. It may have been
     /// [removed](super::removal).
     pub(super) leaderless_in: Option<Term>,
+    /// Whether the replica may be a [spare](crate::calls::spares).
+    pub(super) is_idle: bool,
 }
 
 /// The latest report of each member, unless the network has told us since that the member is down.

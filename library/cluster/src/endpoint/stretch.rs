@@ -102,6 +102,12 @@ impl Stretch {
         self.peers.insert(from, stats_with(write_time, Duration::ZERO), now);
     }
 
+    /// Ends an iteration that was too quick to matter.
+    pub(super) fn skip_iteration(&mut self, now: Instant) {
+        self.busy_since = None;
+        self.idle_since = Some(now);
+    }
+
     /// Returns the hints that the replica must get before its next tick.
     pub(super) fn end_iteration(
         &mut self, own_id: ReplicaID, status: &Status, now: Instant,

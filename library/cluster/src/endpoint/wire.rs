@@ -9,7 +9,7 @@ use crate::protocol::meta::GroupID;
 use crate::protocol::packet::{MAX_PACKET_BYTES, Packet, encode_sized};
 use bytes::Bytes;
 use little_raft::{Body, Entry, Index, Message, ReplicaID};
-use little_raft_codec::{CodecError, decode, decode_and_compare, digest_of_state};
+use little_raft_codec::{Blocks, CodecError, decode, decode_and_compare, digest_of_state};
 use little_raft_codec::{encode_command, encode_large};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,8 @@ use std::time::Duration;
 const MAGIC: u8 = 0xff;
 /// Follows the envelope of an `Append` from a leader that takes a [`Content::Call`].
 pub(super) const TAKES_CALLS: u8 = 1;
+
+pub(super) type EncodedMessage = Message<Encoded<Bytes>, ()>;
 
 /// A packet, in postcard. `B` holds the bytes of transitions. The data of a snapshot follows the
 /// envelope, so that we never have to copy it.
@@ -123,10 +125,10 @@ impl<'a> Envelope<&'a [u8]> {
     }
 }
 
-pub(super) fn pack<T, D>(
-    group_id: GroupID, write_time: Duration, message: Message<T, D>, unchecked: &[&str],
-    takes_calls: bool, report: Report, encodings: &mut Encodings,
-) -> Result<Packet, Box<dyn Error>>
+/// Encodes the user's types in a message. The data of its snapshot comes separately.
+pub(super) fn encode<T, D>(
+    message: Message<T, D>, unchecked: &[String], encodings: &mut Encodings,
+) -> Result<(EncodedMessage, Option<Blocks>), Box<dyn Error>>
 where
     T: Serialize + DeserializeOwned + 'static,
     D: Serialize + DeserializeOwned,
@@ -139,9 +141,21 @@ where
     };
     let mut snapshot = None;
     let message = convert_message(message, encode_transitions, |data| {
-        snapshot = Some(encode_large(&data, unchecked)?);
+        snapshot =
+            Some(encode_large(&data, &Vec::from_iter(unchecked.iter().map(String::as_str)))?);
         Ok(())
     })?;
+    Ok((message, snapshot))
+}
+
+pub(super) fn encoded_size(entry: &Entry<Encoded<Bytes>>) -> usize {
+    entry.transitions.iter().map(|(Encoded::All(bytes) | Encoded::One(bytes))| bytes.len()).sum()
+}
+
+pub(super) fn pack(
+    group_id: GroupID, write_time: Duration, message: EncodedMessage, snapshot: Option<Blocks>,
+    takes_calls: bool, report: Report,
+) -> Result<Packet, Box<dyn Error>> {
     let Message { from_id, to_id, .. } = message;
     let is_offer = takes_calls && matches!(message.body, Body::Append { .. });
     let is_response = matches!(message.body, Body::AppendResponse { .. });

@@ -8,10 +8,12 @@
 //! * `group_health`: the leader's report on all members.
 //! * `placement`: decides when a leader hands over, and to whom.
 //! * `notes`: a few bytes that the user's program publishes to the other members.
+//! * `housekeeping`: decides in which iterations a busy replica looks at all that.
 //! * `announcements`: the log lines for a new leader, new members and an installed snapshot.
 
 pub(crate) mod announcements;
 pub(crate) mod group_health;
+pub(crate) mod housekeeping;
 pub(crate) mod index_history;
 pub(crate) mod notes;
 pub(crate) mod peer_stats;

@@ -6,11 +6,13 @@ use super::nomination::Nominations;
 use super::stats::PeerStats;
 use super::trailing::or_default;
 use crate::api::address::Address;
+use crate::util::rollout::Rollout;
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What comes before the message in every packet.
+/// What comes before the message in every packet. Between busy replicas, most headers are *brief*. They
+/// only have the IDs and the marks of the sender and the receiver.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) from: ReplicaID,
@@ -26,6 +28,16 @@ pub(crate) struct Header {
     pub(crate) quorum_since: Option<u64>,
     /// The nominees. They only accompany a snapshot, which may replace the entry that named them.
     pub(crate) nominations: Option<Nominations>,
+    /// This follows an append or its response, where release 0.4 ignores it.
+    #[serde(skip)]
+    pub(crate) trailer: Option<Trailer>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Trailer {
+    pub(crate) rollout: Rollout,
+    /// Whether the sender is a follower that may be a spare.
+    pub(crate) is_idle: bool,
 }
 
 impl Header {

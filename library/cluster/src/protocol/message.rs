@@ -4,9 +4,9 @@
 use super::check::{DigestReport, ScanRemarks, Urgency};
 use super::commands::Commands;
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Token};
-use super::entry::{StreamID, Transition};
+use super::entry::{StreamID, Transition, entry_size};
 use super::meta::{GroupID, Incarnation};
-use super::packet::{Packet, encode_sized};
+use super::packet::{Packet, USUAL_OVERHEAD, append};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
 use super::trailing::or_default;
@@ -14,7 +14,6 @@ use crate::api::address::Address;
 use crate::api::error::AddressError;
 use crate::api::pending::Wakers;
 use crate::api::phase::Phase;
-use crate::util::rollout::Rollout;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
 use little_raft_codec::FieldDigests;
@@ -220,27 +219,55 @@ impl PeerMessage {
         }
     }
 
-    /// Whether a [`Rollout`] follows this message. A leader and its followers keep sending these.
-    pub(crate) fn tells_rollout(&self) -> bool {
+    /// Whether this is one of the messages that each call causes, and that leave no housekeeping to do.
+    pub(crate) fn is_routine(&self) -> bool {
+        match self {
+            PeerMessage::Raft(message) => match &message.body {
+                Body::Append { entries, .. } => entries.iter().all(|it| it.membership.is_none()),
+                body => matches!(body, Body::AppendResponse { success: true, .. }),
+            },
+            other => matches!(
+                other,
+                PeerMessage::Forward(_)
+                    | PeerMessage::ReadRequest(_)
+                    | PeerMessage::ReadIndex { .. }
+            ),
+        }
+    }
+
+    /// Whether the header's trailer follows this message.
+    fn has_trailer(&self) -> bool {
         let PeerMessage::Raft(message) = self else { return false };
         matches!(message.body, Body::Append { .. } | Body::AppendResponse { .. })
     }
 
     pub(crate) fn into_packet(
-        self, group_id: Option<GroupID>, header: &Header, rollout: Rollout,
+        self, group_id: Option<GroupID>, header: &Header,
     ) -> io::Result<Packet> {
-        let trailer = self.tells_rollout().then_some(rollout);
-        let mut bytes = match trailer {
-            Some(rollout) => encode_sized(&(header, &self, rollout))?,
-            None => encode_sized(&(header, &self))?,
-        };
-        Action::Packs(&bytes[..bytes.len() - usize::from(trailer.is_some())]).observe();
-        if let PeerMessage::DigestReport { remarks, .. } = &self
-            && *remarks != ScanRemarks::default()
-        {
-            bytes.extend(encode_sized(remarks)?);
+        let buffer = Vec::with_capacity(USUAL_OVERHEAD + self.payload_size());
+        let mut bytes = append(buffer, &(header, &self))?;
+        Action::Packs(&bytes).observe();
+        match (&self, &header.trailer) {
+            (PeerMessage::DigestReport { remarks, .. }, _)
+                if *remarks != ScanRemarks::default() =>
+            {
+                bytes = append(bytes, remarks)?;
+            }
+            (_, Some(trailer)) if self.has_trailer() => bytes = append(bytes, trailer)?,
+            _ => {}
         }
         Ok(Packet::new(group_id, bytes))
+    }
+
+    /// At least the bytes of the commands in this message.
+    fn payload_size(&self) -> usize {
+        match self {
+            PeerMessage::Raft(Message { body: Body::Append { entries, .. }, .. }) => {
+                entries.iter().map(entry_size).sum()
+            }
+            PeerMessage::Forward(forward) => forward.commands.iter().map(Commands::size).sum(),
+            _ => 0,
+        }
     }
 
     /// Decodes a packet.
@@ -249,8 +276,8 @@ impl PeerMessage {
         let tail = decoded.as_ref().map_or(0, |(_, rest)| rest.len());
         Action::Unpacks(&packet[..packet.len() - tail]).observe();
         let ((mut header, mut message), rest) = decoded.map_err(|_| Unreadable::of(&packet))?;
-        if message.tells_rollout() {
-            header.stats.rollout = postcard::from_bytes(rest).ok();
+        if message.has_trailer() {
+            header.trailer = postcard::from_bytes(rest).ok();
         }
         match &mut message {
             PeerMessage::Chunk(chunk) => chunk.bytes = packet.slice_ref(rest),

@@ -59,10 +59,17 @@ impl Packet {
     }
 }
 
+/// Enough room for all that is in a packet of five replicas, apart from its commands.
+pub(crate) const USUAL_OVERHEAD: usize = 384;
+
+/// Appends a value in postcard.
+pub(crate) fn append(bytes: Vec<u8>, value: &impl Serialize) -> io::Result<Vec<u8>> {
+    postcard::serialize_with_flavor(value, bytes).map_err(io::Error::other)
+}
+
 /// Encodes a value in postcard. We measure it first, which is cheaper than letting the buffer grow.
 pub(crate) fn encode_sized(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    let buffer = Vec::with_capacity(encoded_size(value)?);
-    postcard::serialize_with_flavor(value, buffer).map_err(io::Error::other)
+    append(Vec::with_capacity(encoded_size(value)?), value)
 }
 
 pub(crate) fn encoded_size(value: &impl Serialize) -> io::Result<usize> {

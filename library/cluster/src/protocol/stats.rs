@@ -3,7 +3,6 @@
 use super::check::OrderDifference;
 use crate::api::health::{LastCheck, MemberHealth, SnapshotProgress};
 use crate::api::phase::Phase;
-use crate::util::rollout::Rollout;
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -38,12 +37,15 @@ pub(crate) struct PeerStats {
     /// The replica has checked at some time after this entry that it has all the files that it
     /// needs to start again.
     pub(crate) files_checked: Index,
-    /// This follows the message, where release 0.4 ignores it.
-    #[serde(skip)]
-    pub(crate) rollout: Option<Rollout>,
 }
 
 impl PeerStats {
+    /// Whether these are the default stats of a brief header. No replica says of itself that its phase
+    /// is unknown.
+    pub(crate) fn is_left_out(&self) -> bool {
+        self.phase == Phase::Unknown
+    }
+
     pub(crate) fn is_serving(&self) -> bool {
         self.phase == Phase::Serving && !self.is_verifying
     }

@@ -78,7 +78,7 @@ pub(crate) struct ReplicaStatus {
     pub(crate) is_cut_off: bool,
     /// When that will be so, unless we hear from a leader first.
     cut_off_at: Option<Instant>,
-    /// What subscribers are told.
+    /// What subscribers are told, apart from `applied`.
     update: Update,
 }
 
@@ -94,6 +94,9 @@ struct Watched {
     /// The watchers that are waiting, by their deadlines and their IDs.
     waiting: BTreeMap<(Instant, u64), Waker>,
     next_id: u64,
+    /// How many watchers care about each entry, and whether somebody else has since we last asked.
+    eager_watchers: usize,
+    has_been_used: bool,
 }
 
 /// Lets one thread or task wait until the replica starts, has a new [`Update`], or stops.
@@ -102,15 +105,14 @@ pub(crate) struct Watcher {
     id: u64,
     /// The deadline of its latest wait.
     deadline: Instant,
+    is_eager: bool,
     watch: StatusWatch,
 }
 
 impl ReplicaStatus {
     /// Takes the core's status, which stays true for at most `election_timeout`.
-    pub(super) fn set_core(&mut self, mut core: Status, now: Instant, election_timeout: Duration) {
-        core.applied = self.applied;
-        let applied = if self.lifecycle.is_readable() { self.applied } else { 0 };
-        self.update = Update { leader: core.leader, term: core.term, applied };
+    pub(super) fn set_core(&mut self, core: Status, now: Instant, election_timeout: Duration) {
+        self.update = Update { leader: core.leader, term: core.term, applied: 0 };
         if core.leader.is_some() || self.group_id.is_none() || self.cut_off_at.is_none() {
             self.cut_off_at = now.checked_add(election_timeout.saturating_mul(CUT_OFF_TIMEOUTS));
             self.is_cut_off = false;
@@ -128,6 +130,7 @@ impl ReplicaStatus {
     /// The core's status, or `None` unless the replica is running.
     pub(crate) fn core(&self, now: Instant) -> Option<Status> {
         let mut core = self.core.clone()?;
+        core.applied = self.applied;
         if self.is_stuck(now) {
             core.leader = None;
             core.role = Role::Follower;
@@ -159,7 +162,8 @@ impl ReplicaStatus {
     }
 
     pub(super) fn update(&self) -> Update {
-        self.update
+        let is_shown = self.lifecycle.is_readable() && !self.is_loading();
+        Update { applied: if is_shown { self.applied } else { 0 }, ..self.update }
     }
 
     fn is_loading(&self) -> bool {
@@ -169,7 +173,7 @@ impl ReplicaStatus {
     /// The part of the status that watchers care about. Watchers are only woken if this summary
     /// changes, and not after every heartbeat.
     fn summary(&self) -> impl PartialEq + use<> {
-        (self.is_loading(), self.is_cut_off, self.update, self.lifecycle.check_running())
+        (self.is_loading(), self.is_cut_off, self.update(), self.lifecycle.check_running())
     }
 }
 
@@ -192,6 +196,9 @@ impl StatusWatch {
         &self, wakers: &mut Wakers, edit: impl FnOnce(&mut ReplicaStatus),
     ) {
         let mut watched = self.watched.lock();
+        if watched.waiting.is_empty() {
+            return edit(&mut watched.status);
+        }
         let before = watched.status.summary();
         edit(&mut watched.status);
         if watched.status.summary() != before {
@@ -201,10 +208,27 @@ impl StatusWatch {
         }
     }
 
-    pub(crate) fn watcher(&self) -> Watcher {
+    /// While a watcher `is_eager`, the replica is in use.
+    pub(crate) fn watcher(&self, is_eager: bool) -> Watcher {
         let mut watched = self.watched.lock();
         watched.next_id += 1;
-        Watcher { id: watched.next_id, deadline: system::now(), watch: self.clone() }
+        watched.eager_watchers += usize::from(is_eager);
+        watched.has_been_used |= is_eager;
+        Watcher { id: watched.next_id, deadline: system::now(), is_eager, watch: self.clone() }
+    }
+
+    /// Somebody has made a call that needs the latest entries, but may not have to wait for them.
+    pub(crate) fn on_use(&self) {
+        self.watched.lock().has_been_used = true;
+    }
+
+    /// Whether anybody cares how soon we apply the log, apart from the open calls. A replica that is
+    /// stopping does.
+    pub(super) fn take_is_in_use(&self) -> bool {
+        let mut watched = self.watched.lock();
+        take(&mut watched.has_been_used)
+            || watched.eager_watchers > 0
+            || watched.status.lifecycle.is_departing()
     }
 
     /// Wakes the watchers whose deadline has passed.
@@ -218,7 +242,7 @@ impl StatusWatch {
 
     /// Blocks until the replica has published its first status, or has stopped.
     pub(super) fn wait_while_loading(&self) {
-        let mut watcher = self.watcher();
+        let mut watcher = self.watcher(false);
         let never = system::now() + CENTURY;
         let is_loaded = |status: &ReplicaStatus| (!status.is_loading()).then_some(());
         block_on(poll_fn(|context| watcher.poll(context, never, is_loaded)));
@@ -244,6 +268,8 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.watch.watched.lock().waiting.remove(&(self.deadline, self.id));
+        let mut watched = self.watch.watched.lock();
+        watched.waiting.remove(&(self.deadline, self.id));
+        watched.eager_watchers -= usize::from(self.is_eager);
     }
 }

@@ -18,6 +18,7 @@ impl Shared {
         let deadline = self.stopping_since() + timeout;
         if self.may_save() {
             self.update_lifecycle(Lifecycle::depart);
+            self.mailbox.wake();
             let remaining = deadline.saturating_duration_since(system::now());
             depart(self, remaining, self.config.longest_election_timeout());
         }

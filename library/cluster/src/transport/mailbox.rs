@@ -6,6 +6,7 @@ use crate::api::address::Address;
 use crate::api::progress::Meters;
 use crate::util::logger::Logger;
 use crate::util::subjects::NETWORK;
+use crate::util::ticker::set_alarm;
 use crossbeam_channel::{Receiver, Sender, bounded, never, select};
 use little_raft::ReplicaID;
 use little_raft_system as system;
@@ -29,6 +30,8 @@ pub(crate) struct Mailbox {
     members: Mutex<BTreeMap<Address, bool>>,
     inbox: Mutex<Inbox>,
     should_halt: AtomicBool,
+    /// Whether somebody has called [`wake`](Self::wake) since the replica last asked.
+    is_woken: AtomicBool,
     /// The two ends of the channel that the core calls `recv_msg`.
     notify_msg: Sender<()>,
     pub(crate) recv_msg: Receiver<()>,
@@ -48,6 +51,7 @@ impl Mailbox {
             members: Mutex::default(),
             inbox: Mutex::default(),
             should_halt: AtomicBool::new(false),
+            is_woken: AtomicBool::new(false),
             notify_msg,
             recv_msg,
         })
@@ -75,8 +79,23 @@ impl Mailbox {
         self.members.lock().get(address).copied()
     }
 
-    /// Makes the core run an iteration of its loop, and ask for messages, hints and requests.
+    /// Makes the core run an iteration of its loop, and ask for messages, hints and requests. That
+    /// iteration includes the housekeeping.
     pub(crate) fn wake(&self) {
+        self.is_woken.store(true, Ordering::Release);
+        self.notify();
+    }
+
+    pub(crate) fn take_is_woken(&self) -> bool {
+        self.is_woken.swap(false, Ordering::Acquire)
+    }
+
+    /// Makes the core run an iteration at this time.
+    pub(crate) fn notify_at(&self, time: Instant) {
+        set_alarm(time, self.notify_msg.clone());
+    }
+
+    fn notify(&self) {
         // If the channel is full, the core has been notified already.
         let _ = self.notify_msg.try_send(());
     }
@@ -100,7 +119,7 @@ impl Mailbox {
     pub(crate) fn deliver(&self, packet: Received) {
         let is_added = self.inbox.lock().add_packet(packet);
         if is_added {
-            self.wake();
+            self.notify();
         } else {
             self.logger
                 .warn(NETWORK, "is not keeping up, so packets are dropped and sent again later");

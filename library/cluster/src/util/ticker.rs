@@ -39,6 +39,8 @@ struct Ticker {
 struct Schedule {
     replicas: Vec<Weak<dyn Timed>>,
     alarms: Vec<Alarm>,
+    /// When the ticker's latest sleep ends.
+    wake_at: Option<Instant>,
     /// The replicas that were stuck at the last tick, until the second thread takes them.
     stuck: Vec<Weak<dyn Timed>>,
     /// Whether the two threads are running. They end when no replica is left.
@@ -72,8 +74,13 @@ pub(crate) fn register(replica: Weak<dyn Timed>) -> io::Result<()> {
 /// Sends a notification to a registered replica at the given time.
 pub(crate) fn set_alarm(at: Instant, notify: Sender<()>) {
     let ticker = TICKER.get();
-    ticker.schedule.lock().alarms.push(Alarm { at, notify });
-    ticker.new_alarm.notify_one();
+    let mut schedule = ticker.schedule.lock();
+    schedule.alarms.push(Alarm { at, notify });
+    let is_sooner = schedule.wake_at.is_none_or(|wake_at| at < wake_at);
+    drop(schedule);
+    if is_sooner {
+        ticker.new_alarm.notify_one();
+    }
 }
 
 impl Ticker {
@@ -98,6 +105,7 @@ impl Ticker {
                 }
             }
             let wake_at = schedule.alarms.iter().map(|alarm| alarm.at).fold(tick_at, Instant::min);
+            schedule.wake_at = Some(wake_at);
             self.new_alarm.wait(&mut schedule, Some(wake_at));
         }
         schedule.has_ticker = false;

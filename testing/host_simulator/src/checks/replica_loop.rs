@@ -4,7 +4,7 @@ use crate::checks::logs::{self, Persisted, Raft};
 use crate::checks::traffic::{self, Event};
 use crate::checks::{replicas, rules, saving};
 use crate::faults::moments::{self, Moment};
-use crate::os::scheduler::{Time, is_alive, machine, now, trace};
+use crate::os::scheduler::{Time, count, is_alive, machine, now, trace};
 use crate::scenario::{GroupID, STRANGER, scenario};
 use crate::workload::ledger;
 use little_raft::Role;
@@ -15,6 +15,8 @@ use std::io;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicBool;
+
+pub(crate) const HELD_APPENDS: &str = "appends that were held back";
 
 pub(crate) struct Checks;
 
@@ -29,6 +31,9 @@ impl Observer for Checks {
     }
 
     fn observe(&self, observation: Observation<'_>) {
+        if let Observation::Acting(Action::HoldsBack) = observation {
+            count(HELD_APPENDS);
+        }
         rules::observe(observation);
         if rules::is_part_of_history() {
             observe_saving(observation);

@@ -4,6 +4,7 @@
 //! * `timing`: slow or hung disks, links and stores, and what they may cost.
 //! * `load`: more writes than a disk or a store can keep up with.
 //! * `floods`: loads of any shape, which can also follow random faults.
+//! * `spares`: what a follower that is held back may cost.
 //! * `laggards`: a replica returns after the others have compacted their logs, or diverges.
 //! * `readiness`: a member has the log, but is not ready.
 //! * `rollouts`: some machines get another release.
@@ -17,6 +18,7 @@ mod laggards;
 mod load;
 mod readiness;
 mod rollouts;
+mod spares;
 mod steps;
 pub(crate) mod stories;
 mod timing;
@@ -32,6 +34,7 @@ pub(crate) fn play(situation: Situation) {
     match situation {
         Situation::SlowDisks => timing::slow_disks(),
         Situation::CloudDisks => timing::cloud_disks(),
+        Situation::SpareFollower => spares::spare_follower(),
         Situation::SlowFollower => load::slow_follower(),
         Situation::LongUncommittedLog => load::long_uncommitted_log(),
         Situation::DroppedLog => load::dropped_log(),

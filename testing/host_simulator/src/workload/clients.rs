@@ -198,11 +198,15 @@ impl<S: Release> Client<S> {
         self.handle.wait_until_stopped()
     }
 
+    fn is_leader(&self) -> bool {
+        self.handle.status().is_some_and(|status| status.leader == Some(self.handle.id()))
+    }
+
     /// Makes random calls until the replica is gone.
     pub(crate) fn run(&self) {
         while is_alive() && !self.is_retired.get() {
             match dice::within(0..100) {
-                _ if is_quiet() => {}
+                _ if is_quiet() || (scenario().has_idle_followers && !self.is_leader()) => {}
                 0..45 => _ = self.write(dice::within(1..=scenario().max_burst)),
                 45..73 => _ = self.read(),
                 73..78 => self.read_at_bookmark(),

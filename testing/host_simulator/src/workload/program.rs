@@ -251,7 +251,9 @@ fn run_replica<S: Release>(
         let client = client.clone();
         scheduler::spawn("client", move || client.run());
     }
-    client.subscribe();
+    if !scenario.has_idle_followers {
+        client.subscribe();
+    }
     let result = client.wait_until_stopped();
     let _ = client.read_stale(0);
     client.is_retired.set(true);

@@ -39,6 +39,7 @@ fn hosts_keep_their_promises() {
 fn hosts_keep_their_promises_under_rare_faults() {
     let events = pass(40..300);
     for event in [
+        "appends that were held back",
         "audits of damaged disks",
         "bits flipped on the wire",
         "bootstraps by a call",
@@ -101,6 +102,7 @@ fn methods_keep_their_promises_about_timers_keys_time_and_migrations() {
 fn callers_on_the_two_traits_get_linearizable_answers_at_any_replica() {
     let events = serve(Service::Callers, 20);
     for event in [
+        "appends that were held back",
         "writes at followers",
         "reads at followers",
         "writes with an unknown outcome",
@@ -250,6 +252,18 @@ fn a_group_whose_fsyncs_all_take_a_second_elects_a_leader_and_keeps_it() {
 #[test]
 fn reads_do_not_wait_for_slow_fsyncs_and_a_hung_leader_still_gives_way() {
     survive(Situation::CloudDisks, 3);
+}
+
+#[test]
+fn a_spare_follower_lags_by_ten_milliseconds_at_most_and_stands_in_at_once() {
+    let wanted = [
+        "calls at a follower that was idle",
+        "idle followers with uneven disks",
+        "slow disks beside a spare",
+        "deaths beside a spare",
+        "pauses until a spare stands in",
+    ];
+    survive_until(Situation::SpareFollower, 8, &wanted);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use crate::consistency::replica::Purpose;
 use crate::protocol::backlog::MAX_BACKLOG_BYTES;
 use crate::protocol::entry::Transition;
 use crate::protocol::snapshot::SnapshotData;
+use crate::replica::lifecycle::ReplicaStage;
 use crate::replica::shared::Shared;
 use crate::util::stack::STACK_BYTES;
 use crate::util::ticker::TICK;
@@ -21,6 +22,7 @@ use little_raft_system::sync::{Condvar, Latch, Mutex, MutexGuard};
 use little_raft_system::thread::{self, JoinHandle};
 use std::collections::VecDeque;
 use std::io;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,6 +31,9 @@ use std::time::{Duration, Instant};
 const MAINTENANCE_PAUSE: Duration = Duration::from_millis(100);
 /// After a slow step we pause this many times as long, so that the commands get most of the time.
 const MAINTENANCE_REST_FACTOR: u32 = 4;
+/// At a busy follower where nobody waits, the thread sleeps this long between two batches. Waking it for
+/// each entry would cost more than applying a small one.
+const NAP: Duration = Duration::from_millis(5);
 
 pub(crate) struct ApplyWorker {
     shared: Arc<Shared>,
@@ -53,6 +58,10 @@ struct Backlog {
     work: VecDeque<Work>,
     bytes: usize,
     is_closed: bool,
+    /// Whether the replica has found the backlog full, and so has to hear of any progress.
+    has_been_full: bool,
+    may_nap: bool,
+    is_napping: bool,
 }
 
 pub(crate) enum Work {
@@ -139,7 +148,15 @@ impl ApplyWorker {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.queue.backlog.lock().bytes + self.bytes_in_core >= MAX_BACKLOG_BYTES.get()
+        let mut backlog = self.queue.backlog.lock();
+        let is_full = backlog.bytes + self.bytes_in_core >= MAX_BACKLOG_BYTES.get();
+        backlog.has_been_full |= is_full;
+        is_full
+    }
+
+    pub(crate) fn set_may_nap(&mut self, may_nap: bool) {
+        self.queue.backlog.lock().may_nap = may_nap;
+        self.queue.changed.notify_one();
     }
 }
 
@@ -152,16 +169,25 @@ impl Drop for ApplyWorker {
 fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
     shared.catch_panic(|| {
         let mut maintenance_at = None;
+        let mut idle_since = system::now();
         while queue.wait(maintenance_at) {
-            if maintenance_at.is_some_and(|at| system::now() >= at) {
+            let now = system::now();
+            if maintenance_at.is_some_and(|at| now >= at) {
                 maintenance_at = maintain(shared, applier);
                 continue;
             }
             let Some(work) = queue.pop() else { continue };
-            maintenance_at.get_or_insert_with(|| system::now() + MAINTENANCE_PAUSE);
+            maintenance_at.get_or_insert(now + MAINTENANCE_PAUSE);
+            let is_current = || shared.status.stage() == ReplicaStage::Current;
+            let is_routine = matches!(work, Work::Entry(_)) && is_current();
             work.run(shared, queue, applier);
-            // The replica has a new status to publish, and may have room for more.
-            shared.mailbox.wake();
+            let has_been_full = take(&mut queue.backlog.lock().has_been_full);
+            if !is_routine || has_been_full || !is_current() {
+                shared.mailbox.wake();
+            } else if now - idle_since < NAP / 2 {
+                queue.nap();
+            }
+            idle_since = system::now();
         }
     });
 }
@@ -215,12 +241,34 @@ impl Work {
     }
 }
 
+impl Backlog {
+    fn is_short(&self) -> bool {
+        self.bytes < MAX_BACKLOG_BYTES.get() / 8
+    }
+}
+
 impl Queue {
     fn push(&self, work: Work) {
         let mut backlog = self.backlog.lock();
         backlog.bytes += work.size();
+        backlog.is_napping &= matches!(work, Work::Entry(_)) && backlog.is_short();
         backlog.work.push_back(work);
-        self.changed.notify_one();
+        let is_napping = backlog.is_napping;
+        drop(backlog);
+        if !is_napping {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Lets a few entries pile up, if the replica allows that.
+    fn nap(&self) {
+        let mut backlog = self.backlog.lock();
+        if backlog.may_nap && backlog.work.is_empty() {
+            backlog.is_napping = true;
+            let goes_on = |it: &Backlog| it.is_napping && it.may_nap && !it.is_closed;
+            self.changed.wait_while(&mut backlog, Some(system::now() + NAP), goes_on);
+            backlog.is_napping = false;
+        }
     }
 
     /// Waits for work or for the deadline. Returns `false` once the queue is closed, even if there

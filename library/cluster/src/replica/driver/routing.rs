@@ -16,7 +16,7 @@ use little_raft::{Body, Index, LogId, ReplicaID, Status, Term};
 use little_raft_system as system;
 use little_raft_system::simulator::Action;
 use std::io;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::time::Instant;
 
 /// Sending.
@@ -71,7 +71,7 @@ impl Driver {
 
     /// Sends our own calls to the leader, as far as they are due.
     pub(super) fn send_calls(&mut self, now: Instant) {
-        let may_write = self.state.standing() == Standing::Good;
+        let may_write = self.state.shown_standing() == Standing::Good;
         let is_holding = self.leader.as_ref().is_some_and(|leader| leader.is_holding(now));
         let mut output = Output::default();
         let mut calls = self.shared.calls.lock();
@@ -88,11 +88,24 @@ impl Driver {
             calls.changes.send(leadership, now, &mut output);
         }
         let requests = calls.changes.take_discovery_requests(now);
+        let has_calls = !calls.writes.is_empty() || !calls.reads.is_empty();
         drop(calls);
+        self.update_idleness(has_calls, now);
         for (address, request) in requests {
             self.bus.discover(&address, request);
         }
         self.flush(output);
+    }
+
+    /// Our packets must stop saying that we are idle before the first of them carries a call.
+    fn update_idleness(&mut self, has_calls: bool, now: Instant) {
+        let is_in_use = self.shared.status.take_is_in_use() || has_calls;
+        let is_follower = self.leadership.is_some() && self.leader.is_none();
+        let is_idle =
+            self.idleness.update(is_in_use, now) && is_follower && self.monitor.own.is_serving();
+        if replace(&mut self.bus.packer.trailer.is_idle, is_idle) != is_idle {
+            self.state.set_may_nap(is_idle);
+        }
     }
 
     pub(super) fn send_note(&mut self, status: &Status, now: Instant) {
@@ -114,9 +127,17 @@ impl Driver {
         let mut for_core = Vec::new();
         let mut output = Output::default();
         let now = system::now();
-        for Delivery { source, stats, message } in self.bus.receive() {
+        for Delivery { source, stats, is_idle, message } in self.bus.receive() {
             if let Some(stats) = stats {
                 self.monitor.peers.insert(source.id, stats, now);
+            }
+            if stats.is_some() || !message.is_routine() {
+                self.housekeeping.request();
+            }
+            if message.is_routine()
+                && let Some(leader) = &mut self.leader
+            {
+                leader.on_follower(source.id, is_idle);
             }
             if let Some(number) = source.incarnation() {
                 self.shared.notes.lock().on_incarnation(source.id, number);

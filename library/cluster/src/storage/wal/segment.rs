@@ -38,6 +38,8 @@ pub(crate) struct Segment {
     pub(crate) end: u64,
     /// The length of the file.
     pub(crate) length: u64,
+    /// Where the open file's cursor is, if we know that.
+    cursor: Option<u64>,
 }
 
 impl Segment {
@@ -61,6 +63,7 @@ impl Segment {
             last_record_at: 0,
             end: 0,
             length,
+            cursor: None,
         })
     }
 
@@ -102,7 +105,13 @@ impl Segment {
         let mut bytes = Vec::with_capacity(record_length(content));
         write_record(&mut bytes, owner, number, content, content.len())?;
         let zeros = if self.end + bytes.len() as u64 > self.length { growth } else { 0 };
-        Ok(Append { file: self.take_file()?, offset: self.end, bytes, zeros })
+        Ok(Append {
+            file: self.take_file()?,
+            offset: self.end,
+            is_at_offset: self.cursor.take() == Some(self.end),
+            bytes,
+            zeros,
+        })
     }
 
     /// Takes the file back once the record is durable, and returns where the record is.
@@ -112,6 +121,7 @@ impl Segment {
         self.last_record_at = append.offset;
         self.end = append.offset + append.bytes.len() as u64;
         self.length = self.length.max(self.end + append.zeros);
+        self.cursor = Some(self.end + append.zeros);
         append.offset..self.end
     }
 
@@ -160,7 +170,8 @@ impl Segment {
         let mut bytes = vec![0; (self.end - self.last_record_at) as usize];
         file.seek(SeekFrom::Start(self.last_record_at))?;
         file.read_exact(&mut bytes)?;
-        let mut append = Append { file, offset: self.last_record_at, bytes, zeros: 0 };
+        let mut append =
+            Append { file, offset: self.last_record_at, is_at_offset: false, bytes, zeros: 0 };
         append.write()?;
         append.file.sync_all()?;
         self.end_append(append);
@@ -173,6 +184,7 @@ impl Segment {
 pub(crate) struct Append {
     file: File,
     offset: u64,
+    is_at_offset: bool,
     bytes: Vec<u8>,
     zeros: u64,
 }
@@ -181,7 +193,9 @@ impl Append {
     /// Writes the record, and fsyncs the file.
     pub(crate) fn write(&mut self) -> io::Result<()> {
         let zeros = self.zeros as usize;
-        self.file.seek(SeekFrom::Start(self.offset))?;
+        if !self.is_at_offset {
+            self.file.seek(SeekFrom::Start(self.offset))?;
+        }
         self.file.write_all(&self.bytes)?;
         for written in (0..zeros).step_by(ZEROS.len()) {
             self.file.write_all(&ZEROS[..ZEROS.len().min(zeros - written)])?;

@@ -31,6 +31,7 @@ pub(super) enum Rule {
     Host(fn(&[u8]) -> bool),
 }
 
+#[derive(Debug)]
 pub(super) struct Paths {
     pub(super) ca: PathBuf,
     pub(super) certificate: PathBuf,
@@ -38,7 +39,7 @@ pub(super) struct Paths {
 }
 
 /// What the three files hold. Neither list is empty.
-#[derive(PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Content {
     pub(super) authorities: Vec<CertificateDer<'static>>,
     chain: Vec<CertificateDer<'static>>,

@@ -56,6 +56,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// was stolen, restart the processes afterwards.
 #[derive(Clone, Debug)]
 pub struct Tls {
+    paths: Arc<Paths>,
     current: Arc<Mutex<Current>>,
     rule: Rule,
 }
@@ -63,6 +64,9 @@ pub struct Tls {
 #[derive(Debug)]
 struct Current {
     credentials: Credentials,
+    /// What the credentials were made from. We compare the content rather than the files' times, which
+    /// many tools preserve or set to a constant.
+    content: Content,
     /// The addresses at which peers dial the hosts that use these credentials.
     addresses: BTreeSet<String>,
     /// Why we have not loaded what is in the files now.
@@ -100,21 +104,29 @@ impl Tls {
     fn open_with(ca: &Path, certificate: &Path, key: &Path, rule: Rule) -> io::Result<Tls> {
         let paths =
             Paths { ca: absolute(ca)?, certificate: absolute(certificate)?, key: absolute(key)? };
+        let paths = Arc::new(paths);
         let content = paths.read()?;
         let credentials = paths.verify(&content, rule)?;
-        let current = Current { credentials, addresses: BTreeSet::new(), reload_error: None };
+        let current =
+            Current { credentials, content, addresses: BTreeSet::new(), reload_error: None };
         let current = Arc::new(Mutex::new(current));
         let logger = Logger::new(format!("the certificate {}", paths.certificate.display()));
-        let reloader = Reloader { paths, rule, content, logger, days_left: None };
+        let reloader = Reloader { paths: paths.clone(), rule, logger, days_left: None };
         let watched = Arc::downgrade(&current);
         thread::spawn("raft certificates", move || reloader.run(&watched))?;
-        Ok(Tls { current, rule })
+        Ok(Tls { paths, current, rule })
     }
 
     /// When the certificate that new connections use expires, or an intermediate certificate if
     /// that is sooner. `None` if we cannot parse their dates.
     pub fn expires_at(&self) -> Option<SystemTime> {
         Some(self.current.lock().credentials.lifetime.as_ref()?.end)
+    }
+
+    /// Whether new connections use what is in the files now. If you load the same files for another
+    /// port, only do so while this holds, because we refuse a renewal that would not work.
+    pub fn has_loaded_files(&self) -> bool {
+        self.paths.read().is_ok_and(|content| content == self.current.lock().content)
     }
 
     /// From now on, a renewed certificate must be valid for this address. We only warn if the present
@@ -127,7 +139,7 @@ impl Tls {
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
-        let Current { credentials, addresses, reload_error } = &*self.current.lock();
+        let Current { credentials, addresses, reload_error, .. } = &*self.current.lock();
         let refusals = addresses.iter().filter_map(|it| credentials.check_at(it, self.rule).err());
         let refusals =
             refusals.map(|it| format!("has a certificate that peers refuse, because {it}"));
@@ -174,11 +186,8 @@ fn explain_handshake(error: io::Error) -> io::Error {
 }
 
 struct Reloader {
-    paths: Paths,
+    paths: Arc<Paths>,
     rule: Rule,
-    /// What the current credentials were made from. We compare the content rather than the files'
-    /// times, which many tools preserve or set to a constant.
-    content: Content,
     logger: Logger,
     /// The number of days in our last warning, so that we warn once a day.
     days_left: Option<u64>,
@@ -208,18 +217,18 @@ impl Reloader {
 
     fn reload(&mut self, current: &Mutex<Current>) -> io::Result<()> {
         let content = self.paths.read()?;
-        if content != self.content {
+        if content != current.lock().content {
             let renewed = self.paths.verify(&content, self.rule)?;
-            let Current { credentials, addresses, .. } = &mut *current.lock();
+            let Current { credentials, content: loaded, addresses, .. } = &mut *current.lock();
             for address in addresses.iter().filter(|it| credentials.check_at(it, self.rule).is_ok())
             {
                 let checked = renewed.check_at(address, self.rule);
                 checked.map_err(|reason| unusable(&self.paths.certificate, reason))?;
             }
             *credentials = renewed;
-            self.content = content;
+            *loaded = content;
             self.days_left = None;
-            let trusted = self.content.authorities.len();
+            let trusted = loaded.authorities.len();
             log::info!(
                 target: NETWORK,
                 "{} was loaded again (trusted CAs: {trusted})", self.logger.name()

@@ -27,11 +27,13 @@ pub(super) struct Clients {
     /// Until this time, no call may wait for longer than [`PROMPT`].
     prompt_until: Cell<Time>,
     should_stop: Cell<bool>,
+    /// Whether they only call a leader, so that followers become spares.
+    has_idle_followers: bool,
 }
 
 impl Clients {
-    pub(super) fn start(nodes: &[Rc<Node>]) -> Rc<Clients> {
-        let clients = Rc::new(Clients::default());
+    pub(super) fn start(nodes: &[Rc<Node>], has_idle_followers: bool) -> Rc<Clients> {
+        let clients = Rc::new(Clients { has_idle_followers, ..Clients::default() });
         for node in nodes.iter().cycle().take(CLIENTS_PER_REPLICA * nodes.len()) {
             let (clients, node) = (clients.clone(), node.clone());
             scheduler::spawn(&format!("client of {}", node.id), move || clients.run(&node));
@@ -51,6 +53,10 @@ impl Clients {
 
     fn run(&self, node: &Node) {
         while !self.should_stop.get() {
+            if self.has_idle_followers && !node.is_leader() {
+                scheduler::sleep(HEARTBEAT);
+                continue;
+            }
             let began = now();
             if chance(0.4) {
                 read(node);

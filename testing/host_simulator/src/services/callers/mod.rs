@@ -13,12 +13,13 @@
 mod clients;
 mod replicas;
 
+use crate::checks::replica_loop::HELD_APPENDS;
 use crate::os::dice::{self, chance, one_of};
 use crate::os::scheduler::{self, Report, Time, check, count, now, trace};
 use clients::{CALL_TIMEOUT, Clients};
 use little_raft::ReplicaID;
 use little_raft_cluster::transport::ChannelNetwork;
-use little_raft_system::simulator::{LoadedReplica, Observation};
+use little_raft_system::simulator::{Action, LoadedReplica, Observation};
 use little_raft_testkit::engine::settings::{Observer, Settings, is_stormy};
 use little_raft_testkit::engine::{self, faults::extend};
 use replicas::Node;
@@ -64,7 +65,8 @@ fn direct() {
     let nodes = replicas::start(&network, one_of([2, 3, 3, 3, 5]));
     let cluster = Cluster { network, nodes };
     cluster.check_service();
-    let clients = Clients::start(&cluster.nodes);
+    let has_idle_followers = chance(0.3);
+    let clients = Clients::start(&cluster.nodes, has_idle_followers);
 
     scheduler::sleep(dice::around(ELECTION));
     clients.expect_prompt_answers_until(now() + OUTAGE);
@@ -205,5 +207,9 @@ impl Observer for NoHandles {
         unreachable!("`replicas` has its own loop")
     }
 
-    fn observe(&self, _: Observation<'_>) {}
+    fn observe(&self, observation: Observation<'_>) {
+        if let Observation::Acting(Action::HoldsBack) = observation {
+            count(HELD_APPENDS);
+        }
+    }
 }

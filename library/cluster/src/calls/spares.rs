@@ -1,0 +1,233 @@
+//! Lets a leader send at once only to the followers that a quorum needs.
+//!
+//! With three replicas, the second follower's answer adds nothing to a commit. But it costs as many
+//! packets, fsyncs and wake-ups as the first one's. So we make that follower a *spare*. We hold its
+//! appends back, and merge them into one every [`INTERVAL`]. That is safe, because Raft allows any
+//! delay, and the leader could have sent the merged append itself.
+//!
+//! It must not make anybody wait, though:
+//!
+//! * A follower is only a spare while it says that it is [idle](Idleness), because its own callers
+//!   would wait for the entries.
+//! * With slow or uneven disks and links, the quicker of two followers is much quicker than a fixed
+//!   one. So we time the rounds, and only hold appends back after a long streak of quick ones.
+//! * A prompt follower may die. Its round is then overdue, which ends the streak, and releases all
+//!   that we hold. After the next streak, we choose again among the followers that answer.
+
+use crate::protocol::packet::BATCH_BYTES;
+use little_raft::{Body, Index, LogId, Message, Progress, ReplicaID, Role, Status};
+use little_raft_system::Limit;
+use little_raft_system::simulator::Action;
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::time::{Duration, Instant};
+
+/// A busy leader sends to a spare this often.
+const INTERVAL: Duration = Duration::from_millis(8);
+/// If no further append comes, an alarm sends what we hold this long after the previous one. That
+/// leaves the timer a millisecond of the ten that we promise.
+const MAX_DELAY: Duration = Duration::from_millis(9);
+/// A quorum on local disks answers well within this time, and one on network disks does not.
+const QUICK: Duration = Duration::from_millis(2);
+/// However often the followers stall, at most one round in `e` times this many meets a stall
+/// without a second follower. That is too few to move the 99th percentile.
+const STREAK: Limit = Limit::new("quick rounds in a row", 64, 1);
+/// A follower is not idle for this long after it was last used. The value is arbitrary.
+const IDLE_AFTER: Duration = Duration::from_secs(5);
+
+/// The follower's side, which says whether anybody here cares how soon the entries arrive.
+#[derive(Default)]
+pub(crate) struct Idleness {
+    used_at: Option<Instant>,
+}
+
+impl Idleness {
+    pub(crate) fn update(&mut self, is_in_use: bool, now: Instant) -> bool {
+        if is_in_use {
+            self.used_at = Some(now);
+        }
+        self.used_at.is_none_or(|used_at| now - used_at >= IDLE_AFTER)
+    }
+}
+
+/// The leader's side, for one term.
+pub(crate) struct Spares<T, D> {
+    /// The followers that have said that they are idle, or for which we still hold an append.
+    followers: BTreeMap<ReplicaID, Follower<T, D>>,
+    round: Option<Round>,
+    /// How many rounds in a row have been quick, and how many of those had entries. Heartbeats say
+    /// nothing about the disks.
+    quick_rounds: usize,
+    quick_writes: usize,
+    alarm: Option<Instant>,
+}
+
+struct Follower<T, D> {
+    is_idle: bool,
+    is_spare: bool,
+    /// When we last sent it an append as a spare.
+    sent_at: Option<Instant>,
+    held: Option<Message<T, D>>,
+    held_bytes: usize,
+}
+
+/// An append whose way to a quorum and back we are timing.
+#[derive(Clone, Copy)]
+struct Round {
+    began_at: Instant,
+    sent_at: Duration,
+    /// The last of its entries, or 0 if it has none.
+    index: Index,
+}
+
+impl<T, D> Default for Spares<T, D> {
+    fn default() -> Self {
+        let followers = BTreeMap::new();
+        Spares { followers, round: None, quick_rounds: 0, quick_writes: 0, alarm: None }
+    }
+}
+
+impl<T, D> Spares<T, D> {
+    /// A follower has said whether it is idle. A call that it passes on says that it is not.
+    pub(crate) fn on_follower(&mut self, id: ReplicaID, is_idle: bool) {
+        if let Some(follower) = self.followers.get_mut(&id) {
+            follower.is_idle = is_idle;
+            follower.is_spare &= is_idle;
+        } else if is_idle {
+            let new =
+                Follower { is_idle, is_spare: false, sent_at: None, held: None, held_bytes: 0 };
+            self.followers.insert(id, new);
+        }
+    }
+
+    /// Looks at each of the core's messages. Returns whether it has to go through [`hold`](Self::hold).
+    pub(crate) fn on_outgoing<CoreT, CoreD>(
+        &mut self, message: &Message<CoreT, CoreD>, now: Instant,
+    ) -> bool {
+        let Body::Append { prev, ref entries, sent_at, .. } = message.body else { return false };
+        let index = if entries.is_empty() { 0 } else { prev.index + entries.len() };
+        self.round.get_or_insert(Round { began_at: now, sent_at, index });
+        self.followers.get(&message.to_id).is_some_and(|it| it.is_spare || it.held.is_some())
+    }
+
+    /// Returns what to send now, in the place of an append whose entries take this many bytes.
+    pub(crate) fn hold(
+        &mut self, mut append: Message<T, D>, bytes: usize, now: Instant,
+    ) -> impl Iterator<Item = Message<T, D>> + use<T, D> {
+        let follower = self.followers.get_mut(&append.to_id).expect("`on_outgoing` has found it");
+        let has_entries =
+            matches!(&append.body, Body::Append { entries, .. } if !entries.is_empty());
+        let may_hold = follower.is_spare && (!has_entries || self.quick_writes >= STREAK.get());
+        let unmerged = follower.held.take().and_then(|earlier| merge(earlier, &mut append));
+        follower.held = Some(append);
+        follower.held_bytes += bytes;
+        let is_due = follower.is_due(INTERVAL, now) || follower.held_bytes >= BATCH_BYTES.get();
+        let must_send = !may_hold || is_due || unmerged.is_some();
+        if !must_send {
+            Action::HoldsBack.observe();
+        }
+        unmerged.into_iter().chain(if must_send { follower.release(now) } else { None })
+    }
+
+    /// Chooses the spares, and returns the appends that are due. Nobody is a spare while the members
+    /// or the leader change, or unless we `may_hold`.
+    pub(crate) fn on_status(
+        &mut self, status: &Status, may_hold: bool, now: Instant,
+    ) -> Vec<Message<T, D>> {
+        let Role::Leader { peers, transferee, .. } = &status.role else {
+            take(self);
+            return Vec::new();
+        };
+        let is_overdue = self.round.is_some_and(|round| now - round.began_at > QUICK);
+        if is_overdue || !may_hold || status.is_changing || transferee.is_some() {
+            self.quick_rounds = 0;
+            self.quick_writes = 0;
+            self.followers.values_mut().for_each(|follower| follower.is_spare = false);
+            self.followers.retain(|id, _| peers.contains_key(id));
+            self.round.take_if(|round| round.has_quorum(status, peers));
+        } else if let Some(round) = self.round.take_if(|round| round.has_quorum(status, peers)) {
+            self.quick_rounds = self.quick_rounds.saturating_add(1);
+            self.quick_writes = self.quick_writes.saturating_add(usize::from(round.index > 0));
+            if self.quick_rounds >= STREAK.get() {
+                self.choose(round, status, peers);
+            }
+        }
+        let due =
+            self.followers.values_mut().filter(|it| !it.is_spare || it.is_due(MAX_DELAY, now));
+        due.filter_map(|follower| follower.release(now)).collect()
+    }
+
+    /// Keeps as many of the voters that have answered prompt as a quorum needs. Those that are not idle
+    /// count first, because they are prompt anyway.
+    fn choose(&mut self, round: Round, status: &Status, peers: &BTreeMap<ReplicaID, Progress>) {
+        let voters = &status.membership.voters;
+        let counts = |id: &ReplicaID| {
+            voters.contains(id) && peers.get(id).is_some_and(|peer| round.is_answered_by(peer))
+        };
+        let is_idle = |id: &ReplicaID| self.followers.get(id).is_some_and(|it| it.is_idle);
+        let busy = peers.keys().filter(|id| !is_idle(id) && counts(id)).count();
+        let mut needed = (voters.len() / 2).saturating_sub(busy);
+        for (id, follower) in self.followers.iter_mut().filter(|(_, it)| it.is_idle) {
+            let is_needed = needed > 0 && counts(id);
+            needed -= usize::from(is_needed);
+            follower.is_spare = !is_needed;
+        }
+    }
+
+    /// When [`on_status`](Self::on_status) has to run again, unless we have asked for that before.
+    pub(crate) fn take_alarm(&mut self, now: Instant) -> Option<Instant> {
+        if self.alarm.is_some_and(|alarm| now < alarm) {
+            return None;
+        }
+        let holding = self.followers.values().filter(|follower| follower.held.is_some());
+        self.alarm = holding.filter_map(|follower| Some(follower.sent_at? + MAX_DELAY)).min();
+        self.alarm
+    }
+}
+
+impl<T, D> Follower<T, D> {
+    fn is_due(&self, interval: Duration, now: Instant) -> bool {
+        self.sent_at.is_none_or(|sent_at| now - sent_at >= interval)
+    }
+
+    fn release(&mut self, now: Instant) -> Option<Message<T, D>> {
+        let held = self.held.take()?;
+        self.sent_at = Some(now);
+        self.held_bytes = 0;
+        Some(held)
+    }
+}
+
+impl Round {
+    fn is_answered_by(self, peer: &Progress) -> bool {
+        peer.acked_at >= self.sent_at && peer.matched >= self.index
+    }
+
+    fn has_quorum(self, status: &Status, peers: &BTreeMap<ReplicaID, Progress>) -> bool {
+        let voters = &status.membership.voters;
+        // The only member that is missing from `peers` is the leader itself.
+        let answered =
+            voters.iter().filter(|id| peers.get(id).is_none_or(|it| self.is_answered_by(it)));
+        answered.count() > voters.len() / 2
+    }
+}
+
+/// Puts the entries of an `earlier` append in front of those of a `later` one. Returns `earlier` if
+/// `later` does not continue it, because the leader has gone back to fill a gap.
+fn merge<T, D>(mut earlier: Message<T, D>, later: &mut Message<T, D>) -> Option<Message<T, D>> {
+    let Body::Append { prev: first, entries: held, .. } = &mut earlier.body else {
+        return Some(earlier);
+    };
+    let Body::Append { prev, entries, .. } = &mut later.body else { return Some(earlier) };
+    let term = held.last().map_or(first.term, |entry| entry.term);
+    if *prev != (LogId { term, index: first.index + held.len() }) || earlier.term != later.term {
+        return Some(earlier);
+    }
+    held.append(entries);
+    *entries = take(held);
+    *prev = *first;
+    None
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,99 @@
+//! Puts a header on each of a member's packets.
+//!
+//! A full header has all marks and our stats, and costs more to encode and decode than a small entry.
+//! So a peer that has just had one gets brief headers with the routine messages that follow. Release
+//! 0.4 would take their empty stats for real, so they wait for the gate.
+
+use crate::membership::member::LocalMember;
+use crate::protocol::discovery::{Header, Trailer};
+use crate::protocol::message::PeerMessage;
+use crate::protocol::packet::Packet;
+use crate::protocol::stats::PeerStats;
+use crate::transport::mailbox::Mailbox;
+use crate::transport::sender::Dropped;
+use crate::util::rollout::Rollout;
+use crate::util::subjects::NETWORK;
+use little_raft::{Body, Message, ReplicaID};
+use little_raft_system as system;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub(super) struct Packer {
+    mailbox: Arc<Mailbox>,
+    /// What our headers say about us.
+    stats: PeerStats,
+    pub(super) trailer: Trailer,
+    /// How often a peer gets a full header at least.
+    interval: Duration,
+    /// When each peer needs its next full header.
+    full_header_at: RefCell<BTreeMap<ReplicaID, Instant>>,
+}
+
+impl Packer {
+    pub(super) fn new(mailbox: Arc<Mailbox>, rollout: Rollout, interval: Duration) -> Packer {
+        Packer {
+            mailbox,
+            stats: PeerStats::default(),
+            trailer: Trailer { rollout, is_idle: false },
+            interval,
+            full_header_at: RefCell::default(),
+        }
+    }
+
+    pub(super) fn stats(&self) -> &PeerStats {
+        &self.stats
+    }
+
+    /// If they `are_news`, each peer gets these stats with our next packet.
+    pub(super) fn set_stats(&mut self, stats: PeerStats, are_news: bool) {
+        self.stats = stats;
+        if are_news {
+            self.full_header_at.get_mut().clear();
+        }
+    }
+
+    pub(super) fn pack(
+        &self, member: &LocalMember, to: Option<ReplicaID>, message: PeerMessage,
+    ) -> Result<Packet, Dropped> {
+        let header = match to {
+            Some(to) if message.is_routine() && !self.take_full_turn(to) => member.brief_header(to),
+            _ => self.full_header(member, to, &message),
+        };
+        let header = Header { trailer: Some(self.trailer), ..header };
+        message.into_packet(Some(member.group()), &header).map_err(|error| {
+            self.mailbox.logger.warn(NETWORK, &format!("cannot encode a packet: {error}"));
+            Dropped
+        })
+    }
+
+    /// Whether this peer is due a full header, which it is then taken to get.
+    fn take_full_turn(&self, to: ReplicaID) -> bool {
+        let now = system::now();
+        let mut full_header_at = self.full_header_at.borrow_mut();
+        let is_due = full_header_at.get(&to).is_none_or(|at| now >= *at);
+        if is_due {
+            full_header_at.insert(to, now + self.interval);
+        }
+        is_due || self.trailer.rollout != Rollout::Complete
+    }
+
+    fn full_header(
+        &self, member: &LocalMember, to: Option<ReplicaID>, message: &PeerMessage,
+    ) -> Header {
+        match message {
+            PeerMessage::Raft(Message { body: Body::Append { entries, .. }, .. }) => {
+                let memberships = entries.iter().filter_map(|entry| entry.membership.as_ref());
+                member.header(to, memberships.flat_map(|it| it.members()).collect(), self.stats)
+            }
+            PeerMessage::Raft(Message {
+                body: Body::InstallSnapshot { membership, .. }, ..
+            }) => Header {
+                nominations: Some(member.nominations().clone()),
+                ..member.header(to, membership.members(), self.stats)
+            },
+            _ => member.header(to, BTreeSet::new(), self.stats),
+        }
+    }
+}
