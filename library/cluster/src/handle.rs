@@ -35,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -133,7 +134,7 @@ impl<S: Store> Handle<S> {
     /// After [`Error::OutcomeUnknown`], submitting the command again may apply it twice. After any
     /// other error, the command is never applied. [`Error::advice`] says whether a retry can help.
     pub fn submit(&self, command: S::Command) -> Pending<S::Outcome> {
-        self.shared.submit(command.encode(), Priority::Normal).with_outcome()
+        self.shared.submit(self.encode(command), Priority::Normal).with_outcome()
     }
 
     /// Performs a linearizable read (thesis §6.4): `read` sees every command that was applied
@@ -194,6 +195,10 @@ impl<S: Store> Handle<S> {
             self.shared.lifecycle().admit_change()?;
             calls.releases.begin(release, system::now(), deadline)
         })
+    }
+
+    fn encode(&self, command: S::Command) -> Result<Bytes, CodecError> {
+        if self.may_write_compact() { command.encode_compact() } else { command.encode() }
     }
 
     /// Subscribes to the changes of the leader and of the local state.
@@ -501,7 +506,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// As for `submit`.
     pub fn submit_essential(&self, command: S::Command) -> Pending<S::Outcome> {
-        self.shared.submit(command.encode(), Priority::Essential).with_outcome()
+        self.shared.submit(self.encode(command), Priority::Essential).with_outcome()
     }
 
     /// From now on, whenever this replica leads, it puts the command that `stamp` returns in front
@@ -547,6 +552,11 @@ impl<S: Store> Handle<S> {
     /// Begins to stop at once, without finishing the open calls or handing over.
     pub fn halt(&self) {
         self.shared.mailbox.halt();
+    }
+
+    /// Whether all members can read the compact format of commands.
+    pub fn may_write_compact(&self) -> bool {
+        self.shared.is_gate_open.load(Relaxed)
     }
 
     /// Like [`subscribe`](Self::subscribe), for a subscriber that only cares about the leader, and about

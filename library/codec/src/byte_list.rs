@@ -1,7 +1,8 @@
-//! Serde presents a `Vec<u8>` as a list of numbers, and each command is hashed five times on its way
-//! through three replicas. A byte has only 256 values, so we look its hash up in a table. The
-//! result is the same as without the table.
+//! Serde presents a `Vec<u8>` as a list of numbers, and handling those one by one would cost many
+//! times as much as a string does. So we read such a list in one piece, write it in a loop that the
+//! compiler can vectorize, and look the hashes of its bytes up in a table. No result changes.
 
+use castaway::cast;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use std::any::type_name;
@@ -11,6 +12,25 @@ use std::convert::Infallible;
 #[inline]
 pub(crate) fn is_byte<T>() -> bool {
     type_name::<T>() == "&u8"
+}
+
+/// Whether [`from_bytes`] can make a `V`. Unlike a type's name, this is exact, so we never bypass
+/// the `Deserialize` of any other type.
+#[inline(always)]
+pub(crate) fn is_byte_list<V>() -> bool {
+    from_bytes::<V>(&[]).is_some()
+}
+
+/// Copies the bytes if `V` is a `Vec<u8>` or an `Option` of one.
+#[inline(always)]
+pub(crate) fn from_bytes<V>(bytes: &[u8]) -> Option<V> {
+    let mut value: Option<V> = None;
+    if let Ok(list) = cast!(&mut value, &mut Option<Vec<u8>>) {
+        *list = Some(bytes.to_vec());
+    } else if let Ok(list) = cast!(&mut value, &mut Option<Option<Vec<u8>>>) {
+        *list = Some(Some(bytes.to_vec()));
+    }
+    value
 }
 
 /// Adds up the hashes of entries that [are bytes](is_byte).

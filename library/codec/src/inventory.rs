@@ -8,11 +8,13 @@
 //! sums in the same places, whatever places it has added.
 //!
 //! We take the inventory with a serializer that writes nothing. Its [`Measure`] says what the sums
-//! cover.
+//! cover. A snapshot needs three measures, so a walk adds up `N` sums side by side.
 
-use crate::byte_list::{as_byte, is_byte, sum_of_bytes};
+use crate::byte_list::{as_byte, is_byte};
 use crate::measure::Measure;
-use crate::places::{Count, Inventory, Kind, Name, Place, PlaceID, ROOT, Tally};
+use crate::places::{
+    Count, Cursor, Inventory, Kind, Name, Occurrences, Place, PlaceID, ROOT, Tally,
+};
 use crate::structure::{Between, keeps_order, mix, mix_bytes, structure_of};
 use crate::values::MAX_DEPTH;
 use serde::Serialize;
@@ -21,25 +23,41 @@ use serde::ser::{self, SerializeSeq, Serializer};
 use std::any::type_name;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
+use std::{array, iter};
 
-const ONCE: Count = Count { written: 1, skipped: 0 };
+/// The measures of a [`Survey`].
+const SURVEYED: [Measure; 3] = [Measure::Values, Measure::Content, Measure::Arrangement];
 
 /// Takes the inventory of a value, whose depth must have been checked.
 pub(crate) fn inventory_of(value: &impl Serialize, measure: Measure) -> Result<Inventory, String> {
-    Ok(walk(value, measure, measure.of_none())?.sums)
+    Ok(arrangement_of(value, measure)?.sums)
 }
 
 /// Like [`Measure::Content`], but a `None` adds nothing, because a new release may have added it.
 pub(crate) fn content_of(value: &impl Serialize) -> Result<Inventory, String> {
-    Ok(walk(value, Measure::Content, 0)?.sums)
+    let [content] = Walk { counts_none: false, ..Walk::new([Measure::Content]) }.run(value)?;
+    Ok(content.sums)
 }
 
 /// Takes the inventory for a measure that follows order.
 pub(crate) fn arrangement_of(
     value: &impl Serialize, order: Measure,
 ) -> Result<Arrangement, String> {
-    walk(value, order, order.of_none())
+    let [arrangement] = Walk::new([order]).run(value)?;
+    Ok(arrangement)
+}
+
+/// What the footer and the seal of a snapshot are made of.
+pub(crate) struct Survey {
+    pub(crate) values: Inventory,
+    pub(crate) content: Inventory,
+    pub(crate) arrangement: Arrangement,
+}
+
+/// Takes three inventories in one walk.
+pub(crate) fn survey_of(value: &impl Serialize) -> Result<Survey, String> {
+    let [values, content, arrangement] = Walk::new(SURVEYED).run(value)?;
+    Ok(Survey { values: values.sums, content: content.sums, arrangement })
 }
 
 /// An inventory, and what has counted as ordered in it. Two sums of a place are only comparable if the
@@ -51,7 +69,7 @@ pub(crate) struct Arrangement {
 }
 
 /// A type that began in the place `outer` occurs again in the place `inner`.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Recursion {
     outer: PlaceID,
     inner: PlaceID,
@@ -86,31 +104,53 @@ impl Arrangement {
     }
 }
 
-struct Walk {
-    measure: Measure,
-    /// What each `None` adds.
-    none: u64,
-    places: RefCell<Tally>,
+struct Walk<const N: usize> {
+    /// Either a single measure, or those in [`SURVEYED`].
+    measures: [Measure; N],
+    counts_none: bool,
+    places: RefCell<Tally<N>>,
+    /// These two belong to the measure that follows order, of which there is at most one.
     ordered: RefCell<BTreeMap<PlaceID, u64>>,
     recursions: RefCell<BTreeSet<Recursion>>,
 }
 
-#[inline]
-fn walk(value: &impl Serialize, measure: Measure, none: u64) -> Result<Arrangement, String> {
-    let places = RefCell::new(Tally::new());
-    let walk =
-        Walk { measure, none, places, ordered: RefCell::default(), recursions: RefCell::default() };
-    let sum = &Cell::new(0);
-    let cursor = Cursor { path: 0, place: ROOT };
-    let salt = u64::from(measure != Measure::Names);
-    let root = Context { walk: &walk, cursor, outer: None, sum, salt, rust_type: "" };
-    root.visit(value).map_err(|error| error.to_string())?;
-    root.record(ROOT, Name::default(), Kind::Field, ONCE, sum.get());
-    Ok(Arrangement {
-        sums: walk.places.into_inner().finish(),
-        ordered: walk.ordered.into_inner(),
-        recursions: walk.recursions.into_inner(),
-    })
+impl<const N: usize> Walk<N> {
+    fn new(measures: [Measure; N]) -> Walk<N> {
+        debug_assert!(N == 1 || measures[..] == SURVEYED);
+        Walk {
+            measures,
+            counts_none: true,
+            places: RefCell::new(Tally::new()),
+            ordered: RefCell::default(),
+            recursions: RefCell::default(),
+        }
+    }
+
+    /// For a survey, this is a constant, so the compiler removes all branches on the measure.
+    #[inline(always)]
+    fn measure(&self, index: usize) -> Measure {
+        if N == SURVEYED.len() { SURVEYED[index] } else { self.measures[index] }
+    }
+
+    #[inline(always)]
+    fn has(&self, is_it: impl Fn(Measure) -> bool) -> bool {
+        (0..N).any(|index| is_it(self.measure(index)))
+    }
+
+    #[inline]
+    fn run(self, value: &impl Serialize) -> Result<[Arrangement; N], String> {
+        let sums = &Cell::new([0; N]);
+        let salts = self.measures.map(|measure| u64::from(measure != Measure::Names));
+        let root =
+            Context { walk: &self, cursor: Cursor::START, outer: None, sums, salts, rust_type: "" };
+        root.visit(value).map_err(|error| error.to_string())?;
+        root.record(ROOT, Name::default(), Kind::Field, Count::ONCE, sums.get());
+        Ok(self.places.into_inner().finish().map(|sums| Arrangement {
+            sums,
+            ordered: self.ordered.borrow().clone(),
+            recursions: self.recursions.borrow().clone(),
+        }))
+    }
 }
 
 /// A struct or an enum that we are inside of.
@@ -124,33 +164,25 @@ struct Enclosing<'a> {
     outer: Option<&'a Enclosing<'a>>,
 }
 
-#[derive(Clone, Copy)]
-struct Cursor {
-    /// A hash of the fields and variants that lead here.
-    path: u64,
-    /// The field that we are in.
-    place: PlaceID,
-}
-
 /// The serializer for one value within the walk.
 #[derive(Clone, Copy)]
-struct Context<'a> {
-    walk: &'a Walk,
+struct Context<'a, const N: usize> {
+    walk: &'a Walk<N>,
     cursor: Cursor,
     outer: Option<&'a Enclosing<'a>>,
-    /// The sum for this occurrence of the field that we are in.
-    sum: &'a Cell<u64>,
-    /// An odd number by which we multiply each hash. It stands for the keys that lead here, so the
-    /// sum changes if two keys swap their values. It is 1 unless the measure follows keys, and 0
-    /// if the measure has no sums.
-    salt: u64,
+    /// Each measure's sum for this occurrence of the field that we are in.
+    sums: &'a Cell<[u64; N]>,
+    /// For each measure, an odd number by which we multiply each hash. It stands for the keys that
+    /// lead here, so the sum changes if two keys swap their values. It is 1 unless the measure
+    /// follows keys, and 0 if the measure has no sums.
+    salts: [u64; N],
     /// The type of the value that is being serialized.
     rust_type: &'static str,
 }
 
 /// Serializes the parts of a collection or a struct.
-struct Parts<'a> {
-    context: Context<'a>,
+struct Parts<'a, const N: usize> {
+    context: Context<'a, N>,
     /// The type of this value, if it has a name and is not inside of itself.
     own_type: Option<Enclosing<'a>>,
     /// Whether this is a struct with `#[serde(flatten)]`, which serde presents as a map of unknown
@@ -166,21 +198,27 @@ struct Parts<'a> {
 
 type Done = Result<(), Error>;
 
-impl<'a> Context<'a> {
+impl<'a, const N: usize> Context<'a, N> {
     #[inline]
     fn visit<V: Serialize + ?Sized>(self, value: &V) -> Done {
         value.serialize(Context { rust_type: type_name::<V>(), ..self })
     }
 
-    #[inline]
-    fn add(self, hash: u64) {
-        self.sum.update(|sum| sum.wrapping_add(hash.wrapping_mul(self.salt)));
+    #[inline(always)]
+    fn add(self, hash: impl Fn(Measure) -> u64) {
+        self.add_each(array::from_fn(|index| hash(self.walk.measure(index))));
+    }
+
+    #[inline(always)]
+    fn add_each(self, hashes: [u64; N]) {
+        let salted = |index: usize| hashes[index].wrapping_mul(self.salts[index]);
+        self.sums.update(|sums| array::from_fn(|index| sums[index].wrapping_add(salted(index))));
     }
 
     #[inline]
     fn add_text(self, text: &[u8]) {
-        self.add(self.walk.measure.of_text(text, self.rust_type));
-        if self.walk.measure == Measure::Order && keeps_order(self.rust_type) {
+        self.add(|measure| measure.of_text(text, self.rust_type));
+        if self.walk.has(|it| it == Measure::Order) && keeps_order(self.rust_type) {
             self.count_ordered(text.len() as u64);
         }
     }
@@ -189,37 +227,39 @@ impl<'a> Context<'a> {
     /// See `testing/findings/ron-untagged-newtype.sh`.
     #[inline]
     fn add_type(self, name: &str) {
-        if self.walk.measure == Measure::Shape {
-            self.add(mix_bytes(name.as_bytes()));
+        if self.walk.has(|it| it == Measure::Shape) {
+            self.add(|_| mix_bytes(name.as_bytes()));
         }
     }
 
-    #[inline]
-    fn salted(mut self, hash: u64) -> Context<'a> {
-        if self.walk.measure.follows_keys() {
-            self.salt = mix(self.salt, hash) | 1;
+    /// Mixes a hash into the salts of the measures that follow it.
+    #[inline(always)]
+    fn salted(mut self, hash: u64, follows: impl Fn(Measure) -> bool) -> Context<'a, N> {
+        for (index, salt) in self.salts.iter_mut().enumerate() {
+            if follows(self.walk.measure(index)) {
+                *salt = mix(*salt, hash) | 1;
+            }
         }
         self
     }
 
     /// Continues the path with the name of a variant, or with another step that is not a field.
     #[inline(always)]
-    fn within(mut self, name: &str) -> Context<'a> {
-        let hash = mix_bytes(name.as_bytes());
-        self.cursor.path = mix(self.cursor.path, hash);
-        self.salted(hash)
+    fn within(mut self, name: &str) -> Context<'a, N> {
+        self.cursor = self.cursor.within(name);
+        self.salted(mix_bytes(name.as_bytes()), Measure::follows_keys)
     }
 
     /// Enters a named type. A type that contains itself starts over where it first began, or a tree
     /// would have a place for each node.
-    #[inline]
+    #[inline(always)]
     fn enter(&mut self, name: &'static str) -> Option<Enclosing<'a>> {
         if name.is_empty() {
             return None;
         }
         let enclosing = iter::successors(self.outer, |it| it.outer);
         let mut namesakes = enclosing.filter(|it| it.name == name);
-        if self.walk.measure.follows_order()
+        if self.walk.has(Measure::follows_order)
             && let Some(outermost) = namesakes.clone().last()
         {
             let recursion = Recursion { outer: outermost.began_at.place, inner: self.cursor.place };
@@ -233,23 +273,17 @@ impl<'a> Context<'a> {
         None
     }
 
-    /// The place of the field or the variant whose name ends our path.
-    #[inline]
-    fn place_id(self) -> PlaceID {
-        (self.cursor.path as PlaceID).max(ROOT + 1)
-    }
-
-    #[inline]
-    fn record(self, id: PlaceID, name: Name, kind: Kind, count: Count, sum: u64) {
+    #[inline(always)]
+    fn record(self, id: PlaceID, name: Name, kind: Kind, count: Count, sums: [u64; N]) {
         let parent = self.cursor.place;
-        self.walk.places.borrow_mut().add(Place { id, name, kind, parent, count, sum });
+        self.walk.places.borrow_mut().add(Occurrences { id, name, kind, parent, count, sums });
     }
 
     /// Records one occurrence of a variant, and returns the context for its data.
     #[inline(always)]
-    fn variant(self, name: Name) -> Context<'a> {
+    fn variant(self, name: Name) -> Context<'a, N> {
         let inside = self.within(&name);
-        self.record(inside.place_id(), name, Kind::Variant, ONCE, 0);
+        self.record(inside.cursor.place_id(), name, Kind::Variant, Count::ONCE, [0; N]);
         inside
     }
 
@@ -257,40 +291,52 @@ impl<'a> Context<'a> {
     #[inline(always)]
     fn field<V: Serialize + ?Sized>(self, name: Name, value: &V) -> Done {
         let inside = self.within(&name);
-        let cursor = Cursor { place: inside.place_id(), ..inside.cursor };
-        let sum = Cell::new(0);
-        Context { cursor, sum: &sum, ..inside }.visit(value)?;
-        self.record(cursor.place, name, Kind::Field, ONCE, sum.get());
+        let cursor = inside.cursor.into_field();
+        let sums = Cell::new([0; N]);
+        Context { cursor, sums: &sums, ..inside }.visit(value)?;
+        self.record(cursor.place, name, Kind::Field, Count::ONCE, sums.get());
         Ok(())
     }
 
     /// Begins a collection, or with a `name`, a struct or a variant.
     #[inline(always)]
-    fn parts(mut self, name: &'static str, variant: Option<&'static str>) -> Parts<'a> {
+    fn parts(mut self, name: &'static str, variant: Option<&'static str>) -> Parts<'a, N> {
         let own_type = self.enter(name);
         self.add_type(name);
         if let Some(variant) = variant {
-            self.add(mix_bytes(variant.as_bytes()));
+            self.add(|_| mix_bytes(variant.as_bytes()));
             self = self.variant(variant.into());
         }
         Parts { context: self, own_type, is_flattened: false, is_ordered: false, count: 0, key: 0 }
     }
 
     /// Begins a list that is written from a value of the type `source`.
-    fn list(self, source: &str) -> Parts<'a> {
-        let is_ordered = self.walk.measure.follows_order()
+    fn list(self, source: &str) -> Parts<'a, N> {
+        let is_ordered = self.walk.has(Measure::follows_order)
             && (keeps_order(self.rust_type)
-                || (self.walk.measure == Measure::Arrangement && keeps_order(source)));
+                || (self.walk.has(|it| it == Measure::Arrangement) && keeps_order(source)));
         Parts { is_ordered, ..self.parts("", None) }
     }
 
-    fn add_bytes_in_order(self, bytes: impl Iterator<Item = u8>) {
-        let add = |(sum, count): (u64, u64), byte| {
-            (sum.wrapping_add(mix(count, u64::from(byte))), count + 1)
-        };
-        let (sum, count) = bytes.fold((0, 0), add);
-        self.add(sum);
-        self.count_ordered(count << 32);
+    /// Adds the entries of a `Vec<u8>`. A measure without a table follows their order.
+    #[inline]
+    fn add_byte_list(self, bytes: impl Iterator<Item = u8>, is_ordered: bool) {
+        let tables: [_; N] =
+            array::from_fn(|index| self.walk.measure(index).byte_table(is_ordered));
+        let mut sums = [0_u64; N];
+        let mut count = 0;
+        for byte in bytes {
+            for (sum, table) in iter::zip(&mut sums, tables) {
+                let hash =
+                    table.map_or_else(|| mix(count, byte.into()), |it| it[usize::from(byte)]);
+                *sum = sum.wrapping_add(hash);
+            }
+            count += 1;
+        }
+        self.add_each(sums);
+        if is_ordered {
+            self.count_ordered(count << 32);
+        }
     }
 
     fn count_ordered(self, entries: u64) {
@@ -300,10 +346,10 @@ impl<'a> Context<'a> {
     }
 }
 
-impl Parts<'_> {
+impl<const N: usize> Parts<'_, N> {
     /// The context for a part of a struct or a variant.
     #[inline]
-    fn inside(&self) -> Context<'_> {
+    fn inside(&self) -> Context<'_, N> {
         Context { outer: self.own_type.as_ref().or(self.context.outer), ..self.context }
     }
 
@@ -311,7 +357,7 @@ impl Parts<'_> {
     #[inline]
     fn begin_entry(&mut self) {
         self.count += 1;
-        self.context.add(1);
+        self.context.add(|_| 1);
     }
 
     #[inline]
@@ -327,7 +373,7 @@ macro_rules! simple_values {
     ($($method:ident($type:ty): $add:expr;)*) => {$(
         #[inline]
         fn $method(self, value: $type) -> Done {
-            let add: fn(Context<'_>, $type) = $add;
+            let add: fn(Context<'_, N>, $type) = $add;
             self.add_type(stringify!($type));
             add(self, value);
             Ok(())
@@ -336,37 +382,39 @@ macro_rules! simple_values {
 }
 
 #[inline]
-fn add_signed(context: Context<'_>, number: impl Into<i128>) {
+fn add_signed<const N: usize>(context: Context<'_, N>, number: impl Into<i128>) {
     let number = number.into();
-    context.add(context.walk.measure.of_integer(number < 0, number.unsigned_abs()));
+    context.add(|measure| measure.of_integer(number < 0, number.unsigned_abs()));
 }
 
 #[inline]
-fn add_unsigned(context: Context<'_>, number: impl Into<u128>) {
-    context.add(context.walk.measure.of_integer(false, number.into()));
+fn add_unsigned<const N: usize>(context: Context<'_, N>, number: impl Into<u128>) {
+    let number = number.into();
+    context.add(|measure| measure.of_integer(false, number));
 }
 
-fn add_bytes(context: Context<'_>, bytes: &[u8]) {
-    match context.walk.measure {
-        measure if measure.follows_order() => context.add_bytes_in_order(bytes.iter().copied()),
-        measure => context.add(measure.of_bytes(bytes)),
+fn add_bytes<const N: usize>(context: Context<'_, N>, bytes: &[u8]) {
+    context.add(|measure| measure.of_bytes(bytes));
+    if context.walk.has(Measure::follows_order) {
+        context.count_ordered((bytes.len() as u64) << 32);
     }
 }
 
-fn add_float(context: Context<'_>, number: impl Into<f64>) {
-    context.add(context.walk.measure.of_float(number.into()));
+fn add_float<const N: usize>(context: Context<'_, N>, number: impl Into<f64>) {
+    let number = number.into();
+    context.add(|measure| measure.of_float(number));
 }
 
-impl<'a> Serializer for Context<'a> {
+impl<'a, const N: usize> Serializer for Context<'a, N> {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = Parts<'a>;
-    type SerializeTuple = Parts<'a>;
-    type SerializeTupleStruct = Parts<'a>;
-    type SerializeTupleVariant = Parts<'a>;
-    type SerializeMap = Parts<'a>;
-    type SerializeStruct = Parts<'a>;
-    type SerializeStructVariant = Parts<'a>;
+    type SerializeSeq = Parts<'a, N>;
+    type SerializeTuple = Parts<'a, N>;
+    type SerializeTupleStruct = Parts<'a, N>;
+    type SerializeTupleVariant = Parts<'a, N>;
+    type SerializeMap = Parts<'a, N>;
+    type SerializeStruct = Parts<'a, N>;
+    type SerializeStructVariant = Parts<'a, N>;
 
     simple_values! {
         serialize_bool(bool): add_unsigned;
@@ -395,7 +443,9 @@ impl<'a> Serializer for Context<'a> {
     #[inline]
     fn serialize_none(self) -> Done {
         // Without a salt, a seal can tell how many `None`s another version leaves out.
-        Context { salt: 1, ..self }.add(self.walk.none);
+        if self.walk.counts_none {
+            Context { salts: [1; N], ..self }.add(Measure::of_none);
+        }
         Ok(())
     }
 
@@ -427,66 +477,67 @@ impl<'a> Serializer for Context<'a> {
         parts.finish()
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a, N>, Error> {
         Ok(self.list(""))
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Done {
-        if is_byte::<I::Item>() && self.walk.measure == Measure::Names {
+        if is_byte::<I::Item>() && self.walk.has(|it| it == Measure::Names) {
             return Ok(());
         }
         let mut parts = self.list(type_name::<I>());
-        if is_byte::<I::Item>() && parts.is_ordered {
-            self.add_bytes_in_order(list.into_iter().map(|entry| as_byte(&entry)));
-        } else if is_byte::<I::Item>()
-            && let Some(table) = self.walk.measure.byte_table()
-        {
-            self.add(sum_of_bytes(list.into_iter(), table));
+        if is_byte::<I::Item>() && !self.walk.has(|it| it == Measure::Shape) {
+            self.add_byte_list(list.into_iter().map(|entry| as_byte(&entry)), parts.is_ordered);
         } else {
             list.into_iter().try_for_each(|entry| parts.serialize_element(&entry))?;
         }
         parts.finish()
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Error> {
+    fn serialize_tuple(self, _: usize) -> Result<Parts<'a, N>, Error> {
         Ok(self.parts("", None))
     }
 
-    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a, N>, Error> {
         Ok(self.parts(name, None))
     }
 
     #[inline]
     fn serialize_tuple_variant(
         self, name: &'static str, _: u32, variant: &'static str, _: usize,
-    ) -> Result<Parts<'a>, Error> {
+    ) -> Result<Parts<'a, N>, Error> {
         Ok(self.parts(name, Some(variant)))
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Parts<'a>, Error> {
+    fn serialize_map(self, length: Option<usize>) -> Result<Parts<'a, N>, Error> {
         Ok(Parts { is_flattened: length.is_none(), ..self.parts("", None) })
     }
 
-    #[inline]
-    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+    #[inline(always)]
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a, N>, Error> {
         Ok(self.parts(name, None))
     }
 
     #[inline]
     fn serialize_struct_variant(
         self, name: &'static str, _: u32, variant: &'static str, _: usize,
-    ) -> Result<Parts<'a>, Error> {
+    ) -> Result<Parts<'a, N>, Error> {
         Ok(self.parts(name, Some(variant)))
     }
 }
 
 /// An enum with `#[serde(tag)]` is presented as a struct whose first field names the variant.
 /// Returns that name, if `value` looks like a tag.
+#[inline]
 fn as_tag<V: Serialize + ?Sized>(value: &V) -> Option<String> {
-    let is_adjacent_tag = type_name::<V>().ends_with("::AdjacentlyTaggedEnumVariant");
-    let text = (type_name::<V>() == "str" || is_adjacent_tag).then(|| as_text(value))??;
+    let text = may_be_tag::<V>().then(|| as_text(value))??;
     // A handwritten `Serialize` may pass any string in just the same way, such as a list of words.
     (!text.contains([' ', ','])).then_some(text)
+}
+
+#[inline(always)]
+pub(crate) fn may_be_tag<V: ?Sized>() -> bool {
+    type_name::<V>() == "str" || type_name::<V>().ends_with("::AdjacentlyTaggedEnumVariant")
 }
 
 /// The value as a string, if it is a string or a variant without data.
@@ -505,13 +556,13 @@ macro_rules! end {
     };
 }
 
-impl SerializeSeq for Parts<'_> {
+impl<const N: usize> SerializeSeq for Parts<'_, N> {
     end!();
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
         self.begin_entry();
         if self.is_ordered {
-            return self.context.salted(self.count).visit(value);
+            return self.context.salted(self.count, Measure::follows_order).visit(value);
         }
         self.context.visit(value)
     }
@@ -520,13 +571,13 @@ impl SerializeSeq for Parts<'_> {
 /// Implements the traits for values whose parts have a position, which belongs to their path.
 macro_rules! unnamed_parts {
     ($($trait:ident: $method:ident;)*) => {$(
-        impl ser::$trait for Parts<'_> {
+        impl<const N: usize> ser::$trait for Parts<'_, N> {
             end!();
 
             fn $method<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
                 // A tuple of zeros is empty.
-                self.context.add(u64::from(!self.context.walk.measure.follows_keys()));
-                self.context = self.context.within(",");
+                self.context.add(|measure| u64::from(!measure.follows_keys()));
+                self.context = self.context.within(Cursor::NEXT_IN_TUPLE);
                 self.inside().visit(value)
             }
         }
@@ -535,7 +586,7 @@ macro_rules! unnamed_parts {
 
 macro_rules! named_parts {
     ($($trait:ident),*) => {$(
-        impl ser::$trait for Parts<'_> {
+        impl<const N: usize> ser::$trait for Parts<'_, N> {
             end!();
 
             #[inline(always)]
@@ -551,9 +602,8 @@ macro_rules! named_parts {
             }
 
             fn skip_field(&mut self, name: &'static str) -> Done {
-                let id = self.context.within(name).place_id();
-                let count = Count { written: 0, skipped: 1 };
-                self.context.record(id, name.into(), Kind::Field, count, 0);
+                let id = self.context.cursor.within(name).place_id();
+                self.context.record(id, name.into(), Kind::Field, Count::SKIPPED, [0; N]);
                 Ok(())
             }
         }
@@ -567,7 +617,7 @@ unnamed_parts! {
 }
 named_parts!(SerializeStruct, SerializeStructVariant);
 
-impl ser::SerializeMap for Parts<'_> {
+impl<const N: usize> ser::SerializeMap for Parts<'_, N> {
     end!();
 
     fn serialize_key<K: Serialize + ?Sized>(&mut self, key: &K) -> Done {
@@ -575,15 +625,15 @@ impl ser::SerializeMap for Parts<'_> {
             self.context.variant(variant.into());
         }
         self.begin_entry();
-        if self.context.walk.measure.follows_keys() {
+        if self.context.walk.has(Measure::follows_keys) {
             let key = structure_of(key, Between::Replicas, MAX_DEPTH);
             self.key = key.map_err(ser::Error::custom)?.digest;
         }
-        self.context.within(":").visit(key)
+        self.context.within(Cursor::KEY).visit(key)
     }
 
     fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
-        self.context.salted(self.key).visit(value)
+        self.context.salted(self.key, Measure::follows_keys).visit(value)
     }
 
     fn serialize_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(

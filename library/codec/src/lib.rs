@@ -1,13 +1,15 @@
 #![doc = include_str!("../README.md")]
 
-// `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make
-// sure that a reader with other types knows all names, and reads through `lenient`. `snapshot` adds
-// a `seal` to a whole state, and `digests` compares two states. `measure` says what an inventory adds up, and `places` holds
-// the result. `byte_list` speeds up the hashing of a `Vec<u8>`. `outline` tells a test where two values differ. `blocks`
-// holds a large encoded value.
+// `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make sure
+// that a reader with other types knows all names, and reads through `lenient`. `compact` is a quicker
+// format for commands, which falls back on `named`. `snapshot` adds a `seal` to a whole state, and
+// `digests` compares two states. `measure` says what an inventory adds up, and `places` holds the
+// result. `byte_list` speeds up a `Vec<u8>`. `outline` tells a test where two values differ.
+// `blocks` holds a large encoded value.
 
 mod blocks;
 mod byte_list;
+mod compact;
 mod digests;
 mod inventory;
 mod lenient;
@@ -28,7 +30,7 @@ pub use digests::{FieldDigests, StateDigest, digest_of_state, digest_without};
 pub use digests::{digest, digest_exactly, digest_in_any_order, digest_in_order};
 pub use digests::{digests_in_order, field_of, varying_fields};
 pub use named::{CodecError, Encoded, decode, decode_and_compare, decode_exactly};
-pub use named::{encode, encode_command, encode_names, encode_state};
+pub use named::{encode, encode_command, encode_compact, encode_names, encode_state};
 pub use outline::Outline;
 pub use places::Fields;
 pub use snapshot::{Draft, Loadable, detached_copy, encode_large, encode_snapshot};

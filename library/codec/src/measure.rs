@@ -67,7 +67,7 @@ impl Measure {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn of_text(self, text: &[u8], rust_type: &str) -> u64 {
         match self {
             Measure::Names => 0,
@@ -87,6 +87,10 @@ impl Measure {
                 let table = &*BYTE_CONTENTS;
                 bytes.iter().fold(0, |sum, byte| sum.wrapping_add(table[usize::from(*byte)]))
             }
+            Measure::Order | Measure::Arrangement => {
+                let hashes = (0..).zip(bytes).map(|(position, byte)| mix(position, (*byte).into()));
+                hashes.fold(0, u64::wrapping_add)
+            }
             _ => self.of_text(bytes, "[u8]"),
         }
     }
@@ -98,10 +102,11 @@ impl Measure {
     }
 
     /// What each byte of a `Vec<u8>` adds, if that does not depend on its position.
-    pub(crate) fn byte_table(self) -> Option<&'static [u64; 256]> {
+    pub(crate) fn byte_table(self, is_ordered: bool) -> Option<&'static [u64; 256]> {
         match self {
             Measure::Values => Some(&BYTE_VALUES),
             Measure::Content => Some(&BYTE_CONTENTS),
+            Measure::Order | Measure::Arrangement if !is_ordered => Some(&BYTE_CONTENTS),
             _ => None,
         }
     }

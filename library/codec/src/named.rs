@@ -13,6 +13,7 @@
 //! value itself. So a program can read what it has written, unless its types come up with other
 //! names each time.
 
+use crate::compact::{self, Translation};
 use crate::inventory::inventory_of;
 use crate::lenient::Lenient;
 use crate::measure::Measure;
@@ -108,6 +109,18 @@ pub fn encode_command<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<
     Ok(encode_with(value, Fidelity::SameShape, Measure::Names)?.0.bytes)
 }
 
+/// Like [`encode_command`], but several times cheaper for both sides, because it names the fields of
+/// each struct only once. Release 0.4 cannot read the result.
+///
+/// Some values still get the bytes of `encode_command`, such as those with `flatten`, `tag`, a
+/// `Some(None)`, or a type within itself.
+///
+/// # Errors
+/// As for [`encode_command`].
+pub fn encode_compact<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
+    compact::encode(value).or_else(|_| encode_command(value))
+}
+
 fn encode_with<V: Serialize + DeserializeOwned>(
     value: &V, required: Fidelity, measure: Measure,
 ) -> Result<(Encoded, Option<V>), CodecError> {
@@ -197,7 +210,12 @@ pub fn decode_exactly<V: Serialize + DeserializeOwned>(
 fn decode_and_check<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str], compared: Measure,
 ) -> Result<(V, bool), CodecError> {
-    let malformed = || CodecError("it is not an encoded value".into());
+    if let [compact::FORMAT, bytes @ ..] = bytes {
+        return match compact::decode(bytes) {
+            Ok(value) => Ok((value, true)),
+            Err(_) => decode_translation(bytes, unchecked, compared),
+        };
+    }
     let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
     let value: V = read(written)?;
     // A number is quicker to write than to read.
@@ -223,6 +241,29 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     let Some(seal) = seal else { return Ok((value, has_same_digest)) };
     let reader = Reader { seal, names, unchecked, reload: &|| read(written) };
     Ok((reader.check(value, has_same_digest)?, has_same_digest))
+}
+
+/// Decodes a compact command whose writer has other types than we do.
+#[cold]
+fn decode_translation<V: Serialize + DeserializeOwned>(
+    bytes: &[u8], unchecked: &[&str], compared: Measure,
+) -> Result<(V, bool), CodecError> {
+    let Translation { written, inventory, digest } =
+        compact::translate(bytes).map_err(|_| malformed())?;
+    let value: V = read(&written)?;
+    if Some(digest_of(&value)?) == digest {
+        return Ok((value, true));
+    }
+    let ours = inventory_of(&value, compared)?;
+    check_names(&inventory, &ours, unchecked, |_| false)?;
+    if compared == Measure::Values {
+        check_values(&inventory, &ours, unchecked)?;
+    }
+    Ok((value, false))
+}
+
+fn malformed() -> CodecError {
+    CodecError("it is not an encoded value".into())
 }
 
 impl Footer {

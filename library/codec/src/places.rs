@@ -1,10 +1,11 @@
 //! The result of an [inventory](crate::inventory): how often each place occurs, and what is in it.
 
+use crate::structure::{mix, mix_bytes};
 use crate::values::MAX_DEPTH;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::iter;
+use std::{array, iter};
 
 /// The ID of a place, which is a hash of the names on the way to that place.
 pub(crate) type PlaceID = u32;
@@ -15,11 +16,48 @@ pub(crate) const ROOT: PlaceID = 0;
 /// Most commands have no more places than this.
 const USUAL_PLACES: usize = 12;
 
+/// Enough that the places of one row of a state rarely share a hint.
+const HINTS: usize = 128;
+
 /// The name of a field or a variant. Nearly all names are constants, which we need not copy.
 pub(crate) type Name = Cow<'static, str>;
 
 /// Paths of fields, such as `users.address.street`.
 pub type Fields = BTreeSet<String>;
+
+/// Where we are in a value.
+#[derive(Clone, Copy)]
+pub(crate) struct Cursor {
+    /// A hash of the fields and variants that lead here.
+    path: u64,
+    /// The field that we are in.
+    pub(crate) place: PlaceID,
+}
+
+impl Cursor {
+    pub(crate) const START: Cursor = Cursor { path: 0, place: ROOT };
+    /// The steps to the next part of a tuple, and to a key of a map.
+    pub(crate) const NEXT_IN_TUPLE: &str = ",";
+    pub(crate) const KEY: &str = ":";
+
+    /// Continues the path with the name of a field or a variant, or with another step.
+    #[inline(always)]
+    pub(crate) fn within(self, name: &str) -> Cursor {
+        Cursor { path: mix(self.path, mix_bytes(name.as_bytes())), ..self }
+    }
+
+    /// The place of the field or the variant whose name ends the path.
+    #[inline]
+    pub(crate) fn place_id(self) -> PlaceID {
+        (self.path as PlaceID).max(ROOT + 1)
+    }
+
+    /// Enters the field whose name ends the path.
+    #[inline]
+    pub(crate) fn into_field(self) -> Cursor {
+        Cursor { place: self.place_id(), ..self }
+    }
+}
 
 /// A footer lists these fields in this order.
 #[derive(Serialize, Deserialize)]
@@ -49,6 +87,9 @@ pub(crate) struct Count {
 }
 
 impl Count {
+    pub(crate) const ONCE: Count = Count { written: 1, skipped: 0 };
+    pub(crate) const SKIPPED: Count = Count { written: 0, skipped: 1 };
+
     pub(crate) fn known(self) -> u64 {
         self.written.saturating_add(self.skipped)
     }
@@ -119,34 +160,62 @@ pub(crate) fn is_unchecked(path: &str, unchecked: &[&str]) -> bool {
     rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-/// Adds up the occurrences of places. For the few places of a command, a `BTreeMap` would cost more
-/// than the rest of the encoding.
-pub(crate) struct Tally {
-    /// The first `sorted` places are in order, and differ. The others are merged into them as soon as
-    /// they are as many, so an occurrence takes logarithmic time.
-    places: Vec<Place>,
-    sorted: usize,
+/// Like a [`Place`], but with a sum for each of `N` measures.
+pub(crate) struct Occurrences<const N: usize> {
+    pub(crate) id: PlaceID,
+    pub(crate) name: Name,
+    pub(crate) kind: Kind,
+    pub(crate) parent: PlaceID,
+    pub(crate) count: Count,
+    pub(crate) sums: [u64; N],
 }
 
-impl Tally {
-    pub(crate) fn new() -> Tally {
-        Tally { places: Vec::with_capacity(USUAL_PLACES), sorted: 0 }
+/// Adds up the occurrences of places. For the few places of a command, a `BTreeMap` would cost more
+/// than the rest of the encoding.
+pub(crate) struct Tally<const N: usize> {
+    /// The first `sorted` places are in order, and differ. The others are merged into them as soon as
+    /// they are as many, so an occurrence takes logarithmic time.
+    places: Vec<Occurrences<N>>,
+    sorted: usize,
+    /// Where we have last seen a place, by the lowest bits of its ID. This is only a hint.
+    positions: [u16; HINTS],
+}
+
+impl<const N: usize> Tally<N> {
+    pub(crate) fn new() -> Tally<N> {
+        Tally { places: Vec::with_capacity(USUAL_PLACES), sorted: 0, positions: [0; HINTS] }
     }
 
-    #[inline]
-    pub(crate) fn add(&mut self, occurrence: Place) {
+    #[inline(always)]
+    pub(crate) fn add(&mut self, occurrence: Occurrences<N>) {
+        let hint = usize::from(self.positions[occurrence.id as usize % HINTS]);
+        match self.places.get_mut(hint) {
+            Some(place) if place.id == occurrence.id => place.add(&occurrence),
+            _ => self.search_and_add(occurrence),
+        }
+    }
+
+    fn search_and_add(&mut self, occurrence: Occurrences<N>) {
+        let hint = &mut self.positions[occurrence.id as usize % HINTS];
         match self.places[..self.sorted].binary_search_by_key(&occurrence.id, |place| place.id) {
-            Ok(position) => self.places[position].add(&occurrence),
-            Err(_) => self.places.push(occurrence),
+            Ok(position) => {
+                *hint = position as u16;
+                self.places[position].add(&occurrence);
+            }
+            Err(_) => {
+                *hint = self.places.len() as u16;
+                self.places.push(occurrence);
+            }
         }
         if self.places.len() >= USUAL_PLACES.max(2 * self.sorted) {
             self.merge();
         }
     }
 
-    pub(crate) fn finish(mut self) -> Inventory {
+    /// Returns an inventory for each measure.
+    pub(crate) fn finish(mut self) -> [Inventory; N] {
         self.merge();
-        Inventory(self.places)
+        array::from_fn(|index| Inventory(self.places.iter().map(|it| it.place(index)).collect()))
     }
 
     fn merge(&mut self) {
@@ -162,12 +231,17 @@ impl Tally {
     }
 }
 
-impl Place {
-    #[inline]
-    fn add(&mut self, other: &Place) {
+impl<const N: usize> Occurrences<N> {
+    #[inline(always)]
+    fn add(&mut self, other: &Occurrences<N>) {
         self.count.written += other.count.written;
         self.count.skipped += other.count.skipped;
-        self.sum = self.sum.wrapping_add(other.sum);
+        self.sums = array::from_fn(|index| self.sums[index].wrapping_add(other.sums[index]));
+    }
+
+    fn place(&self, index: usize) -> Place {
+        let Occurrences { id, ref name, kind, parent, count, sums } = *self;
+        Place { id, name: name.clone(), kind, parent, count, sum: sums[index] }
     }
 }
 
@@ -198,11 +272,19 @@ mod tests {
                 let id = (crate::structure::mix(number, 0) % places) as PlaceID;
                 let count = Count { written: 1, skipped: 0 };
                 let name = Name::default();
-                tally.add(Place { id, name, kind: Kind::Field, parent: ROOT, count, sum: number });
+                tally.add(Occurrences {
+                    id,
+                    name,
+                    kind: Kind::Field,
+                    parent: ROOT,
+                    count,
+                    sums: [number],
+                });
                 let (written, sum) = expected.entry(id).or_insert((0, 0));
                 (*written, *sum) = (*written + 1, *sum + number);
             }
-            let found = tally.finish().0.into_iter().map(|it| (it.id, (it.count.written, it.sum)));
+            let [inventory] = tally.finish();
+            let found = inventory.0.into_iter().map(|it| (it.id, (it.count.written, it.sum)));
             assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
         }
     }

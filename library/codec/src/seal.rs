@@ -13,7 +13,7 @@
 //!
 //! The seal follows the footer, within the footer's length. Release 0.3 ignores it.
 
-use crate::inventory::{arrangement_of, inventory_of};
+use crate::inventory::{Survey, arrangement_of, inventory_of};
 use crate::measure::Measure;
 use crate::places::{Fields, Inventory, Place, PlaceID, check_names};
 use serde::{Deserialize, Serialize};
@@ -42,9 +42,8 @@ struct Sealed {
 }
 
 impl Seal {
-    pub(crate) fn of(copy: &impl Serialize, exempt: &Fields) -> Result<Seal, String> {
-        let content = inventory_of(copy, Measure::Content)?;
-        let arrangement = arrangement_of(copy, Measure::Arrangement)?;
+    pub(crate) fn of(copy: &Survey, exempt: &Fields) -> Seal {
+        let Survey { content, arrangement, .. } = copy;
         let sealed = content.0.iter().filter(|place| !exempt.contains(&content.path_of(place)));
         let places = sealed.map(|&Place { id, count, sum, .. }| Sealed {
             id,
@@ -53,7 +52,7 @@ impl Seal {
             arrangement: arrangement.sums.get(id).map_or(0, |place| place.sum as u32),
             ordered_lists: arrangement.ordered_in(id),
         });
-        Ok(Seal { places: places.collect() })
+        Seal { places: places.collect() }
     }
 
     fn place(&self, id: PlaceID) -> Option<&Sealed> {

@@ -3,7 +3,7 @@
 
 use crate::blocks::Blocks;
 use crate::digests::varying_fields;
-use crate::inventory::inventory_of;
+use crate::inventory::{inventory_of, survey_of};
 use crate::measure::Measure;
 use crate::named::{CodecError, Encoded, Footer, decode, encode_and_copy, split_footer};
 use crate::named::{digest_of, read, read_message_pack, shape_of};
@@ -26,7 +26,7 @@ pub fn encode_snapshot<V: Serialize + DeserializeOwned>(
     value: &V, unchecked: &[&str],
 ) -> Result<Encoded, CodecError> {
     let Checked { encoded: Encoded { bytes, is_lossy }, copy, varying } = check(value, unchecked)?;
-    Ok(Encoded { bytes: sealed(bytes, &Seal::of(&copy, &varying)?), is_lossy })
+    Ok(Encoded { bytes: sealed(bytes, &Seal::of(&survey_of(&copy)?, &varying)), is_lossy })
 }
 
 /// Returns a copy that shares nothing with the original, as a clone might.
@@ -94,8 +94,9 @@ impl<V: Serialize + DeserializeOwned> Draft<V> {
         if digest_of(&copy)? != self.digest {
             return Err("it would come back changed".into());
         }
-        let footer = Footer::new(self.digest, inventory_of(&copy, Measure::Values)?);
-        Ok(sealed(footer.append_to(Vec::new()), &Seal::of(&copy, &Fields::new())?))
+        let survey = survey_of(&copy)?;
+        let seal = Seal::of(&survey, &Fields::new());
+        Ok(sealed(Footer::new(self.digest, survey.values).append_to(Vec::new()), &seal))
     }
 }
 

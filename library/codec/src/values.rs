@@ -48,7 +48,7 @@ pub(crate) fn storing<R>(run: impl FnOnce() -> R) -> R {
 pub(crate) const MAX_DEPTH: usize = 128;
 
 /// The initial capacity of a buffer for a value. Most commands fit.
-const USUAL_SIZE: usize = 512;
+pub(crate) const USUAL_SIZE: usize = 512;
 
 /// The format of an encoded value, which is stored in its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

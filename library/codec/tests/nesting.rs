@@ -1,6 +1,6 @@
 //! The limits on nesting that `docs/limits.md` states.
 
-use little_raft_codec::encode;
+use little_raft_codec::{encode, encode_compact};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -43,7 +43,11 @@ fn tree(levels: usize, (step, wrap): (usize, Wrap)) -> Tree {
 
 #[test]
 fn a_value_may_have_127_levels() {
-    let fits = |levels, wrap| encode(&tree(levels, wrap)).is_ok();
+    let fits = |levels, wrap| {
+        let tree = tree(levels, wrap);
+        assert_eq!(encode(&tree).is_ok(), encode_compact(&tree).is_ok());
+        encode(&tree).is_ok()
+    };
     assert!(WRAPS.into_iter().all(|wrap| fits(127, wrap)));
     assert!(!WRAPS.into_iter().all(|wrap| fits(128, wrap)));
     assert!(!WRAPS.into_iter().any(|wrap| fits(129, wrap)));

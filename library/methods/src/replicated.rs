@@ -17,7 +17,7 @@ use little_raft_cluster::backup::has_data;
 use little_raft_cluster::feed::{Boundary, Cursor, Excerpt, Feed, Lookup, Page};
 use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Term};
 use little_raft_codec::structure::{mix, mix_bytes};
-use little_raft_codec::{decode, digest_exactly, encode_command};
+use little_raft_codec::{decode, digest_exactly, encode_command, encode_compact};
 use little_raft_system as system;
 use little_raft_system::thread::{self, JoinHandle};
 use serde::Serialize;
@@ -386,7 +386,8 @@ impl<S: Service> Caller<S> {
         A: Serialize + DeserializeOwned,
         R: Serialize + DeserializeOwned + Send + 'static,
     {
-        let write = encode_arguments(method, arguments).and_then(|encoded| {
+        let may_be_compact = self.replica.handle().may_write_compact();
+        let write = encode_arguments(method, arguments, may_be_compact).and_then(|encoded| {
             let digest = self.key.as_ref().and_then(|_| digest_exactly(arguments).ok());
             let digest = mix(mix_bytes(method.as_bytes()), digest.unwrap_or_default());
             self.write(method, encoded, digest)
@@ -441,8 +442,8 @@ impl<S: Service> Caller<S> {
         A: Serialize + DeserializeOwned,
         R: Send + 'static,
     {
-        // A query may run several times, and each run consumes its arguments.
-        let arguments = match encode_arguments(method, arguments) {
+        // A query may run several times, and each run consumes its arguments. They never leave this node.
+        let arguments = match encode_arguments(method, arguments, true) {
             Ok(arguments) => arguments,
             Err(error) => return Call::new(async { Err(error) }),
         };
@@ -469,9 +470,10 @@ fn no_console() -> Call<Table> {
 }
 
 fn encode_arguments<A: Serialize + DeserializeOwned>(
-    method: &str, arguments: &A,
+    method: &str, arguments: &A, may_be_compact: bool,
 ) -> Result<Vec<u8>, CallError> {
-    encode_command(arguments).map_err(|reason| {
+    let encode = if may_be_compact { encode_compact } else { encode_command };
+    encode(arguments).map_err(|reason| {
         CallError::Invalid(format!("the arguments of `{method}` cannot be stored: {reason}"))
     })
 }

@@ -11,8 +11,10 @@ use little_raft_methods::macros::{Boundary, Excerpt, Lookup, Mark};
 use little_raft_methods::{Call, CallError, Cursor, Error, Page, Replicated, Service, version};
 use rusqlite::ToSql;
 use rusqlite::types::FromSql;
+use std::cell::RefCell;
 use std::marker::PhantomData;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Like [`little_raft_methods::Feed`], but the events are in a table, which a migration creates with
@@ -99,12 +101,12 @@ impl<E> Feed<E> {
     }
 
     fn boundary(&self, db: &Database, number: u64) -> Result<Boundary> {
-        let lookup = Lookup { from: number, max_events: 0, other_group: None };
+        let lookup = Lookup { from: number, max_events: 0, other_group: None, applied: 0 };
         Ok(Boundary { number, mark: self.outline(db, lookup)?.mark })
     }
 
     /// An excerpt without events.
-    fn outline(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<E>> {
+    fn outline(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<()>> {
         let end = self.end(db)?;
         let start = self.next_event(db, 0)?.unwrap_or(end);
         let boundary = |number| -> Result<Boundary> {
@@ -133,20 +135,20 @@ impl<E> Feed<E> {
         })
     }
 
-    /// A method can delete any rows, so an excerpt ends at the first gap.
+    /// Each reader needs its own copy of the events, so that is all that it has to query.
     fn excerpt(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<E>>
     where
         E: FromSql,
     {
-        let outline = self.outline(db, lookup)?;
-        if outline.end_of_gap.is_some() || lookup.other_group.is_some() {
-            return Ok(outline);
+        let page = db.sandbox.pages.get(db, self.table, lookup, || self.page(db, lookup))?;
+        if page.events.is_empty() {
+            return Ok(page.with_events(Vec::new()));
         }
-        let Lookup { from, max_events, .. } = lookup;
         let table = quote(self.table);
-        let query =
-            format!("SELECT number, event FROM {table} WHERE number > ? ORDER BY number LIMIT ?");
-        let range = [from, max_events as u64].map(saturate);
+        let query = format!(
+            "SELECT number, event FROM {table} WHERE number > ? AND number <= ? ORDER BY number"
+        );
+        let range = [lookup.from, lookup.from + page.events.len() as u64].map(saturate);
         let rows =
             db.query_all(&query, range, |row| Ok((row.get::<_, u64>(0)?, row.get::<_, E>(1))))?;
         if let Some((number, Err(error))) = rows.first() {
@@ -155,16 +157,30 @@ impl<E> Feed<E> {
             );
             return Err(error::Error::new(ErrorKind::Conversion, text));
         }
-        let Some(last) = rows.len().checked_sub(1) else { return Ok(outline) };
-        let mut marks = self.marks(db, from + 1..=from + 1 + last as u64)?.into_iter();
-        let mut events = Vec::with_capacity(rows.len());
-        for ((number, event), expected) in rows.into_iter().zip(from + 1..) {
-            match event {
-                Ok(event) if number == expected => events.push((event, marks.next())),
-                _ => break,
-            }
+        let events = rows.into_iter().zip(&page.events);
+        let events = events.map_while(|((_, event), ((), mark))| Some((event.ok()?, *mark)));
+        Ok(page.with_events(events.collect()))
+    }
+
+    /// An excerpt with the marks of the events, but not their values. A method can delete any rows,
+    /// so it ends at the first gap.
+    fn page(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<()>> {
+        let Lookup { from, max_events, other_group, .. } = lookup;
+        let outline = self.outline(db, lookup)?;
+        if outline.end_of_gap.is_some() || other_group.is_some() {
+            return Ok(outline);
         }
-        Ok(Excerpt { events, ..outline })
+        let table = quote(self.table);
+        let query = format!("SELECT number FROM {table} WHERE number > ? ORDER BY number LIMIT +?");
+        let range = [from, max_events as u64].map(saturate);
+        let numbers = db.query_all(&query, range, |row| row.get::<_, u64>(0))?;
+        let count =
+            numbers.iter().zip(1..).take_while(|(number, at)| **number - from == *at).count();
+        if count == 0 {
+            return Ok(outline);
+        }
+        let mut marks = self.marks(db, from + 1..=from + count as u64)?.into_iter();
+        Ok(outline.with_events((0..count).map(|_| ((), marks.next())).collect()))
     }
 
     /// The number of the oldest event from `from` on.
@@ -178,6 +194,46 @@ impl<E> Feed<E> {
         let numbering = db.sandbox.numbering.borrow();
         let Some(marks) = numbering.marks(self.table) else { return Ok(Vec::new()) };
         marks.get(&db.sandbox.connection, rows).map_err(|error| db.sort(error))
+    }
+}
+
+/// The pages that readers have asked for since the latest change. Readers that keep up have the same
+/// cursor, and all wake at once.
+#[derive(Debug, Default)]
+pub(crate) struct Pages {
+    latest: RefCell<Vec<SharedPage>>,
+}
+
+#[derive(Debug)]
+struct SharedPage {
+    table: &'static str,
+    lookup: Lookup,
+    /// The index in `lookup` may lag behind the database, and this count does not.
+    total_changes: u64,
+    page: Arc<Excerpt<()>>,
+}
+
+impl Pages {
+    /// Arbitrary. It leaves room for a few feeds, and for readers that lag.
+    const CAPACITY: usize = 16;
+
+    fn get(
+        &self, db: &Database, table: &'static str, lookup: Lookup,
+        read: impl FnOnce() -> Result<Excerpt<()>>,
+    ) -> Result<Arc<Excerpt<()>>> {
+        let total_changes = db.sandbox.connection.total_changes();
+        let mut latest = self.latest.borrow_mut();
+        latest
+            .retain(|it| it.total_changes == total_changes && it.lookup.applied == lookup.applied);
+        if let Some(shared) = latest.iter().find(|it| it.lookup == lookup && it.table == table) {
+            return Ok(shared.page.clone());
+        }
+        let page = Arc::new(read()?);
+        if latest.len() == Self::CAPACITY {
+            latest.remove(0);
+        }
+        latest.push(SharedPage { table, lookup, total_changes, page: page.clone() });
+        Ok(page)
     }
 }
 

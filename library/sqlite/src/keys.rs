@@ -26,7 +26,7 @@ impl KeyTable for Database {
 
     fn delete_expired(&self, now: u64, limit: u64) -> StoreResult<u64> {
         let sql = "DELETE FROM little_raft_keys
-            WHERE rowid IN (SELECT rowid FROM little_raft_keys WHERE expires_at <= ? LIMIT ?)";
+            WHERE rowid IN (SELECT rowid FROM little_raft_keys WHERE expires_at <= ? LIMIT +?)";
         change(self, sql, [now.min(i64::MAX as u64 - 1), limit])
     }
 

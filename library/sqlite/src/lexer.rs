@@ -68,6 +68,22 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token> {
     tokens_and_comments(sql).into_iter().filter(|token| token.kind != Kind::Comment).collect()
 }
 
+/// Turns the `LIMIT ?` of the outermost query into `LIMIT +?`, which means the same. SQLite plans with
+/// a bare parameter's value, and so compiles the statement again each time that it is bound.
+pub(crate) fn hide_bound_limit(sql: &str) -> Option<String> {
+    let is_limit = |word: &[u8]| word.eq_ignore_ascii_case(b"limit");
+    let start = sql.as_bytes().windows(5).rposition(is_limit)?;
+    let (front, parameter) = sql.split_at(start + 5);
+    if !parameter.trim_start().starts_with(['?', ':', '@', '$']) {
+        return None;
+    }
+    // The word could be in a string, in a name, or in a subquery whose text names a column.
+    let tokens = tokens(sql);
+    let mut rest = tokens.iter().skip_while(|token| token.start < start);
+    let is_keyword = rest.next().is_some_and(|token| token.start == start && token.is("limit"));
+    (is_keyword && !rest.any(|token| token.is(")"))).then(|| format!("{front} +{parameter}"))
+}
+
 /// The text of the token after the first occurrence of these keywords.
 pub(crate) fn word_after(sql: &str, keywords: &[&str]) -> Option<String> {
     let tokens = tokens(sql);
@@ -135,4 +151,24 @@ pub(crate) fn groups(sql: &str) -> Vec<Group> {
 /// Quotes a name for use in SQL.
 pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::hide_bound_limit;
+
+    #[test]
+    fn only_the_bound_limit_of_the_outermost_query_is_hidden() {
+        for (sql, hidden) in [
+            ("SELECT a FROM t LIMIT ?", Some("SELECT a FROM t LIMIT + ?")),
+            ("SELECT a FROM t limit:n OFFSET ?2;", Some("SELECT a FROM t limit +:n OFFSET ?2;")),
+            ("SELECT a FROM t LIMIT 5", None),
+            ("SELECT 'LIMIT ?'", None),
+            ("SELECT 1 -- LIMIT ?", None),
+            ("SELECT a AS my_limit$1 FROM t", None),
+            ("SELECT (SELECT a FROM t LIMIT ?)", None),
+        ] {
+            assert_eq!(hide_bound_limit(sql).as_deref(), hidden, "{sql}");
+        }
+    }
 }

@@ -35,7 +35,7 @@ impl Own for Connection {
         if self.changes() != changes {
             // The only way to set `changes()` is to change that many rows.
             let fill = "WITH RECURSIVE counter (n) AS (SELECT 1 UNION ALL SELECT n FROM counter)
-                INSERT INTO little_raft_scratch SELECT NULL FROM counter LIMIT ?";
+                INSERT INTO little_raft_scratch SELECT NULL FROM counter LIMIT +?";
             self.execute_own(fill, [changes])?;
             self.execute_own("DELETE FROM little_raft_scratch", [])?;
         }

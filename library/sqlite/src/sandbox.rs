@@ -1,7 +1,9 @@
 //! A connection on which the user's SQL does the same on every node.
 
 use crate::error::{Error, is_conflict};
+use crate::feed::Pages;
 use crate::functions::{Functions, Inputs, MAX_LENGTH};
+use crate::lexer::hide_bound_limit;
 use crate::native;
 use crate::numbering::{self, Ended, Numbering};
 use crate::own::{OWN_MARK, Own};
@@ -80,6 +82,7 @@ pub(crate) struct Sandbox {
     pub(crate) may_have_deferred_keys: Cell<bool>,
     /// Set if the latest error that we have explained came from a full or failing disk.
     pub(crate) disk_failure: Cell<Option<std::io::ErrorKind>>,
+    pub(crate) pages: Pages,
     /// The database file, if there is one, so that we can fsync it. Closing it would release
     /// SQLite's POSIX locks too. So all our connections share one `File`, and this field must come
     /// after `connection`.
@@ -124,6 +127,7 @@ impl Sandbox {
             has_extension_tables: Cell::new(false),
             has_virtual_tables: Cell::new(true),
             may_have_deferred_keys: Cell::new(true),
+            pages: Pages::default(),
             disk_failure: Cell::new(None),
             file: None,
         };
@@ -399,6 +403,9 @@ impl Sandbox {
         while let Some(rest) = sql.strip_prefix(OWN_MARK) {
             sql = rest.trim_start();
         }
+        // In a write, another plan could pick other rows than the log's earlier runs did.
+        let hidden = if author == Author::Query { hide_bound_limit(sql) } else { None };
+        let sql = hidden.as_deref().unwrap_or(sql);
         let statement = self.run_as(Author::Method, |_| self.connection.prepare_cached(sql));
         if author == Author::Query && lock(&self.hooks).refusal == Some(SNIPPET) {
             // Only reads may use this statement, so it gets a key that a write cannot ask for.

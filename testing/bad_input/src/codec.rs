@@ -3,7 +3,7 @@
 
 use crate::input::Input;
 use little_raft_cluster::store::Scan;
-use little_raft_codec::{decode, decode_exactly, encode_state};
+use little_raft_codec::{decode, decode_exactly, encode_command, encode_compact, encode_state};
 use little_raft_codec::{digest_in_any_order, digest_of_state};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -124,12 +124,23 @@ fn read(bytes: &[u8]) -> bool {
 }
 
 fn read_damaged(input: &Input) -> bool {
-    let Ok(mut encoded) = encode_state(&any_value(input)) else { return false };
+    let value = any_value(input);
+    let encoded = match input.flag() {
+        true => encode_compact(&value),
+        false => encode_state(&value).map(|encoded| encoded.bytes),
+    };
+    let Ok(mut bytes) = encoded else { return false };
     for _ in 0..=input.below(4) {
-        let length = encoded.bytes.len();
-        input.edit(&mut encoded.bytes, length);
+        let length = bytes.len();
+        input.edit(&mut bytes, length);
     }
-    read(&encoded.bytes)
+    read(&bytes)
+}
+
+/// A command has the same fate in both formats.
+fn compare_formats(value: &Value) {
+    let read = |bytes: Vec<u8>| decode::<Value>(&bytes, &[]);
+    assert_eq!(encode_compact(value).map(read), encode_command(value).map(read));
 }
 
 fn round_trip(bytes: &[u8]) -> bool {
@@ -140,6 +151,7 @@ fn round_trip(bytes: &[u8]) -> bool {
     let reloaded = |value: &Value| Scan::of_live_value(value, None).run(&|| false).ok();
     assert_eq!(direct(&value), direct(&twin));
     assert_eq!(digest_in_any_order(&value), digest_in_any_order(&twin));
+    compare_formats(&value);
     let encoded = match encode_state(&value) {
         Ok(encoded) => encoded,
         Err(error)

@@ -29,6 +29,12 @@ pub trait Encode: Sized {
     /// and the caller gets it as [`Error::Invalid`](crate::Error::Invalid).
     fn encode(self) -> Result<Bytes, CodecError>;
 
+    /// Not part of the public API. Like [`encode`](Self::encode), once all members run 0.5.
+    #[doc(hidden)]
+    fn encode_compact(self) -> Result<Bytes, CodecError> {
+        self.encode()
+    }
+
     /// Reads a command from the log. `unchecked` is
     /// [`Store::UNCHECKED_FIELDS`](crate::Store::UNCHECKED_FIELDS). An error makes this replica
     /// [outdated](crate::Error::Outdated).
@@ -38,6 +44,10 @@ pub trait Encode: Sized {
 impl<C: Serialize + DeserializeOwned> Encode for C {
     fn encode(self) -> Result<Bytes, CodecError> {
         little_raft_codec::encode_command(&self).map(Bytes::from)
+    }
+
+    fn encode_compact(self) -> Result<Bytes, CodecError> {
+        little_raft_codec::encode_compact(&self).map(Bytes::from)
     }
 
     fn decode(bytes: &Bytes, unchecked: &[&str]) -> Result<C, CodecError> {

@@ -6,7 +6,7 @@ use super::mark::{Mark, tag_of};
 use little_raft::Index;
 
 /// Not part of the public API. What we ask a store about a feed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lookup {
     /// The number of the first event that we want.
     pub from: u64,
@@ -14,6 +14,8 @@ pub struct Lookup {
     pub max_events: usize,
     /// If the cursor comes from another group: the first number in the marks of that group's events.
     pub other_group: Option<u32>,
+    /// The store has applied at least this entry. Readers with equal lookups may share an answer.
+    pub applied: Index,
 }
 
 /// Not part of the public API. The place in front of an event.
@@ -26,7 +28,7 @@ pub struct Boundary {
 }
 
 /// Not part of the public API. A store's answer to a [`Lookup`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Excerpt<E> {
     /// The place in front of the oldest event.
     pub start: Boundary,
@@ -52,6 +54,14 @@ pub(crate) struct Viewpoint {
     pub(crate) is_mixed: bool,
 }
 
+impl<E> Excerpt<E> {
+    /// The same excerpt, with other events.
+    pub fn with_events<F>(&self, events: Vec<(F, Option<Mark>)>) -> Excerpt<F> {
+        let Excerpt { start, end, mark, end_of_gap, end_of_other_group, .. } = *self;
+        Excerpt { start, end, mark, events, end_of_gap, end_of_other_group }
+    }
+}
+
 impl Viewpoint {
     pub(crate) fn cursor(self, Boundary { number, mark }: Boundary) -> Cursor {
         Cursor::new(self.group, number, if self.is_mixed { None } else { mark })
@@ -63,7 +73,12 @@ impl Viewpoint {
 
     pub(crate) fn lookup(self, cursor: Cursor, max_events: usize) -> Lookup {
         let other_group = self.is_foreign(cursor).then(|| tag_of(cursor.group));
-        Lookup { from: cursor.number, max_events: max_events.max(1), other_group }
+        Lookup {
+            from: cursor.number,
+            max_events: max_events.max(1),
+            other_group,
+            applied: self.applied,
+        }
     }
 
     /// Returns `false` if this replica lags too far behind the reader to tell.

@@ -179,7 +179,7 @@ impl<E: Clone> Feed<E> {
 
     /// Not part of the public API.
     #[doc(hidden)]
-    pub fn excerpt(&self, Lookup { from, max_events, other_group }: Lookup) -> Excerpt<E> {
+    pub fn excerpt(&self, Lookup { from, max_events, other_group, .. }: Lookup) -> Excerpt<E> {
         let end_of = |group: u32| {
             let later = self.marks().rev().position(|it| it.is_some_and(|it| it.group == group))?;
             Some(self.boundary(self.end - later as u64))

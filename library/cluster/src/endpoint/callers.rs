@@ -207,6 +207,7 @@ impl<R, A> Callers<R, A> {
             desk: Mutex::new(Desk::new(config)),
             next_id,
             has_unsettled: AtomicBool::new(false),
+            is_gate_open: AtomicBool::new(false),
         });
         ticker::register(Arc::downgrade(&desk) as _).expect("a thread for timeouts");
         Callers { desk, types: PhantomData }
@@ -283,7 +284,8 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
     ///   your state recognizes repeats (thesis §6.3).
     pub fn submit(&self, request: R) -> Pending<A> {
         let id = self.desk.next_id.fetch_add(1, Relaxed);
-        let write = match encode_transition(&Attempt { id, request: Some(request) }) {
+        let attempt = Attempt { id, request: Some(request) };
+        let write = match encode_transition(&attempt, self.desk.is_gate_open.load(Relaxed)) {
             Ok(mut bytes) => {
                 // The leader needs the ID even if it cannot read the rest.
                 bytes.extend(id.to_le_bytes());
@@ -353,6 +355,8 @@ pub(crate) struct SharedDesk {
     next_id: AtomicU64,
     /// Lets a replica at which nobody waits apply requests without the lock and the clock.
     has_unsettled: AtomicBool,
+    /// Whether all members can read the compact format.
+    pub(super) is_gate_open: AtomicBool,
 }
 
 impl SharedDesk {

@@ -4,10 +4,10 @@
 //! news of a follower is as fresh as that follower's latest answer, and every member hears from every
 //! other about twice a second. Release 0.4 ignores these bytes, and sends none.
 
-use crate::util::rollout::Sighting;
+use crate::util::rollout::{Sighting, find_laggard};
 use little_raft::{Index, Membership, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 /// How a replica was doing at the end of its latest iteration.
@@ -39,8 +39,8 @@ struct Heard {
     at: Instant,
 }
 
-fn release_in(report: Option<Report>) -> u32 {
-    report.map_or(0, |report| report.release)
+fn release_in(report: Option<Report>) -> Option<u32> {
+    report.map(|report| report.release)
 }
 
 impl Reports {
@@ -81,7 +81,23 @@ impl Reports {
 
     pub(super) fn release_of(&self, id: ReplicaID) -> Option<Sighting<u32>> {
         let heard = self.latest.get(&id)?;
-        Some(Sighting { claim: release_in(heard.report), heard: heard.since..=heard.at })
+        Some(Sighting {
+            claim: release_in(heard.report).unwrap_or(0),
+            heard: heard.since..=heard.at,
+        })
+    }
+
+    /// Whether all these `peers` have run 0.5 at the same time, so that none may go back. If that
+    /// `was_so` before, a member that is down changes nothing.
+    pub(super) fn have_upgraded(&self, peers: &BTreeSet<ReplicaID>, was_so: bool) -> bool {
+        if was_so {
+            return self.latest.values().all(|heard| heard.report.is_some());
+        }
+        let sightings = Vec::from_iter(peers.iter().map(|id| {
+            let sighting = |it: &Heard| Sighting { claim: it.report, heard: it.since..=it.at };
+            (id, self.latest.get(id).map(sighting))
+        }));
+        find_laggard(&sightings, None, Option::is_some).is_none()
     }
 }
 
@@ -98,5 +114,25 @@ mod tests {
         assert_eq!(reports.release_of(2).map(|it| it.claim), Some(0));
         reports.on_down(2);
         assert!(!reports.keeps_up(2, 0));
+    }
+
+    #[test]
+    fn peers_have_only_upgraded_once_they_have_sent_reports_at_the_same_time() {
+        let began = Instant::now();
+        let at = |second| began + std::time::Duration::from_secs(second);
+        let peers = BTreeSet::from([2, 3]);
+        let mut reports = Reports::default();
+        reports.record(3, None, at(0));
+        reports.record(2, Some(Report::default()), at(1));
+        assert!(!reports.have_upgraded(&peers, false));
+        // Replica 2 may have been stopped for a rollback by now.
+        reports.record(3, Some(Report::default()), at(2));
+        assert!(!reports.have_upgraded(&peers, false));
+        reports.record(2, Some(Report::default()), at(3));
+        assert!(reports.have_upgraded(&peers, false));
+        reports.on_down(2);
+        assert!(reports.have_upgraded(&peers, true));
+        reports.record(2, None, at(4));
+        assert!(!reports.have_upgraded(&peers, true));
     }
 }

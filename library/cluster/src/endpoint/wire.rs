@@ -10,7 +10,7 @@ use crate::protocol::packet::{MAX_PACKET_BYTES, Packet, encode_sized};
 use bytes::Bytes;
 use little_raft::{Body, Entry, Index, Message, ReplicaID};
 use little_raft_codec::{Blocks, CodecError, decode, decode_and_compare, digest_of_state};
-use little_raft_codec::{encode_command, encode_large};
+use little_raft_codec::{encode_command, encode_compact, encode_large};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -242,12 +242,21 @@ pub(super) fn estimate_size<T: Serialize>(entry: &Entry<T>) -> usize {
 pub fn check_transition<T: Serialize + DeserializeOwned>(
     transition: &T,
 ) -> Result<usize, CodecError> {
-    Ok(encode_transition(transition)?.len())
+    Ok(encode_transition(transition, false)?.len())
 }
 
 pub(super) fn encode_transition<T: Serialize + DeserializeOwned>(
-    transition: &T,
+    transition: &T, may_be_compact: bool,
 ) -> Result<Vec<u8>, CodecError> {
+    // A follower that is behind gets the named format, which may be 65 times as large. That has to fit
+    // into a packet too.
+    const MAX_COMPACT_BYTES: usize = 8 << 20;
+    if may_be_compact
+        && let bytes = encode_compact(transition)?
+        && bytes.len() <= MAX_COMPACT_BYTES
+    {
+        return Ok(bytes);
+    }
     let bytes = encode_command(transition)?;
     if bytes.len() > DEFAULT_MAX_COMMAND_BYTES {
         return Err(format!("it has {} bytes, but the limit is 64 MiB", bytes.len()).into());

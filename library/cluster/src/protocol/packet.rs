@@ -3,7 +3,7 @@
 use super::meta::GroupID;
 use little_raft_system::Limit;
 use serde::Serialize;
-use std::io::{self, Cursor, Read};
+use std::io::{self, BufRead, Cursor, Read};
 
 /// We stop adding commands to an entry, and entries to a packet, at this many bytes. Heartbeats
 /// queue up behind a packet, and at 100 Mbit/s, a packet of this size takes a little less than the
@@ -48,14 +48,20 @@ impl Packet {
         self.remaining
     }
 
-    /// Replaces the content of `piece` with the next bytes, up to `limit` of them.
-    pub(crate) fn read_piece(&mut self, limit: usize, piece: &mut Vec<u8>) -> io::Result<()> {
-        piece.resize(self.remaining.min(limit), 0);
-        self.remaining -= piece.len();
-        match &mut self.tail {
-            Some(tail) => (&mut self.head).chain(tail).read_exact(piece),
-            None => self.head.read_exact(piece),
-        }
+    /// Returns the next bytes, up to `limit` of them. Only a packet with a tail needs the `buffer`.
+    pub(crate) fn read_piece<'a>(
+        &'a mut self, limit: usize, buffer: &'a mut Vec<u8>,
+    ) -> io::Result<&'a [u8]> {
+        let length = self.remaining.min(limit);
+        self.remaining -= length;
+        let Some(tail) = &mut self.tail else {
+            let start = self.head.position() as usize;
+            self.head.consume(length);
+            return Ok(&self.head.get_ref()[start..start + length]);
+        };
+        buffer.resize(length, 0);
+        (&mut self.head).chain(tail).read_exact(buffer)?;
+        Ok(buffer)
     }
 }
 

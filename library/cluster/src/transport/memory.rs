@@ -156,11 +156,11 @@ impl Attachment for ChannelAttachment {
         // Like any other address at which nobody listens, an address that is not an ID drops the
         // packet silently.
         let Some(to) = to.as_id() else { return Ok(()) };
-        let mut bytes = Vec::new();
-        if let Err(error) = packet.read_piece(usize::MAX, &mut bytes) {
+        let bytes = packet.read_piece(usize::MAX, &mut Vec::new()).map(<[u8]>::to_vec);
+        let bytes = bytes.map_err(|error| {
             self.mailbox.logger.warn(SNAPSHOTS, &format!("cannot read its snapshot: {error}"));
-            return Err(Dropped);
-        }
+            Dropped
+        })?;
         let delivery =
             InFlight { from: self.mailbox.id(), to, group_id: packet.group_id, packet: bytes };
         let mut links = self.links.lock();

@@ -320,20 +320,23 @@ impl Writer<'_> {
         let mut room = PIECE_BYTES.get();
         loop {
             let Sending { group, packet, has_begun } = &mut sending;
-            if let Err(error) = packet.read_piece(room, &mut self.piece) {
-                group.mailbox.logger.warn(SNAPSHOTS, &format!("cannot read its snapshot: {error}"));
-                return Ok(None);
-            }
-            let is_first = !replace(has_begun, true);
-            let is_last = packet.remaining() == 0;
+            let is_last = packet.remaining() <= room;
             let group_id = packet.group_id;
-            let piece =
-                Piece { group: &group.name, group_id, is_first, is_last, bytes: &self.piece };
+            let bytes = match packet.read_piece(room, &mut self.piece) {
+                Ok(bytes) => bytes,
+                Err(error) => {
+                    let text = format!("cannot read its snapshot: {error}");
+                    group.mailbox.logger.warn(SNAPSHOTS, &text);
+                    return Ok(None);
+                }
+            };
+            let is_first = !replace(has_begun, true);
+            let piece = Piece { group: &group.name, group_id, is_first, is_last, bytes };
             Frame::Piece(piece).write(&mut self.buffer)?;
             if !is_last {
                 return Ok(Some(sending));
             }
-            room -= self.piece.len();
+            room -= bytes.len();
             let Some(next) = self.link.lock().take_small_packet(&group.name, room) else {
                 return Ok(None);
             };
