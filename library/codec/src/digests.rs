@@ -2,10 +2,11 @@
 
 use crate::inventory::{arrangement_of, content_of};
 use crate::measure::Measure;
-use crate::named::{CodecError, digest_of};
+use crate::named::CodecError;
 use crate::places::{Fields, Inventory, Place, is_unchecked};
 use crate::structure::{Between, Structure, mix, structure_of};
 use crate::values::MAX_DEPTH;
+use crate::values::digest_of;
 use serde::Serialize;
 use std::collections::BTreeMap;
 

@@ -21,7 +21,7 @@ use crate::places::{Count, Inventory, Place, check_names};
 use crate::seal::{self, Reader, Seal};
 use crate::structure::{Between, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
-use crate::values::{read_ron, storing, write_value};
+use crate::values::{digest_of, read_ron, storing, write_value};
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -314,10 +314,6 @@ pub(crate) fn split_footer(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 pub(crate) fn is_footer(bytes: &[u8]) -> bool {
     postcard::from_bytes::<Footer>(bytes).is_ok()
-}
-
-pub(crate) fn digest_of(value: &impl Serialize) -> Result<u64, String> {
-    Ok(structure_of(value, Between::RoundTrip, MAX_DEPTH)?.digest)
 }
 
 pub(crate) fn shape_of(value: &impl Serialize) -> Result<u64, String> {

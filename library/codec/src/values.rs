@@ -9,6 +9,7 @@
 //! value also decodes it again and compares the structural hashes, and falls back to the next
 //! format if they differ.
 
+use crate::structure::{Between, structure_of};
 use rmp_serde::config::BytesMode;
 use ron::extensions::Extensions;
 use serde::Serialize;
@@ -46,6 +47,10 @@ pub(crate) fn storing<R>(run: impl FnOnce() -> R) -> R {
 /// allows 128 levels, but counts a variant with fields as three, which leaves 42. We cannot raise
 /// either limit, because older releases must be able to read what we write.
 pub(crate) const MAX_DEPTH: usize = 128;
+
+pub(crate) fn digest_of(value: &impl Serialize) -> Result<u64, String> {
+    Ok(structure_of(value, Between::RoundTrip, MAX_DEPTH)?.digest)
+}
 
 /// The initial capacity of a buffer for a value. Most commands fit.
 pub(crate) const USUAL_SIZE: usize = 512;

@@ -1,8 +1,8 @@
 //! What an application adds to SQLite.
 
-use crate::functions::PURE;
 use crate::migration::{RustStep, RustSteps};
 use crate::native::NativeExtension;
+use crate::native::PURE;
 use rusqlite::Connection;
 use rusqlite::functions::{Aggregate, Context, SqlFnOutput};
 use std::cmp::Ordering;

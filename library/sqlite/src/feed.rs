@@ -11,10 +11,8 @@ use little_raft_methods::macros::{Boundary, Excerpt, Lookup, Mark};
 use little_raft_methods::{Call, CallError, Cursor, Error, Page, Replicated, Service, version};
 use rusqlite::ToSql;
 use rusqlite::types::FromSql;
-use std::cell::RefCell;
 use std::marker::PhantomData;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Like [`little_raft_methods::Feed`], but the events are in a table, which a migration creates with
@@ -140,7 +138,9 @@ impl<E> Feed<E> {
     where
         E: FromSql,
     {
-        let page = db.sandbox.pages.get(db, self.table, lookup, || self.page(db, lookup))?;
+        let total_changes = db.sandbox.connection.total_changes();
+        let page =
+            db.sandbox.pages.get(self.table, lookup, total_changes, || self.page(db, lookup))?;
         if page.events.is_empty() {
             return Ok(page.with_events(Vec::new()));
         }
@@ -194,46 +194,6 @@ impl<E> Feed<E> {
         let numbering = db.sandbox.numbering.borrow();
         let Some(marks) = numbering.marks(self.table) else { return Ok(Vec::new()) };
         marks.get(&db.sandbox.connection, rows).map_err(|error| db.sort(error))
-    }
-}
-
-/// The pages that readers have asked for since the latest change. Readers that keep up have the same
-/// cursor, and all wake at once.
-#[derive(Debug, Default)]
-pub(crate) struct Pages {
-    latest: RefCell<Vec<SharedPage>>,
-}
-
-#[derive(Debug)]
-struct SharedPage {
-    table: &'static str,
-    lookup: Lookup,
-    /// The index in `lookup` may lag behind the database, and this count does not.
-    total_changes: u64,
-    page: Arc<Excerpt<()>>,
-}
-
-impl Pages {
-    /// Arbitrary. It leaves room for a few feeds, and for readers that lag.
-    const CAPACITY: usize = 16;
-
-    fn get(
-        &self, db: &Database, table: &'static str, lookup: Lookup,
-        read: impl FnOnce() -> Result<Excerpt<()>>,
-    ) -> Result<Arc<Excerpt<()>>> {
-        let total_changes = db.sandbox.connection.total_changes();
-        let mut latest = self.latest.borrow_mut();
-        latest
-            .retain(|it| it.total_changes == total_changes && it.lookup.applied == lookup.applied);
-        if let Some(shared) = latest.iter().find(|it| it.lookup == lookup && it.table == table) {
-            return Ok(shared.page.clone());
-        }
-        let page = Arc::new(read()?);
-        if latest.len() == Self::CAPACITY {
-            latest.remove(0);
-        }
-        latest.push(SharedPage { table, lookup, total_changes, page: page.clone() });
-        Ok(page)
     }
 }
 

@@ -3,23 +3,16 @@
 //! Random numbers come from [`Inputs`], which are the same on every node. Of the math functions,
 //! which rusqlite's build leaves out, we add those whose results IEEE 754 fixes to the last bit.
 
-use crate::{native, sizes};
+use crate::native::{self, PURE, VOLATILE};
+use crate::sizes::{self, MAX_LENGTH};
 use chacha20::ChaCha20;
 use chacha20::cipher::{KeyIvInit, StreamCipher};
 use little_raft_methods::macros::{Origin, Seed};
-use rusqlite::functions::{Context, FunctionFlags};
+use rusqlite::functions::Context;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, ffi};
 use std::f64::consts::PI;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-const VOLATILE: FunctionFlags = FunctionFlags::SQLITE_UTF8.union(FunctionFlags::SQLITE_INNOCUOUS);
-/// The flags of a function that may be used in an index.
-pub(crate) const PURE: FunctionFlags = VOLATILE.union(FunctionFlags::SQLITE_DETERMINISTIC);
-
-/// The most bytes in a value or a row. This is SQLite's default, which a build may change.
-/// `sizes.rs` has a lower limit for writes.
-pub(crate) const MAX_LENGTH: i32 = 1_000_000_000;
 
 /// All that a statement may depend on, besides the database and its parameters.
 #[derive(Clone, Copy, Debug, Default)]

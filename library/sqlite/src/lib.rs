@@ -28,6 +28,7 @@ mod migration;
 mod native;
 mod numbering;
 mod own;
+mod pages;
 mod redo;
 mod replace;
 mod rules;

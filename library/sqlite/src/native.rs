@@ -8,15 +8,20 @@
 #![allow(unsafe_code)]
 
 use crate::error::is_of_machine;
-use crate::functions::PURE;
 use crate::sizes;
 use rusqlite::auto_extension::RawAutoExtension;
+use rusqlite::functions::FunctionFlags;
 use rusqlite::{Connection, OpenFlags, ffi};
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::path::Path;
 use std::ptr::{null, null_mut};
 use std::sync::Once;
+
+pub(crate) const VOLATILE: FunctionFlags =
+    FunctionFlags::SQLITE_UTF8.union(FunctionFlags::SQLITE_INNOCUOUS);
+/// The flags of a function that may be used in an index.
+pub(crate) const PURE: FunctionFlags = VOLATILE.union(FunctionFlags::SQLITE_DETERMINISTIC);
 
 /// The name of a copy of SQLite's default VFS that has our clock.
 const VFS: &CStr = c"little_raft";

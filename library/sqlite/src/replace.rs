@@ -17,9 +17,19 @@
 
 use crate::error::Error;
 use crate::lexer::{self, quote};
-use crate::sandbox::Sandbox;
 use rusqlite::{Connection, Result, Statement};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+/// The tables that a statement may write, each with the columns that it may update.
+pub(crate) type Writes = BTreeMap<String, BTreeSet<String>>;
+type Compiled<'a> = Result<(Statement<'a>, Writes)>;
+
+/// What the guard needs from the sandbox.
+pub(crate) struct Compiler<'a> {
+    pub(crate) connection: &'a Connection,
+    /// Compiles a statement, and also returns what it may write.
+    pub(crate) compile: &'a dyn Fn(&str) -> Compiled<'a>,
+}
 
 /// We forget all verdicts once we have this many. It is a few times the number of cached statements.
 const MAX_VERDICTS: usize = 1024;
@@ -46,14 +56,14 @@ impl ReplaceGuard {
     }
 
     /// Why this statement must not run, if so. Foreign keys have to be on.
-    pub(crate) fn refusal(&mut self, sandbox: &Sandbox, sql: &str) -> Result<Option<Error>> {
+    pub(crate) fn refusal(&mut self, compiler: &Compiler<'_>, sql: &str) -> Result<Option<Error>> {
         if !self.may_have_actions || !(self.schema_says_replace || says_replace(sql)) {
             return Ok(None);
         }
         if let Some(verdict) = self.verdicts.get(sql) {
             return Ok(verdict.clone());
         }
-        let verdict = judge(sandbox, sql)?;
+        let verdict = judge(compiler, sql)?;
         if self.verdicts.len() == MAX_VERDICTS {
             self.verdicts.clear();
         }
@@ -66,15 +76,15 @@ fn says_replace(sql: &str) -> bool {
     sql.as_bytes().windows("replace".len()).any(|word| word.eq_ignore_ascii_case(b"replace"))
 }
 
-fn judge(sandbox: &Sandbox, sql: &str) -> Result<Option<Error>> {
+fn judge(compiler: &Compiler<'_>, sql: &str) -> Result<Option<Error>> {
     // SQLite skips empty statements, but not after `EXPLAIN`.
     let first = lexer::tokens(sql).into_iter().find(|token| !token.is(";"));
     let explain = format!("EXPLAIN {}", &sql[first.map_or(0, |token| token.start)..]);
-    let (mut program, writes) = sandbox.compile_for_writes(&explain)?;
+    let (mut program, writes) = (compiler.compile)(&explain)?;
     for table in tables_with_replacing_updates(&mut program)? {
         if let Some(columns) = writes.get(&table)
-            && may_conflict(&sandbox.connection, &table, columns)?
-            && let Some(child) = child_that_leads_back(sandbox, &table)?
+            && may_conflict(compiler.connection, &table, columns)?
+            && let Some(child) = child_that_leads_back(compiler, &table)?
         {
             return Ok(Some(Error::refused(format!(
                 "this statement, or one of its triggers, updates {table} under the conflict rule \
@@ -150,13 +160,13 @@ fn may_conflict(connection: &Connection, table: &str, columns: &BTreeSet<String>
 ///
 /// Compiling a `DELETE` of the parent would include the parent's own triggers, which `REPLACE` does
 /// not fire. So we compile what each action does.
-fn child_that_leads_back(sandbox: &Sandbox, parent: &str) -> Result<Option<String>> {
+fn child_that_leads_back(compiler: &Compiler<'_>, parent: &str) -> Result<Option<String>> {
     let query = r#"SELECT tables.schema, tables.name, keys.on_delete = 'CASCADE',
             group_concat(format('"%w" = NULL', keys."from"))
         FROM pragma_table_list AS tables, pragma_foreign_key_list(tables.name, tables.schema) AS keys
         WHERE keys."table" = ? COLLATE NOCASE AND keys.on_delete NOT IN ('NO ACTION', 'RESTRICT')
         GROUP BY tables.name, tables.schema, keys.id ORDER BY tables.name, tables.schema, keys.id"#;
-    let mut statement = sandbox.connection.prepare(query)?;
+    let mut statement = compiler.connection.prepare(query)?;
     let actions: Vec<(String, String, bool, String)> =
         statement.query_map([parent], |row| row.try_into())?.collect::<Result<_>>()?;
     for (schema, child, deletes, assignments) in actions {
@@ -165,7 +175,7 @@ fn child_that_leads_back(sandbox: &Sandbox, parent: &str) -> Result<Option<Strin
             true => format!("DELETE FROM {target}"),
             false => format!("UPDATE OR ABORT {target} SET {assignments}"),
         };
-        let (_, writes) = sandbox.compile_for_writes(&action)?;
+        let (_, writes) = (compiler.compile)(&action)?;
         if writes.contains_key(parent) {
             return Ok(Some(child));
         }

@@ -1,23 +1,23 @@
 //! A connection on which the user's SQL does the same on every node.
 
 use crate::error::{Error, is_conflict};
-use crate::feed::Pages;
-use crate::functions::{Functions, Inputs, MAX_LENGTH};
+use crate::functions::{Functions, Inputs};
 use crate::lexer::hide_bound_limit;
 use crate::native;
 use crate::numbering::{self, Ended, Numbering};
 use crate::own::{OWN_MARK, Own};
-use crate::replace::ReplaceGuard;
+use crate::pages::Pages;
+use crate::replace::{Compiler, ReplaceGuard, Writes};
 use crate::rules::{Author, Permission, SNIPPET, TIME_ZONE, judge};
 use crate::schema::{self, GREATEST_ROWID};
-use crate::sizes::{self, Meter};
+use crate::sizes::{self, MAX_LENGTH, Meter};
 use little_raft_methods::should_yield;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, ErrorCode, Params, Statement};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::mem::{replace, take};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -30,9 +30,6 @@ const INSTRUCTIONS_PER_TICK: i32 = 100;
 /// A read that takes more ticks than this makes way for the writes. That is enough for thousands of
 /// rows, and takes about as long as the checkpoint that it costs to move the read to a view.
 const TICKS_OF_A_QUICK_READ: u32 = 1000;
-
-/// The tables that a statement may write, each with the columns that it may update.
-pub(crate) type Writes = BTreeMap<String, BTreeSet<String>>;
 
 /// What the hooks of a connection share with the code that runs its statements.
 #[derive(Debug, Default)]
@@ -268,13 +265,14 @@ impl Sandbox {
 
     /// See [`ReplaceGuard::refusal`].
     pub(crate) fn refusal_of_replace(&self, sql: &str) -> rusqlite::Result<Option<Error>> {
-        self.replace_guard.borrow_mut().as_mut().map_or(Ok(None), |guard| guard.refusal(self, sql))
+        let compiler =
+            Compiler { connection: &self.connection, compile: &|sql| self.compile_for_writes(sql) };
+        let mut guard = self.replace_guard.borrow_mut();
+        guard.as_mut().map_or(Ok(None), |guard| guard.refusal(&compiler, sql))
     }
 
     /// Compiles a statement, and also returns what it may write, with its triggers and cascades.
-    pub(crate) fn compile_for_writes(
-        &self, sql: &str,
-    ) -> rusqlite::Result<(Statement<'_>, Writes)> {
+    fn compile_for_writes(&self, sql: &str) -> rusqlite::Result<(Statement<'_>, Writes)> {
         lock(&self.hooks).writes = Some(Writes::new());
         let statement = self.connection.prepare(sql);
         let writes = lock(&self.hooks).writes.take().unwrap_or_default();

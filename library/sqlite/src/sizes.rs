@@ -10,11 +10,13 @@
 //! Counting pages or memory would cover more, but the nodes would disagree on the result.
 
 use crate::error::{Error, ErrorKind};
-use crate::functions::MAX_LENGTH;
 use crate::lexer::quote;
 use crate::schema::{self, Table};
 use rusqlite::{Connection, Result};
 use std::cell::RefCell;
+
+/// The most bytes in a value or a row of a read. This is SQLite's default, which a build may change.
+pub(crate) const MAX_LENGTH: i32 = 1_000_000_000;
 
 /// Twice the default limit on a command, so that any argument of a method fits into a row.
 const MAX_BYTES: u64 = 128 << 20;

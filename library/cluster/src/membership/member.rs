@@ -232,16 +232,6 @@ impl LocalMember {
         }
     }
 
-    /// Builds a brief header. Safety needs two marks in every packet. The receiver's fences a copy
-    /// before it acts on anything, and ours keeps an earlier incarnation from getting our credit.
-    pub(crate) fn brief_header(&self, to: ReplicaID) -> Header {
-        let mut header = Header { from: self.id(), to: Some(to), ..Header::default() };
-        for id in [self.id(), to] {
-            header.marks.extend(self.marks().get_key_value(&id));
-        }
-        header
-    }
-
     /// Decides whom a packet comes from, and learns from its header, which may fence us. `last` is
     /// the end of our log.
     pub(crate) fn on_header(

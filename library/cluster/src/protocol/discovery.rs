@@ -11,8 +11,8 @@ use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What comes before the message in every packet. Between busy replicas, most headers are *brief*. They
-/// only have the IDs and the marks of the sender and the receiver.
+/// What comes before the message in every packet. Between busy replicas, most headers are *brief*, which
+/// means that they have the default stats.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) from: ReplicaID,

@@ -1,8 +1,9 @@
 //! Puts a header on each of a member's packets.
 //!
-//! A full header has all marks and our stats, and costs more to encode and decode than a small entry.
-//! So a peer that has just had one gets brief headers with the routine messages that follow. Release
-//! 0.4 would take their empty stats for real, so they wait for the gate.
+//! A full header has our stats, which cost more to handle than a small entry. So a peer that has just
+//! had one gets brief headers with the routine messages that follow. Release 0.4 would take their empty
+//! stats for real, so they wait for the gate. The marks stay, because any packet may be the last that can
+//! expose an old copy of a directory.
 
 use crate::membership::member::LocalMember;
 use crate::protocol::discovery::{Header, Trailer};
@@ -58,7 +59,9 @@ impl Packer {
         &self, member: &LocalMember, to: Option<ReplicaID>, message: PeerMessage,
     ) -> Result<Packet, Dropped> {
         let header = match to {
-            Some(to) if message.is_routine() && !self.take_full_turn(to) => member.brief_header(to),
+            Some(to) if message.is_routine() && !self.take_full_turn(to) => {
+                member.header(Some(to), BTreeSet::new(), PeerStats::default())
+            }
             _ => self.full_header(member, to, &message),
         };
         let header = Header { trailer: Some(self.trailer), ..header };

@@ -25,8 +25,7 @@ mod writer;
 
 pub(crate) use translation::{Translation, translate};
 
-use crate::named::digest_of;
-use crate::values::{USUAL_SIZE, storing};
+use crate::values::{USUAL_SIZE, digest_of, storing};
 use input::Input;
 use output::Comparison;
 use serde::Serialize;
