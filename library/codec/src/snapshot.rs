@@ -13,7 +13,7 @@ use crate::values::{Format, digest_of, write_message_pack, write_value};
 use rmp_serde::config::BytesMode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::io::{self, BufWriter, ErrorKind, Write};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
 use std::marker::PhantomData;
 
 /// Like [`encode_state`](crate::encode_state), but [`decode`] refuses to read the result as another
@@ -90,7 +90,7 @@ impl<V: Serialize + DeserializeOwned> Draft<V> {
     }
 
     fn into_footer(self) -> Result<Vec<u8>, String> {
-        let copy: V = read_message_pack(rmp_serde::Deserializer::new(self.blocks))?;
+        let copy: V = read_message_pack(rmp_serde::Deserializer::new(BufReader::new(self.blocks)))?;
         if digest_of(&copy)? != self.digest {
             return Err("it would come back changed".into());
         }
