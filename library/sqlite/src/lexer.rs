@@ -70,18 +70,26 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token> {
 
 /// Turns the `LIMIT ?` of the outermost query into `LIMIT +?`, which means the same. SQLite plans with
 /// a bare parameter's value, and so compiles the statement again each time that it is bound.
+///
+/// This runs for each read, so we only look at the last few words. If they close no quote and no
+/// parenthesis, they are not within any. A plus sign in a comment does no harm.
 pub(crate) fn hide_bound_limit(sql: &str) -> Option<String> {
-    let is_limit = |word: &[u8]| word.eq_ignore_ascii_case(b"limit");
-    let start = sql.as_bytes().windows(5).rposition(is_limit)?;
-    let (front, parameter) = sql.split_at(start + 5);
-    if !parameter.trim_start().starts_with(['?', ':', '@', '$']) {
-        return None;
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"?:@$_,;".contains(&byte);
+    let mut rest = sql.trim_ascii_end();
+    // The longest ending is `LIMIT ? OFFSET ? ;`.
+    for _ in 0..5 {
+        let word = rest.split_ascii_whitespace().next_back()?;
+        if word.eq_ignore_ascii_case("limit") {
+            let parameter = sql[rest.len()..].trim_ascii_start();
+            let is_bound = parameter.starts_with(['?', ':', '@', '$']);
+            return is_bound.then(|| [rest, " +", &sql[rest.len()..]].concat());
+        }
+        if !word.bytes().all(is_plain) {
+            return None;
+        }
+        rest = rest[..rest.len() - word.len()].trim_ascii_end();
     }
-    // The word could be in a string, in a name, or in a subquery whose text names a column.
-    let tokens = tokens(sql);
-    let mut rest = tokens.iter().skip_while(|token| token.start < start);
-    let is_keyword = rest.next().is_some_and(|token| token.start == start && token.is("limit"));
-    (is_keyword && !rest.any(|token| token.is(")"))).then(|| format!("{front} +{parameter}"))
+    None
 }
 
 /// The text of the token after the first occurrence of these keywords.
@@ -161,10 +169,13 @@ mod tests {
     fn only_the_bound_limit_of_the_outermost_query_is_hidden() {
         for (sql, hidden) in [
             ("SELECT a FROM t LIMIT ?", Some("SELECT a FROM t LIMIT + ?")),
-            ("SELECT a FROM t limit:n OFFSET ?2;", Some("SELECT a FROM t limit +:n OFFSET ?2;")),
+            (
+                "SELECT é FROM t limit\n:n OFFSET ?2;",
+                Some("SELECT é FROM t limit +\n:n OFFSET ?2;"),
+            ),
             ("SELECT a FROM t LIMIT 5", None),
-            ("SELECT 'LIMIT ?'", None),
-            ("SELECT 1 -- LIMIT ?", None),
+            ("SELECT ' LIMIT ? '", None),
+            ("SELECT 1 /* LIMIT ? */", None),
             ("SELECT a AS my_limit$1 FROM t", None),
             ("SELECT (SELECT a FROM t LIMIT ?)", None),
         ] {

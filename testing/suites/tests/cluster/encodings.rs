@@ -115,30 +115,38 @@ impl Serialize for Counted {
 }
 
 /// Puts one transition of the leader's own in front of a submitted one. Returns how often each was
-/// serialized, which happens four times when it is encoded, and once when it is decoded. The
-/// leader's own is encoded twice, because the endpoint checks it first.
+/// serialized, which happens four times when it is encoded by name, twice in the compact format, and
+/// once when it is decoded. The leader's own is encoded twice, because the endpoint checks it first.
 fn walks(voters: usize, [own, submitted]: [usize; 2]) -> [usize; 2] {
     let network = ChannelNetwork::default();
     let nodes = Vec::from_iter((1..=voters).map(|id| Node::start(network.endpoint(id), voters)));
     nodes.iter().for_each(|node| node.callers.read_barrier().wait().unwrap());
+    let mut items = Vec::new();
+    wait_until("the compact format", || {
+        nodes[0].callers.submit(Counted(submitted)).wait().unwrap();
+        items.push(Counted(submitted));
+        nodes.iter().for_each(|node| node.wait_for_items(items.len()));
+        WALKS[submitted].swap(0, Relaxed) == 2 + voters
+    });
     nodes[0].list.lock().unwrap().own.push(Counted(own).into());
     nodes[0].callers.submit(Counted(submitted)).wait().unwrap();
-    nodes.iter().for_each(|node| node.wait_for_items(2));
+    items.extend([Counted(own), Counted(submitted)]);
+    nodes.iter().for_each(|node| node.wait_for_items(items.len()));
     let walks = [own, submitted].map(|counter| WALKS[counter].load(Relaxed));
     for node in nodes {
-        assert_eq!(node.stop(), [Counted(own), Counted(submitted)]);
+        assert_eq!(node.stop(), items);
     }
     walks
 }
 
 #[test]
 fn a_transition_is_encoded_once_and_decoded_once_at_each_replica() {
-    assert_eq!(walks(3, [0, 1]), [4 + 4 + 2, 4 + 3]);
+    assert_eq!(walks(3, [0, 1]), [4 + 4 + 2, 2 + 3]);
 }
 
 #[test]
 fn the_only_voter_stores_the_bytes_of_its_callers() {
-    assert_eq!(walks(1, [2, 3]), [4 + 4, 4 + 1]);
+    assert_eq!(walks(1, [2, 3]), [4 + 4, 2 + 1]);
 }
 
 #[test]
