@@ -8,8 +8,8 @@ use crate::load::{Load, Result, Run, VALUE};
 use crate::program::{self, wait_until_applied};
 use crate::report::Report;
 use crate::{Options, cpu_time};
-use std::{fmt, thread};
 use std::time::Duration;
+use std::{fmt, thread};
 
 pub const NAME: &str = "side-by-side";
 /// The other programs only take calls at their leader.

@@ -30,7 +30,7 @@ pub use digests::{FieldDigests, StateDigest, digest_of_state, digest_without};
 pub use digests::{digest, digest_exactly, digest_in_any_order, digest_in_order};
 pub use digests::{digests_in_order, field_of, varying_fields};
 pub use named::{CodecError, Encoded, decode, decode_and_compare, decode_exactly};
-pub use named::{encode, encode_command, encode_compact, encode_names, encode_state};
+pub use named::{encode, encode_command, encode_compact, encode_names, encode_state, is_compact};
 pub use outline::Outline;
 pub use places::Fields;
 pub use snapshot::{Draft, Loadable, detached_copy, encode_large, encode_snapshot};

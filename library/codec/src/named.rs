@@ -121,6 +121,11 @@ pub fn encode_compact<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<
     compact::encode(value).or_else(|_| encode_command(value))
 }
 
+/// Whether [`encode_compact`] has given these bytes the format that release 0.4 cannot read.
+pub fn is_compact(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&compact::FORMAT)
+}
+
 fn encode_with<V: Serialize + DeserializeOwned>(
     value: &V, required: Fidelity, measure: Measure,
 ) -> Result<(Encoded, Option<V>), CodecError> {

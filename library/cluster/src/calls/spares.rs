@@ -129,6 +129,11 @@ impl<T, D> Spares<T, D> {
         unmerged.into_iter().chain(if must_send { follower.release(now) } else { None })
     }
 
+    /// Returns what we hold for this follower, so that a message can follow it without being held.
+    pub(crate) fn release(&mut self, id: ReplicaID, now: Instant) -> Option<Message<T, D>> {
+        self.followers.get_mut(&id)?.release(now)
+    }
+
     /// Chooses the spares, and returns the appends that are due. Nobody is a spare while the members
     /// or the leader change, or unless we `may_hold`.
     pub(crate) fn on_status(

@@ -12,7 +12,7 @@ use crate::util::ticker::{self, TICK, Timed};
 use crossbeam_channel::Receiver;
 use little_raft::{ReadState, Role, StateMachineTransition, Status};
 use little_raft::{TransitionAbandonedReason, TransitionState};
-use little_raft_codec::decode_and_compare;
+use little_raft_codec::{decode_and_compare, is_compact};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use serde::de::DeserializeOwned;
@@ -324,7 +324,9 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
             let unreadable = (Attempt { id, request: None }, false);
             let (attempt, is_unchanged) = decode_and_compare(bytes, &[]).unwrap_or(unreadable);
             attempts.push(attempt);
-            requests.extend(is_unchanged.then(|| (id, command.slice_ref(bytes))));
+            // A follower that is behind may not know of a member that runs 0.4.
+            let suits_all = !is_compact(bytes) || self.desk.is_gate_open.load(Relaxed);
+            requests.extend((is_unchanged && suits_all).then(|| (id, command.slice_ref(bytes))));
         }
         let id_of = |it: &dyn Any| it.downcast_ref::<Attempt<R>>().map(|attempt| attempt.id);
         self.desk.with(|desk, _| desk.on_proposed(Proposed { requests, id_of }));

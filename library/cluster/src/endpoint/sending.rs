@@ -35,9 +35,13 @@ impl Endpoint {
             self.fetch_proposed();
         }
         self.commit_notifier.on_outgoing(to_id, &message.body);
-        let result = match self.spares.on_outgoing(&message, now) {
-            true => self.hold(message, now),
-            false => self.encode_and_send(&address, message),
+        let result = if self.spares.on_outgoing(&message, now) && !is_catching_up(&message.body) {
+            self.hold(message, now)
+        } else {
+            if let Some(held) = self.spares.release(to_id, now) {
+                self.send_encoded(held);
+            }
+            self.encode_and_send(&address, message)
         };
         if let Err(error) = result {
             self.on_unsendable(&*error, to_id, is_append.then_some(term));
@@ -142,6 +146,11 @@ impl Endpoint {
     pub(super) fn on_busy(&mut self, now: Instant) {
         self.write_time = self.stretch.as_mut().map_or(Duration::ZERO, |it| it.on_busy(now));
     }
+}
+
+/// Whether an append has committed entries. There may be far more of those than we should encode at once.
+fn is_catching_up<T, D>(body: &Body<T, D>) -> bool {
+    matches!(body, Body::Append { prev, entries, commit, .. } if prev.index < *commit && !entries.is_empty())
 }
 
 fn keep(failure: &mut Option<Box<dyn Error>>, error: Box<dyn Error>) -> Dropped {

@@ -196,6 +196,10 @@ impl SnapshotFiles {
         self.delete(|name| is_older(name) && !name.ends_with(".new"))
     }
 
+    pub(crate) fn delete_partial(&self) -> io::Result<()> {
+        self.delete(|name| name.ends_with(".part"))
+    }
+
     /// Deletes all snapshots except `kept`, and any files that a crash has left behind.
     pub(crate) fn delete_all_but(&self, kept: Option<LogId>) -> io::Result<()> {
         let is_other = |name: &str| name.ends_with(".state") && last_of(name) != kept;
@@ -256,7 +260,7 @@ impl PartialFile {
 
     pub(crate) fn discard(self) -> io::Result<()> {
         drop(self.file);
-        self.files.delete(|name| name.ends_with(".part"))
+        self.files.delete_partial()
     }
 
     /// After a failed fsync, the file may show bytes that will never reach the disk, so we must not

@@ -94,6 +94,11 @@ impl History {
         self.floors.entry(machine()).or_default()
     }
 
+    /// As in an audit, an older snapshot may still be there, and will do.
+    pub(crate) fn on_damaged_snapshot(&mut self, machine: MachineID) {
+        self.floors.entry(machine).or_default().in_snapshot = 0;
+    }
+
     pub(crate) fn submit(&mut self, bonus: u64) -> CommandID {
         self.commands.push(Command { bonus, outcome: None, is_refused: false });
         self.commands.len() - 1

@@ -3,7 +3,7 @@
 //! Like a wiped disk, these only happen while a quorum has intact data. That has to stay so, which
 //! is why they need a run in which no operator changes the members at random.
 
-use crate::checks::{audit, logs, replicas, rules, saving};
+use crate::checks::{audit, history, logs, replicas, rules, saving};
 use crate::faults::mistakes::is_expendable;
 use crate::os::dice::{self, chance};
 use crate::os::disk;
@@ -83,6 +83,9 @@ pub(crate) fn damage_file(victim: MachineID) -> Option<Damage> {
     let (path, file) = dice::any(files)?;
     replicas::with(0, |replicas| replicas.dir(victim).damaged_files += 1);
     saving::on_damage(0, victim);
+    if ending == ".state" {
+        history::with(0, |history| history.on_damaged_snapshot(victim));
+    }
     let is_corrupted = !ending.starts_with("g0") && chance(0.4);
     trace!(
         "{} is {} on m{victim}",

@@ -362,7 +362,12 @@ impl<S: Release> Client<S> {
         }
         // While states differ, a replica takes any failure of its store for a consequence of that.
         if let Err(error @ Error::DataDiffers(_)) = &result {
-            check!(replicas::is_any_rotten(), HEALTHY, "{error}");
+            // An audit's copy may still be in a dispute, and the old release may be unable to read it.
+            let is_outdated_copy = !scenario().machines().contains(&scheduler::machine())
+                && !self.is_new
+                && history::with(self.group, |it| it.has_bonuses())
+                && rules::with(self.group, |evidence| evidence.have_digests_differed());
+            check!(replicas::is_any_rotten() || is_outdated_copy, HEALTHY, "{error}");
         }
         Some(result)
     }
