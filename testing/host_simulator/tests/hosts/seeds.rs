@@ -268,7 +268,7 @@ fn a_spare_follower_lags_by_ten_milliseconds_at_most_and_stands_in_at_once() {
 
 #[test]
 fn a_follower_on_a_slow_disk_catches_up_under_load_with_a_bounded_backlog() {
-    assert!(survive(Situation::SlowFollower, 5).contains("slow followers that were off"));
+    survive_until(Situation::SlowFollower, 5, &["slow followers that were off"]);
 }
 
 #[test]
