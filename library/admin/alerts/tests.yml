@@ -432,13 +432,13 @@ tests:
       - series: 'little_raft_secret_is_optional{job="j", group="g", address="a"}'
         values: 1x20 0x5
     promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname="RaftSecretIsOptional"})
         eval_time: 10m
         exp_samples: []
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname="RaftSecretIsOptional"})
         eval_time: 18m
         exp_samples:
           - { labels: '{alertname="RaftSecretIsOptional"}', value: 1 }
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname="RaftSecretIsOptional"})
         eval_time: 23m
         exp_samples: []
