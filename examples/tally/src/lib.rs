@@ -84,3 +84,24 @@ impl StateMachine<Attempt<Request>, Arc<Data>> for Counter {
         self.data = snapshot.data;
     }
 }
+
+// The rest is from `docs/growing.md`.
+
+use little_raft_cluster::{State, StoreResult, backup};
+use std::{path::Path, sync::Mutex};
+
+impl State for Data {
+    type Command = Request;
+    type Outcome = Answer;
+
+    fn apply(&mut self, request: Request) -> Answer {
+        Data::apply(self, request)
+    }
+}
+
+pub fn back_up(counter: &Mutex<Counter>, file: &Path) -> StoreResult<()> {
+    let callers = counter.lock().unwrap().callers.clone();
+    callers.read_barrier().wait()?;
+    let data = counter.lock().unwrap().data.clone();
+    Ok(backup::write(file, &*data)?)
+}

@@ -6,8 +6,13 @@ const TUTORIAL: &str = include_str!("../../../docs/traits.md");
 
 #[test]
 fn the_tutorial_shows_all_of_this_program_and_no_other_code() {
+    let (lib, addition) = include_str!("../src/lib.rs")
+        .split_once("\n// The rest is from `docs/growing.md`.\n\n")
+        .unwrap();
+    let growing = include_str!("../../../docs/growing.md");
+    assert_eq!(code_blocks(growing, "rust").next(), Some(addition));
     let files = [
-        include_str!("../src/lib.rs"),
+        lib,
         include_str!("cluster.rs"),
         include_str!("../src/main.rs"),
         include_str!("own_disk.rs"),

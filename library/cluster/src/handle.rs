@@ -7,6 +7,7 @@ use crate::api::bookmark::Bookmark;
 use crate::api::command::Encode;
 use crate::api::error::{AddressError, Error, to_io};
 use crate::api::health::{Health, Note, SnapshotTask};
+use crate::api::leadership::Leadership;
 use crate::api::pending::Pending;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::statistics::CallKind;
@@ -133,8 +134,11 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// After [`Error::OutcomeUnknown`], submitting the command again may apply it twice. After any
     /// other error, the command is never applied. [`Error::advice`] says whether a retry can help.
+    ///
+    /// If this replica is replaced as the leader, the command goes to its successor. For a decision that
+    /// only a leader may make, use [`submit_as_leader`](Self::submit_as_leader).
     pub fn submit(&self, command: S::Command) -> Pending<S::Outcome> {
-        self.shared.submit(self.encode(command), Priority::Normal).with_outcome()
+        self.shared.submit(self.encode(command), Priority::Normal, None).with_outcome()
     }
 
     /// Performs a linearizable read (thesis §6.4): `read` sees every command that was applied
@@ -242,6 +246,48 @@ impl<S: Store> Handle<S> {
     }
 }
 
+/// # Work at the leader
+///
+/// See [`Leadership`] for an example.
+impl<S: Store> Handle<S> {
+    /// Resolves once this replica leads, and has applied all that earlier leaders committed. There is
+    /// no timeout.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] or [`Error::Fenced`].
+    pub fn wait_for_leadership(&self) -> Pending<Leadership> {
+        self.shared.calls.lock().leaderships.wait()
+    }
+
+    /// What [`wait_for_leadership`](Self::wait_for_leadership) would return right now, if anything.
+    pub fn leadership(&self) -> Option<Leadership> {
+        self.shared.calls.lock().leaderships.current()
+    }
+
+    /// Like [`submit`](Self::submit), but the command enters the log in the term of `leadership` or
+    /// never. So it is never applied after any command of a later leader.
+    ///
+    /// # Errors
+    /// As for `submit`, or [`Error::LeadershipEnded`]. If a leader that is cut off has appended the
+    /// command, its successor may have it. The outcome is then unknown, unless the leader is back within
+    /// the timeout.
+    pub fn submit_as_leader(
+        &self, leadership: &Leadership, command: S::Command,
+    ) -> Pending<S::Outcome> {
+        self.shared.submit(self.encode(command), Priority::Normal, Some(leadership)).with_outcome()
+    }
+
+    /// The address of the leader, if this replica is hearing from one.
+    pub fn leader(&self) -> Option<String> {
+        self.shared.status.read(|status| status.leader(system::now()))
+    }
+
+    /// The ID of the [`leader`](Self::leader).
+    pub fn leader_id(&self) -> Option<ReplicaID> {
+        self.status()?.leader
+    }
+}
+
 /// # For operators
 ///
 /// The package `little_raft_admin` offers these as commands, so you only need them to operate a group
@@ -268,11 +314,6 @@ impl<S: Store> Handle<S> {
     /// address.
     pub fn members(&self) -> BTreeMap<ReplicaID, String> {
         self.shared.members()
-    }
-
-    /// The address of the leader, if this replica is hearing from one.
-    pub fn leader(&self) -> Option<String> {
-        self.shared.status.read(|status| status.leader(system::now()))
     }
 
     /// Creates the group, with the [seeds](crate::Config::seeds) as its voters and this replica's
@@ -506,7 +547,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// As for `submit`.
     pub fn submit_essential(&self, command: S::Command) -> Pending<S::Outcome> {
-        self.shared.submit(self.encode(command), Priority::Essential).with_outcome()
+        self.shared.submit(self.encode(command), Priority::Essential, None).with_outcome()
     }
 
     /// From now on, whenever this replica leads, it puts the command that `stamp` returns in front
@@ -712,7 +753,10 @@ impl<S: Store> WeakHandle<S> {
 /// The parts of a handle's methods that don't depend on the type of its store. Here, they are
 /// compiled only once.
 impl Shared {
-    fn submit(&self, encoded: Result<Bytes, CodecError>, priority: Priority) -> Pending<()> {
+    fn submit(
+        &self, encoded: Result<Bytes, CodecError>, priority: Priority,
+        leadership: Option<&Leadership>,
+    ) -> Pending<()> {
         let limit = self.config.max_command_bytes.min(MAX_COMMAND_BYTES - 1);
         let command = match encoded {
             Ok(bytes) if bytes.len() > limit => {
@@ -734,7 +778,10 @@ impl Shared {
         let is_first = !calls.writes.has_waiting();
         let admitted = self.lifecycle().admit_store_call();
         let deadline = self.config.deadline();
-        let pending = admitted.and_then(|()| calls.writes.begin(command, deadline, priority));
+        let pending = admitted.and_then(|()| {
+            let term = leadership.map(|it| calls.leaderships.admit(it)).transpose()?;
+            calls.writes.begin(command, deadline, priority, term)
+        });
         drop(calls);
         let pending = self.count(CallKind::Write, deadline, pending);
         if let Some(command) = for_simulator {

@@ -12,7 +12,7 @@ use crate::service::Service;
 use crate::service_store::ServiceStore;
 use crate::shared::Shared;
 use crate::views;
-use little_raft_cluster::{Advice, Bookmark, Error, Handle, Pending, STACK_BYTES};
+use little_raft_cluster::{Advice, Bookmark, Error, Handle, Leadership, Pending, STACK_BYTES};
 use little_raft_system as system;
 use little_raft_system::thread;
 use std::fmt;
@@ -76,8 +76,13 @@ pub(crate) enum Source {
 
 type QueryFn<S, R> = dyn Fn(&S) -> Poll<Result<R, CallError>> + Send + Sync;
 
-/// `Handle::submit` or `Handle::submit_essential`.
-type Submit<S> = fn(&Handle<ServiceStore<S>>, Command) -> Pending<Outcome>;
+/// Which of the handle's methods a write goes through.
+#[derive(Clone)]
+pub(crate) enum Submit {
+    Normal,
+    Essential,
+    AsLeader(Leadership),
+}
 
 /// The outcome of one run of a query.
 enum Run<R> {
@@ -118,15 +123,23 @@ impl<R> fmt::Debug for Call<R> {
 }
 
 impl<S: Service> Node<S> {
+    fn submit(&self, submit: &Submit, command: Command) -> Pending<Outcome> {
+        match submit {
+            Submit::Normal => self.handle.submit(command),
+            Submit::Essential => self.handle.submit_essential(command),
+            Submit::AsLeader(leadership) => self.handle.submit_as_leader(leadership, command),
+        }
+    }
+
     /// Submits a command at once, and resubmits it for as long as it comes too early to run. Each
     /// attempt but the last has been applied without any effect, so the command still takes effect
     /// at most once.
     pub(crate) fn write<F: Fn() -> Command + Send + 'static>(
-        self: &Arc<Self>, submit: Submit<S>, command: F,
+        self: &Arc<Self>, submit: Submit, command: F,
     ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
         let node = self.clone();
         let began = system::now();
-        let first = submit(&node.handle, command());
+        let first = node.submit(&submit, command());
         async move {
             let mut outcome = first.await?;
             let mut tried_at = began;
@@ -139,7 +152,7 @@ impl<S: Service> Node<S> {
                 }
                 node.wait_until_running(began, tried_at).await?;
                 tried_at = system::now();
-                let attempt = node.in_time(began, submit(&node.handle, command()));
+                let attempt = node.in_time(began, node.submit(&submit, command()));
                 outcome = attempt.await.unwrap_or(Err(Error::OutcomeUnknown))?;
             }
         }
@@ -148,20 +161,22 @@ impl<S: Service> Node<S> {
     /// Like [`write`](Self::write), for a call of a method. `throttle.rs` explains why the call, or
     /// its answer, may have to wait.
     pub(crate) fn call_method<F: Fn() -> Command + Send + 'static>(
-        self: &Arc<Self>, method: &'static str, command: F,
+        self: &Arc<Self>, method: &'static str, submit: Submit, command: F,
     ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
         let node = self.clone();
         let began = system::now();
         let ticket = self.shared.throttle.lock().admit(method, began);
         let submitted = match ticket {
-            Some(ticket) => Ok((ticket, self.write(Handle::submit, command))),
-            None => Err(command),
+            Some(ticket) => Ok((ticket, self.write(submit, command))),
+            None => Err((submit, command)),
         };
         async move {
             let outcome = match submitted {
                 Ok((_ticket, write)) => write.await?,
                 // The box keeps the future of every other call small.
-                Err(command) => Box::pin(node.write_when_admitted(method, began, command)).await?,
+                Err((submit, command)) => {
+                    Box::pin(node.write_when_admitted(method, began, submit, command)).await?
+                }
             };
             if matches!(outcome, Outcome::Failed(CallError::Panicked)) {
                 let now = system::now();
@@ -177,7 +192,7 @@ impl<S: Service> Node<S> {
 
     /// We wait for half of the timeout at most, which leaves the write enough time to get an outcome.
     async fn write_when_admitted(
-        self: &Arc<Self>, method: &str, began: Instant,
+        self: &Arc<Self>, method: &str, began: Instant, submit: Submit,
         command: impl Fn() -> Command + Send + 'static,
     ) -> Result<Outcome, CallError> {
         let look = || {
@@ -188,7 +203,7 @@ impl<S: Service> Node<S> {
             self.shared.throttle.lock().admit(method, now).map(Ok)
         };
         let _ticket = self.shared.wait_idly_for(look).await??;
-        let write = self.write(Handle::submit, command);
+        let write = self.write(submit, command);
         self.in_time(began, write).await.map_err(|_| Error::OutcomeUnknown)?
     }
 
@@ -200,7 +215,7 @@ impl<S: Service> Node<S> {
         if system::now() - began >= self.call_timeout {
             return Err(Error::Timeout.into());
         }
-        let write = self.write(Handle::submit_essential, command);
+        let write = self.write(Submit::Essential, command);
         self.in_time(began, write).await.map_err(|_| Error::OutcomeUnknown)?
     }
 
@@ -297,7 +312,7 @@ impl<S: Service> Node<S> {
     /// Brings the cluster time up to date. A tick that is applied late does no harm, so all errors
     /// are definite.
     pub(crate) async fn tick(self: &Arc<Self>, began: Instant) -> Result<(), CallError> {
-        let write = self.write(Handle::submit_essential, || Command::new(&Action::Tick));
+        let write = self.write(Submit::Essential, || Command::new(&Action::Tick));
         match self.in_time(began, write).await? {
             Ok(_) => Ok(()),
             Err(error) if error.advice() != Advice::OutcomeUnknown => Err(error),

@@ -1,6 +1,7 @@
 // The README defines these links as paths in the repository, which would be dead on docs.rs. In
 // Markdown, the first definition of a link wins.
 //! [cluster]: little_raft_cluster
+//! [controllers]: Leadership
 //! [growing]: Replicated::follow
 //! [sqlite]: https://docs.rs/little_raft_sqlite
 //! [testkit]: https://docs.rs/little_raft_testkit
@@ -65,7 +66,7 @@ pub use call::{Call, Consistency};
 pub use context::{OrStop, now, should_yield, term, version, yield_to_writes};
 pub use error::CallError;
 pub use little_raft_cluster::feed::{Cursor, Feed, Page};
-pub use little_raft_cluster::{Advice, Bookmark, Config, Error, Host, StoreResult};
+pub use little_raft_cluster::{Advice, Bookmark, Config, Error, Host, Leadership, StoreResult};
 pub use little_raft_methods_macros::replicated;
 pub use replicated::Replicated;
 pub use service::Service;

@@ -1,6 +1,6 @@
 //! `Replicated`, the handle through which a program uses its node.
 
-use crate::call::{Call, Consistency, Node, Query, Source};
+use crate::call::{Call, Consistency, Node, Query, Source, Submit};
 use crate::clock::TOLERANCE;
 use crate::command::{Action, Command, Outcome, Step};
 use crate::console::Table;
@@ -15,7 +15,7 @@ use crate::shared::Shared;
 use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
 use little_raft_cluster::feed::{Boundary, Cursor, Excerpt, Feed, Lookup, Page};
-use little_raft_cluster::{Config, Error, Handle, Host, Stopped, Term};
+use little_raft_cluster::{Config, Error, Handle, Host, Leadership, Stopped, Term};
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, digest_exactly, encode_command, encode_compact};
 use little_raft_system as system;
@@ -105,7 +105,21 @@ impl<S: Service> Replicated<S> {
     where
         S::Client: From<Caller<S>>,
     {
-        Caller { replica: self.clone(), key: None, consistency: Consistency::default() }.into()
+        self.caller(Submit::Normal).into()
+    }
+
+    /// Returns a client whose writes enter the log in the term of `leadership` or never, as with
+    /// [`Handle::submit_as_leader`]. Once the leadership has ended, they fail with
+    /// [`Error::LeadershipEnded`].
+    pub fn client_as_leader(&self, leadership: &Leadership) -> S::Client
+    where
+        S::Client: From<Caller<S>>,
+    {
+        self.caller(Submit::AsLeader(leadership.clone())).into()
+    }
+
+    fn caller(&self, submit: Submit) -> Caller<S> {
+        Caller { replica: self.clone(), key: None, consistency: Consistency::default(), submit }
     }
 
     /// The library's handle, for members, backups and health. Leave `stamp_entries` and
@@ -247,16 +261,31 @@ impl<S: Service> Replicated<S> {
         })
     }
 
-    /// If this node believes that it leads, the [`term`](crate::term) that its writes would see.
-    pub fn leading_term(&self) -> Option<Term> {
-        self.node().leading_term()
+    /// Resolves once this node leads, has applied all that earlier leaders committed, and its methods
+    /// can be called. Submit your decisions through [`client_as_leader`](Self::client_as_leader). There
+    /// is no timeout, so the call only fails if the replica stops.
+    pub fn wait_for_leadership(&self) -> Call<Leadership> {
+        let node = self.node().clone();
+        Call::new(async move {
+            node.shared.wait_for(|| node.is_enabled().then_some(())).await?;
+            Ok(node.handle.wait_for_leadership().await?)
+        })
     }
 
-    /// Resolves with the [`leading_term`](Self::leading_term) as soon as this node leads. The call
-    /// only fails if the replica stops.
+    /// What [`wait_for_leadership`](Self::wait_for_leadership) would return right now, if anything.
+    pub fn leadership(&self) -> Option<Leadership> {
+        if self.node().is_enabled() { self.handle().leadership() } else { None }
+    }
+
+    /// The term of the [`leadership`](Self::leadership).
+    pub fn leading_term(&self) -> Option<Term> {
+        self.leadership().map(|leadership| leadership.term())
+    }
+
+    /// Like [`wait_for_leadership`](Self::wait_for_leadership), but only returns the term.
     pub fn elected(&self) -> Call<Term> {
-        let node = self.node().clone();
-        Call::new(async move { Ok(node.shared.wait_for(|| node.leading_term()).await?) })
+        let leadership = self.wait_for_leadership();
+        Call::new(async move { Ok(leadership.await?.term()) })
     }
 
     /// The cluster version, as far as this node has applied the log.
@@ -332,10 +361,9 @@ impl<S: Service> Replicated<S> {
 }
 
 impl<S: Service> Node<S> {
-    fn leading_term(&self) -> Option<Term> {
-        let status = self.handle.status().filter(|it| it.leader == Some(self.handle.id()))?;
-        // A leader's work has to wait until methods can be called.
-        self.shared.header().enabled.is_some().then_some(status.term)
+    /// Whether methods can be called. In a new or restored cluster, the migrations come first.
+    fn is_enabled(&self) -> bool {
+        self.shared.summary.lock().header.enabled.is_some()
     }
 }
 
@@ -368,6 +396,7 @@ pub struct Caller<S: Service> {
     /// An idempotency key, and how long it is kept.
     key: Option<(Arc<str>, Duration)>,
     consistency: Consistency,
+    submit: Submit,
 }
 
 // The generated client documents these methods.
@@ -426,7 +455,7 @@ impl<S: Service> Caller<S> {
                  it, and would become outdated: finish the rollback, or upgrade that node"
             )));
         }
-        Ok(node.call_method(method, move || {
+        Ok(node.call_method(method, self.submit.clone(), move || {
             let key = key.as_ref().map(|(text, lifetime)| Key {
                 text,
                 lifetime: lifetime.as_micros().try_into().unwrap_or(u64::MAX),
@@ -459,7 +488,12 @@ impl<S: Service> Caller<S> {
 
 impl<S: Service> Clone for Caller<S> {
     fn clone(&self) -> Self {
-        Caller { replica: self.replica.clone(), key: self.key.clone(), ..*self }
+        Caller {
+            replica: self.replica.clone(),
+            key: self.key.clone(),
+            submit: self.submit.clone(),
+            ..*self
+        }
     }
 }
 

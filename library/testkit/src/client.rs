@@ -3,10 +3,10 @@
 use crate::engine::os::{dice, machines, scheduler};
 use crate::engine::settings::is_stormy;
 use crate::plan::plan;
-use crate::{program, story};
+use crate::program::{self, Values};
+use crate::story;
 use std::any::{Any, TypeId};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::ops::Range;
 use std::rc::Rc;
@@ -23,7 +23,7 @@ const LONG_DELAY: Duration = Duration::from_secs(3);
 thread_local! {
     /// IDs have four digits or more, so that the story can tell them from other numbers.
     static NEXT_ID: Cell<u64> = const { Cell::new(1001) };
-    static OUTSIDE: RefCell<BTreeMap<TypeId, Rc<dyn Any>>> = RefCell::default();
+    static OUTSIDE: RefCell<Values> = RefCell::default();
 }
 
 /// Panics outside of a simulation, and keeps a dead process from having any further effect.
@@ -78,6 +78,22 @@ pub fn is_upgraded() -> bool {
 pub fn note(text: impl Display) {
     enter();
     story::add_note(text.to_string());
+}
+
+/// What the caller's process keeps in memory, such as the heartbeats that a controller has heard. Each
+/// process has one value of each type, which its clients and tasks share. The value begins as its
+/// default, and **a crash or a restart erases it.**
+///
+/// To change the value, give it a `Mutex` or a `RefCell`. Release that before you wait for a call.
+pub fn process_memory<T: Default + 'static>() -> Rc<T> {
+    enter();
+    let key = TypeId::of::<T>();
+    // The user's `default` may ask for another type, so it must not run while we borrow the values.
+    let value = program::with_memory(|values| values.get(&key).cloned()).unwrap_or_else(|| {
+        let new: Rc<dyn Any> = Rc::new(T::default());
+        program::with_memory(|values| values.entry(key).or_insert(new).clone())
+    });
+    value.downcast().expect("its type is its key")
 }
 
 /// Uses a system outside of the cluster, which survives all crashes, such as a payment provider.

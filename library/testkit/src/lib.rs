@@ -23,7 +23,7 @@ mod simulation;
 mod story;
 mod summary;
 
-pub use client::{bookkeeping, outside};
+pub use client::{bookkeeping, outside, process_memory};
 pub use client::{elapsed, is_upgraded, note, random, sleep, unique_id, wall_clock};
 pub use little_raft_cluster::testing::TestCluster;
 #[cfg(feature = "methods")]

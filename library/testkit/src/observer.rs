@@ -7,7 +7,7 @@ use crate::engine::os::scheduler::{self, MachineID, Time, check, count, is_alive
 use crate::engine::replica_loop::raft_of;
 use crate::engine::settings::{Observer, Raft};
 use crate::plan::{Closure, ReleaseID, Replica, downcast, plan};
-use crate::program::{REPLICAS_AGREE, name_of_release, own_release};
+use crate::program::{REPLICAS_AGREE, name_of_release, own_release, pause_task_now_and_then};
 use crate::story;
 use little_raft::{Entry, LogUpdate};
 use little_raft_cluster::store::Bytes;
@@ -100,6 +100,9 @@ impl Observer for Checks {
             }
             Observation::Submitted { call, command } if scheduler::is_interruptible() => {
                 story::begin_call(call, command, own_release());
+                if leader() == Some(machine()) {
+                    pause_task_now_and_then();
+                }
             }
             Observation::Outcome { index, number, command, outcome } => {
                 compare_outcome(index, number, command, outcome)

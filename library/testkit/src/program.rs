@@ -3,19 +3,26 @@
 use crate::engine::os::network::name_of;
 use crate::engine::os::scheduler::{self, MachineID, NEVER, ProcessID, check, is_alive, machine};
 use crate::engine::os::{self, dice};
-use crate::engine::settings::is_stormy;
+use crate::engine::settings::{is_stormy, settings};
 use crate::plan::{Closure, NEW, OLD, ReleaseID, Replica, plan};
 use crate::story;
 use little_raft_cluster::health::Phase;
 use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Host};
+use std::any::{Any, TypeId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+/// The name of the threads that run the user's tasks.
+const TASK: &str = "task";
+
 pub(crate) const REPLICAS_AGREE: &str = "replicas agree";
+
+/// The user's values, one of each type.
+pub(crate) type Values = BTreeMap<TypeId, Rc<dyn Any>>;
 
 #[derive(Clone, Default)]
 pub(crate) struct Machine {
@@ -29,15 +36,22 @@ pub(crate) struct Machine {
 
 thread_local! {
     static MACHINES: RefCell<BTreeMap<MachineID, Machine>> = RefCell::default();
+    static MEMORY: RefCell<BTreeMap<ProcessID, Values>> = RefCell::default();
     pub(crate) static IS_BOOTSTRAPPED: Cell<bool> = const { Cell::new(false) };
     pub(crate) static IS_UPGRADED: Cell<bool> = const { Cell::new(false) };
     pub(crate) static HAVE_CLIENTS_ENDED: Cell<bool> = const { Cell::new(false) };
+    /// The earliest time at which we pause another task.
+    static NEXT_PAUSE: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// Set by the nemesis, for the next client that touches something outside.
     pub(crate) static IS_CRASH_DUE: Cell<bool> = const { Cell::new(false) };
 }
 
 pub(crate) fn with<R>(machine: MachineID, use_it: impl FnOnce(&mut Machine) -> R) -> R {
     MACHINES.with_borrow_mut(|machines| use_it(machines.entry(machine).or_default()))
+}
+
+pub(crate) fn with_memory<R>(use_it: impl FnOnce(&mut Values) -> R) -> R {
+    MEMORY.with_borrow_mut(|memory| use_it(memory.entry(scheduler::process()).or_default()))
 }
 
 /// The release of the caller's process, as long as that process is alive.
@@ -80,6 +94,23 @@ pub fn crash_now_and_then() {
     }
 }
 
+/// The leader has just submitted a write. If that was a task's decision, this is the worst moment for a
+/// pause: the decision is out of date by the time it leaves. Random pauses hardly ever hit this moment.
+pub(crate) fn pause_task_now_and_then() {
+    let now = scheduler::now();
+    let is_due = is_stormy() && now >= NEXT_PAUSE.get() && scheduler::thread_name() == TASK;
+    if is_due && dice::chance(0.5) {
+        // That is long enough for a successor to be elected, and to make decisions of its own.
+        let length = 4 * settings().election_timeout;
+        let until = settings().faults_end.min(now + length);
+        NEXT_PAUSE.set(until + 2 * length);
+        let detail = format!(" until {:.3} s", until.as_secs_f64());
+        story::add_fault(machine(), "leads, and is paused just as a task submits", &detail);
+        scheduler::pause(scheduler::process(), until);
+        scheduler::sleep_until(until);
+    }
+}
+
 /// Keeps the program running. Its clients rest for about `think_time` between two steps.
 pub(crate) fn supervise(id: MachineID, config: &Config, think_time: Duration) {
     let (election_timeout, _) = config.election_timeout_range;
@@ -111,7 +142,7 @@ fn serve(release: ReleaseID, config: Config, think_time: Duration) -> io::Result
     let running = (scheduler::process(), Rc::downgrade(&replica));
     with(machine(), |machine| machine.replica = Some(running));
     for number in 0..plan().releases[release].clients.len() {
-        repeat(&replica, think_time, move |replica| {
+        repeat("client", &replica, think_time, move |replica| {
             if IS_BOOTSTRAPPED.get() && !HAVE_CLIENTS_ENDED.get() {
                 with(machine(), |machine| machine.busy_clients += 1);
                 take_step(&plan().releases[release].clients[number], replica);
@@ -120,11 +151,13 @@ fn serve(release: ReleaseID, config: Config, think_time: Duration) -> io::Result
         });
     }
     for number in 0..plan().releases[release].tasks.len() {
-        repeat(&replica, think_time, move |it| {
+        repeat(TASK, &replica, think_time, move |it| {
             take_step(&plan().releases[release].tasks[number], it)
         });
     }
-    repeat(&replica, Duration::from_millis(300), move |replica| check_health(replica, release));
+    repeat("client", &replica, Duration::from_millis(300), move |replica| {
+        check_health(replica, release)
+    });
     scheduler::spawn("reaper", {
         let replica = replica.clone();
         move || {
@@ -132,15 +165,18 @@ fn serve(release: ReleaseID, config: Config, think_time: Duration) -> io::Result
             replica.stop();
             // Dropping a replica blocks, which the clients must not do while they unwind.
             scheduler::watch(NEVER, || Rc::strong_count(&replica) == 1);
+            drop(with_memory(std::mem::take));
         }
     });
     replica.wait_until_stopped()
 }
 
 /// Starts a thread that calls `step` until its process dies.
-fn repeat(replica: &Rc<dyn Replica>, pause: Duration, step: impl Fn(&dyn Replica) + 'static) {
+fn repeat(
+    name: &str, replica: &Rc<dyn Replica>, pause: Duration, step: impl Fn(&dyn Replica) + 'static,
+) {
     let replica = replica.clone();
-    scheduler::spawn("client", move || {
+    scheduler::spawn(name, move || {
         scheduler::become_interruptible();
         loop {
             scheduler::sleep(dice::around(pause));

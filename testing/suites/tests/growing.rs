@@ -84,7 +84,8 @@ fn log_to(file: std::fs::File) {
 #[test]
 fn the_page_shows_this_code() {
     let words = |code: &str| Vec::from_iter(code.split_whitespace()).join(" ");
-    for block in code_blocks(include_str!("../../../docs/growing.md"), "rust") {
+    // `examples/tally` tests the first block.
+    for block in code_blocks(include_str!("../../../docs/growing.md"), "rust").skip(1) {
         assert!(words(include_str!("growing.rs")).contains(&words(block)), "{block}");
     }
 }

@@ -23,6 +23,7 @@ pub(crate) mod excerpt;
 pub(crate) mod exemptions;
 pub(crate) mod feed;
 pub(crate) mod health;
+pub(crate) mod leadership;
 pub(crate) mod loss_mark;
 pub(crate) mod mark;
 pub(crate) mod pending;

@@ -32,6 +32,12 @@ pub(crate) struct Promise {
     slot: Arc<Mutex<Slot>>,
 }
 
+/// The calls that wait for one event, without a timeout.
+#[derive(Default)]
+pub(crate) struct Waiters {
+    promises: Vec<Promise>,
+}
+
 #[derive(Default)]
 struct Slot {
     result: Option<Result<AnyOutcome, Error>>,
@@ -78,6 +84,27 @@ impl Promise {
     }
 }
 
+impl Waiters {
+    pub(crate) fn add<V>(&mut self) -> Pending<V> {
+        // A `select!` in a loop begins a call and drops it in each round, and these must not pile up.
+        if self.promises.len() == self.promises.capacity() {
+            self.promises.retain(|promise| Arc::strong_count(&promise.slot) > 1);
+            self.promises.reserve(self.promises.len());
+        }
+        let (promise, pending) = promise();
+        self.promises.push(promise);
+        pending.with_outcome()
+    }
+
+    pub(crate) fn resolve_all<V: Clone + Send + 'static>(
+        &mut self, result: &Result<V, Error>, wakers: &mut Wakers,
+    ) {
+        for promise in self.promises.drain(..) {
+            promise.resolve_with(result.clone().map(|value| Box::new(value) as AnyOutcome), wakers);
+        }
+    }
+}
+
 impl Slot {
     fn take_result(&mut self) -> Option<Result<AnyOutcome, Error>> {
         let result = self.result.take()?;
@@ -112,9 +139,7 @@ impl Pending<()> {
 
     /// A call that was refused right away.
     pub(crate) fn failed(error: Error) -> Pending<()> {
-        let (promise, pending) = promise();
-        promise.resolve(Err(error), &mut Wakers::default());
-        pending
+        Pending::done(Err(error))
     }
 
     /// Lets the simulator follow this write.
@@ -130,9 +155,18 @@ impl Pending<()> {
     }
 }
 
+impl<V: Send + 'static> Pending<V> {
+    /// A call that had no need to wait.
+    pub(crate) fn done(result: Result<V, Error>) -> Pending<V> {
+        let result = result.map(|value| Box::new(value) as AnyOutcome);
+        let slot = Slot { result: Some(result), ..Slot::default() };
+        Pending { slot: Arc::new(Mutex::new(slot)), value: PhantomData }
+    }
+}
+
 impl<V: 'static> Pending<V> {
-    /// Blocks this thread until the call is done, which takes at most
-    /// [`Config::call_timeout`](crate::Config::call_timeout).
+    /// Blocks this thread until the call is done. Unless the call says that it has no timeout, that
+    /// takes at most [`Config::call_timeout`](crate::Config::call_timeout).
     ///
     /// # Errors
     /// If the call failed. [`Error::advice`] says whether to retry.
@@ -188,5 +222,20 @@ impl Drop for Wakers {
     #[inline]
     fn drop(&mut self) {
         take(&mut self.wakers).into_iter().for_each(Waker::wake);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_that_nobody_waits_for_do_not_pile_up() {
+        let mut waiters = Waiters::default();
+        let kept = waiters.add::<u8>();
+        (0..1000).for_each(|_| drop(waiters.add::<u8>()));
+        assert!(waiters.promises.len() < 10);
+        waiters.resolve_all(&Ok(7_u8), &mut Wakers::default());
+        assert_eq!(kept.wait(), Ok(7));
     }
 }

@@ -13,7 +13,7 @@ use crate::api::config::Config;
 use crate::api::error::{AddressError, Error};
 use crate::api::pending::{Pending, Promise, Wakers, promise};
 use crate::protocol::discovery::{DiscoveryRequest, Newcomer};
-use crate::protocol::message::{Change, ChangeError, ChangeID, Leadership, Output, PeerMessage};
+use crate::protocol::message::{Change, ChangeError, ChangeID, Output, PeerMessage, TermLeader};
 use little_raft::Term;
 use little_raft_system as system;
 use little_raft_system::Limit;
@@ -155,8 +155,8 @@ impl Changes {
         }
     }
 
-    pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
-        let Leadership { leader, term } = leadership;
+    pub(crate) fn send(&mut self, leadership: TermLeader, now: Instant, output: &mut Output) {
+        let TermLeader { leader, term } = leadership;
         let Some(oldest) = self.waiting.iter().map(|call| call.id.number).min() else { return };
         for call in &mut self.waiting {
             let Goal::Change(change) = &call.goal else { continue };

@@ -2,7 +2,6 @@
 //! calls, and then hands the leadership over (thesis §3.10).
 //!
 //! [`depart`] runs on the thread that asks for the stop, for a `Handle` and for the two traits alike.
-//! It takes at most three eighths of the time for the stop, and leaves the rest for saving the state.
 
 use super::handover::{Handover, HandoverStep, PATIENCE_FRACTION};
 use little_raft::{Index, ReplicaID, Role, Status};
@@ -29,19 +28,25 @@ pub(crate) trait Departing {
     fn hand_over(&self, successor: ReplicaID);
 }
 
-/// Returns when the replica may stop. `election` is its longest election timeout.
-pub(crate) fn depart(replica: &dyn Departing, stop_timeout: Duration, election: Duration) {
+/// How much of the time for a whole stop goes to [`depart`]. Saving the state may take long, so it gets
+/// the larger part.
+pub(crate) fn share_of_stop(stop_timeout: Duration) -> Duration {
+    stop_timeout / 8 * 3
+}
+
+/// Returns when the replica may stop, and at the latest after `timeout`. `election` is its longest election timeout.
+pub(crate) fn depart(replica: &dyn Departing, timeout: Duration, election: Duration) {
     let began = system::now();
-    let eighth = stop_timeout / 8;
+    let third = timeout / 3;
     // A long queue gets half of the time for the calls, so that what we have sent can still finish.
-    if !wait_for_calls(replica, began + eighth) {
+    if !wait_for_calls(replica, began + third) {
         replica.refuse_waiting_calls();
-        wait_for_calls(replica, began + 2 * eighth);
+        wait_for_calls(replica, began + 2 * third);
     }
     let Some(before) = replica.status().filter(|it| matches!(it.role, Role::Leader { .. })) else {
         return;
     };
-    let deadline = began + 3 * eighth;
+    let deadline = began + timeout;
     let mut now = system::now();
     // Whichever voter we settle for needs some of the time too.
     let patience = (election / PATIENCE_FRACTION).min(deadline.saturating_duration_since(now) / 2);

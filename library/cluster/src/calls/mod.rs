@@ -16,6 +16,7 @@
 //! | a snapshot                       | `snapshots`       | none              |
 //! | a repair of diverged data        | `repairs`         | none              |
 //! | a wait for a release             | `releases`        | none              |
+//! | a wait for the leadership        | `leaderships`     | none              |
 //!
 //! `window` decides how many writes a caller's side sends at once. Three more files make writes
 //! fast at the leader. `batcher` decides when to propose the next entry, `spares` holds it back from the
@@ -29,6 +30,7 @@ pub(crate) mod changes;
 pub(crate) mod commit_notifier;
 pub(crate) mod departure;
 pub(crate) mod handover;
+pub(crate) mod leaderships;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 pub(crate) mod reconfigure;
@@ -46,6 +48,7 @@ use crate::api::error::Error;
 use crate::api::pending::Wakers;
 use bootstrap::BootstrapCall;
 use changes::Changes;
+use leaderships::Leaderships;
 use reads::Reads;
 use releases::ReleaseCalls;
 use repairs::RepairCalls;
@@ -57,6 +60,7 @@ use writes::Writes;
 pub(crate) struct Calls {
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
+    pub(crate) leaderships: Leaderships,
     pub(crate) changes: Changes,
     pub(crate) snapshots: SnapshotCalls,
     pub(crate) repairs: RepairCalls,
@@ -69,6 +73,7 @@ impl Calls {
         Calls {
             writes: Writes::new(config),
             reads: Reads::new(config),
+            leaderships: Leaderships::default(),
             changes: Changes::new(config),
             snapshots: SnapshotCalls::default(),
             repairs: RepairCalls::default(),

@@ -10,7 +10,7 @@
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
-use crate::protocol::message::{Leadership, Output, PeerMessage, ReadRequestID};
+use crate::protocol::message::{Output, PeerMessage, ReadRequestID, TermLeader};
 use little_raft::Index;
 use little_raft_system as system;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,7 +30,7 @@ pub(crate) struct Reads {
     next_serial: u64,
     next_request: ReadRequestID,
     /// Whom we asked last, and when.
-    asked: Option<(Leadership, Instant)>,
+    asked: Option<(TermLeader, Instant)>,
     /// The index up to which the local state is applied and may be read.
     applied: Index,
     /// Whether linearizable reads wait, because nobody has confirmed the local state.
@@ -105,7 +105,7 @@ impl Reads {
     }
 
     /// Sends the leader a request, if some read needs one.
-    pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
+    pub(crate) fn send(&mut self, leadership: TermLeader, now: Instant, output: &mut Output) {
         // A request for the newest read also serves all the others.
         let Some(newest) = self.waiting.back() else { return };
         let is_recent = |(whom, at)| whom == leadership && now - at < self.retry_interval;

@@ -14,7 +14,7 @@ use crate::api::store::AnyOutcome;
 use crate::protocol::discovery::Newcomer;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::ReadRequestID;
-use crate::protocol::message::{Change, ChangeError, ChangeID, Leadership, Output, PeerMessage};
+use crate::protocol::message::{Change, ChangeError, ChangeID, Output, PeerMessage, TermLeader};
 use crate::protocol::meta::Addresses;
 use little_raft::raft::Raft;
 use little_raft::{ReplicaID, Term};
@@ -59,6 +59,8 @@ struct World {
     now: Instant,
     writes: Writes,
     calls: Vec<Pending<u32>>,
+    /// The term to which each call is tied.
+    terms: Vec<Option<Term>>,
     /// The term whose leader the follower has last heard from.
     known_term: Term,
     applied: usize,
@@ -76,6 +78,7 @@ impl World {
             now: Instant::now(),
             writes: Writes::new(&config()),
             calls: Vec::new(),
+            terms: Vec::new(),
             known_term: 1,
             applied: 0,
             in_flight: Vec::new(),
@@ -86,8 +89,13 @@ impl World {
     }
 
     fn submit(&mut self) {
+        self.submit_in(None);
+    }
+
+    fn submit_in(&mut self, term: Option<Term>) {
         let command = (self.calls.len() as u32).to_le_bytes().to_vec();
-        let pending = self.writes.begin(command.into(), self.now + TIMEOUT, Priority::Normal);
+        let pending = self.writes.begin(command.into(), self.now + TIMEOUT, Priority::Normal, term);
+        self.terms.push(term);
         self.calls.push(pending.unwrap().with_outcome());
     }
 
@@ -98,7 +106,7 @@ impl World {
         self.writes.expire(self.now, &Error::Timeout, &mut output.wakers);
         match self.random.random_range(0..6) {
             0 => {
-                let leadership = Leadership { leader: LEADER, term: self.known_term };
+                let leadership = TermLeader { leader: LEADER, term: self.known_term };
                 self.writes.send(leadership, self.now, &mut output);
             }
             1 | 2 if !self.in_flight.is_empty() => match self.in_flight.remove(0) {
@@ -117,7 +125,10 @@ impl World {
                     self.log.push((self.leader.term(), transition));
                 }
             }
-            4 => self.known_term = self.leader.term(),
+            4 if self.known_term < self.leader.term() => {
+                self.known_term = self.leader.term();
+                self.writes.on_leadership_ended(&mut output.wakers);
+            }
             _ => self.apply(&mut output.wakers),
         }
         self.in_flight.extend(output.messages.into_iter().map(|(_, message)| message));
@@ -165,6 +176,11 @@ impl World {
         for _ in 0..2 * TIMEOUT.as_millis() {
             self.work();
         }
+        for (term, transition) in &self.log {
+            for command in transition.commands() {
+                assert!(self.terms[number(&command) as usize].is_none_or(|tied| tied == *term));
+            }
+        }
         let commands = self.log.iter().flat_map(|(_, transition)| transition.commands());
         let mut log = Vec::from_iter(commands.map(|command| number(&command)));
         let results = Vec::from_iter(self.calls.iter_mut().map(|call| result_of(call).unwrap()));
@@ -203,6 +219,26 @@ fn lost_messages_and_elections_cost_no_command() {
 }
 
 #[test]
+fn a_write_that_is_tied_to_a_term_enters_no_other() {
+    let mut errors = Vec::new();
+    for seed in 0..100 {
+        let mut world = World::new(seed);
+        for _ in 0..1000 {
+            match world.random.random_range(0..100) {
+                0..2 => world.elect(),
+                2..10 => world.disturb_network(),
+                10..15 => world.submit(),
+                15..20 => world.submit_in(Some(world.known_term)),
+                _ => world.work(),
+            }
+        }
+        errors.extend(world.finish().into_iter().filter_map(Result::err));
+    }
+    errors.dedup();
+    assert_eq!(errors, [Error::LeadershipEnded]);
+}
+
+#[test]
 fn with_snapshots_and_timeouts_a_caller_is_still_never_told_anything_wrong() {
     let mut errors = Vec::new();
     for seed in 0..100 {
@@ -225,7 +261,7 @@ fn with_snapshots_and_timeouts_a_caller_is_still_never_told_anything_wrong() {
 #[test]
 fn no_commands_are_added_to_a_backlog_that_is_longer_than_the_timeout() {
     let mut world = World::new(0);
-    let leadership = Leadership { leader: LEADER, term: 1 };
+    let leadership = TermLeader { leader: LEADER, term: 1 };
     for _ in 0..2 {
         world.submit();
         world.writes.send(leadership, world.now, &mut Output::default());
@@ -237,7 +273,7 @@ fn no_commands_are_added_to_a_backlog_that_is_longer_than_the_timeout() {
 
 fn ask(reads: &mut Reads, now: Instant) -> Option<ReadRequestID> {
     let mut output = Output::default();
-    reads.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
+    reads.send(TermLeader { leader: LEADER, term: 1 }, now, &mut output);
     let Some((_, PeerMessage::ReadRequest(request))) = output.messages.pop() else { return None };
     Some(request)
 }
@@ -280,8 +316,8 @@ fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
     let mut changes = Changes::new(&config());
     let mut pending = changes.begin(Change::Transfer(Address::of(3)), now + 2 * TIMEOUT).unwrap();
     let mut output = Output::default();
-    changes.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
-    changes.send(Leadership { leader: LEADER, term: 2 }, now + TIMEOUT, &mut output);
+    changes.send(TermLeader { leader: LEADER, term: 1 }, now, &mut output);
+    changes.send(TermLeader { leader: LEADER, term: 2 }, now + TIMEOUT, &mut output);
     let results = [Err(ChangeError::WrongAddress(AddressError::NotVoter)), Ok(())];
     for ((_, message), result) in output.messages.into_iter().zip(results) {
         let PeerMessage::Change { id, .. } = message else { panic!("it only asks for changes") };
@@ -301,7 +337,7 @@ fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
         let mut output = Output::default();
         for term in terms {
             now += TIMEOUT;
-            changes.send(Leadership { leader: LEADER, term }, now, &mut output);
+            changes.send(TermLeader { leader: LEADER, term }, now, &mut output);
         }
         let Some((_, PeerMessage::Change { id, .. })) = output.messages.pop() else {
             panic!("it asks for the change")

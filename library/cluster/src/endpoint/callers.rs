@@ -5,9 +5,10 @@ use super::desk::Desk;
 use super::wire::encode_transition;
 use crate::api::config::Config;
 use crate::api::error::Error;
+use crate::api::leadership::Leadership;
 use crate::api::pending::{Pending, Wakers};
 use crate::protocol::encodings::Proposed;
-use crate::protocol::message::Leadership;
+use crate::protocol::message::TermLeader;
 use crate::util::ticker::{self, TICK, Timed};
 use crossbeam_channel::Receiver;
 use little_raft::{ReadState, Role, StateMachineTransition, Status};
@@ -74,8 +75,10 @@ use std::time::{Duration, Instant};
 /// Never wait for a call while you hold the state machine's lock, because the replica needs it.
 ///
 /// # When the leader changes
-/// A request that the old leader has lost goes to the new leader by itself. But calls do not wait for
-/// long if a follower has given up on its leader and finds no other, if a leader hears no quorum, or
+/// A request that the old leader has lost goes to the new leader by itself. That is wrong for a decision
+/// that only a leader may make, so use [`submit_as_leader`](Self::submit_as_leader) for those.
+///
+/// Calls do not wait for long if a follower has given up on its leader and finds no other, if a leader hears no quorum, or
 /// if this replica is stuck. After one more election timeout they end, with
 /// [`Error::OutcomeUnknown`] if a leader may have got them, and otherwise with [`Error::Timeout`].
 ///
@@ -230,6 +233,20 @@ impl<R, A> Callers<R, A> {
         read.unwrap_or_else(Pending::failed)
     }
 
+    /// Resolves once this replica leads, and has applied all that earlier leaders committed. There is
+    /// no timeout.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub fn wait_for_leadership(&self) -> Pending<Leadership> {
+        self.desk.with(|desk, _| desk.leaderships().wait())
+    }
+
+    /// What [`wait_for_leadership`](Self::wait_for_leadership) would return right now, if anything.
+    pub fn leadership(&self) -> Option<Leadership> {
+        self.desk.with(|desk, _| desk.leaderships().current())
+    }
+
     /// Call this from the `StateMachine` method of the same name.
     pub fn register_transition_state(&self, _id: u64, state: TransitionState) {
         let is_appended = match state {
@@ -263,7 +280,7 @@ impl<R, A> Callers<R, A> {
         self.desk.with(|desk, wakers| {
             if let Some(leader) = status.leader {
                 let is_leader = matches!(status.role, Role::Leader { .. });
-                desk.on_leader(Leadership { term: status.term, leader }, is_leader);
+                desk.on_leader(TermLeader { term: status.term, leader }, is_leader);
             }
             desk.on_status(status, USUAL_ELECTION, system::now(), wakers);
         });
@@ -283,13 +300,29 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
     /// * [`Error::OutcomeUnknown`] if it may have been applied, or may still be. Only repeat it if
     ///   your state recognizes repeats (thesis §6.3).
     pub fn submit(&self, request: R) -> Pending<A> {
+        self.write(request, None)
+    }
+
+    /// Like [`submit`](Self::submit), but the request enters the log in the term of `leadership` or
+    /// never. So it is never applied after any request of a later leader.
+    ///
+    /// # Errors
+    /// As for `submit`, or [`Error::LeadershipEnded`]. If a leader that is cut off has appended the
+    /// request, its successor may have it, so the outcome is unknown until the leader is back.
+    pub fn submit_as_leader(&self, leadership: &Leadership, request: R) -> Pending<A> {
+        self.write(request, Some(leadership))
+    }
+
+    fn write(&self, request: R, leadership: Option<&Leadership>) -> Pending<A> {
         let id = self.desk.next_id.fetch_add(1, Relaxed);
         let attempt = Attempt { id, request: Some(request) };
         let write = match encode_transition(&attempt, self.desk.is_gate_open.load(Relaxed)) {
             Ok(mut bytes) => {
                 // The leader needs the ID even if it cannot read the rest.
                 bytes.extend(id.to_le_bytes());
-                self.desk.with(|desk, wakers| desk.write(bytes.into(), system::now(), wakers))
+                self.desk.with(|desk, wakers| {
+                    desk.write(bytes.into(), leadership, system::now(), wakers)
+                })
             }
             Err(error) => Err(Error::Invalid(format!("the request cannot be stored: {error}"))),
         };
@@ -313,7 +346,8 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
         self.desk.with(|desk, _| desk.on_applied_request(attempt.id, time, outcome));
     }
 
-    /// Call this from the `StateMachine` method of the same name, and return all that it gives you.
+    /// Call this from the `StateMachine` method of the same name, and return all that it gives you, in
+    /// order. You may put [attempts of your own](Attempt::from) in front, such as one with the leader's time.
     pub fn get_pending_transitions(&self) -> Vec<Attempt<R>> {
         let batch = self.desk.with(|desk, wakers| desk.next_batch(system::now(), wakers));
         let mut attempts = Vec::new();

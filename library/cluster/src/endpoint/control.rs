@@ -16,7 +16,7 @@ use super::{SharedDesk, USUAL_ELECTION};
 use crate::api::address::Address;
 use crate::api::config::CENTURY;
 use crate::api::pending::Wakers;
-use crate::calls::departure::{Departing, depart};
+use crate::calls::departure::{Departing, depart, share_of_stop};
 use crate::calls::handover::{Handover, HandoverStep, PATIENCE_FRACTION};
 use crate::calls::handover::{has_answered, has_caught_up};
 use crate::calls::releases::check_release;
@@ -436,7 +436,7 @@ impl Control {
         }
     }
 
-    /// How an error names a member. If we lack its address, its ID has to do.
+    /// If we lack a member's address, its ID has to do.
     fn address_of(&self, id: ReplicaID) -> Address {
         if id == self.mailbox.id() {
             return self.mailbox.address.clone();
@@ -530,14 +530,15 @@ impl Control {
         self.mailbox.wake();
     }
 
-    /// Stops the replica without its callers noticing. Call this when your process gets SIGTERM, and
-    /// then wait for [`Replica::start`](little_raft::Replica::start) to return.
+    /// Stops the replica without its callers noticing, and blocks for at most `timeout`. Call this when
+    /// your process gets SIGTERM, and then wait for [`Replica::start`](little_raft::Replica::start) to
+    /// return.
     ///
     /// Its [`Callers`](super::Callers) refuse new calls with [`Error::Stopped`](crate::Error::Stopped),
-    /// and finish the open ones. A leader then hands over to a voter that has applied the log
-    /// (thesis §3.10), and to another if that one goes down. The replica [halts](Self::halt) once that is done, or after three eighths of `timeout`,
-    /// which leaves the rest for your own shutdown.
-    pub fn stop(&self, timeout: Duration) {
+    /// and get up to two thirds of the time to finish the open ones. A leader then hands over to a voter
+    /// that has applied the log (thesis §3.10), and to another if that one goes down. The replica
+    /// [halts](Self::halt) once that is done, or the time is up.
+    pub fn stop_within(&self, timeout: Duration) {
         self.with_callers(|desk, _| desk.depart());
         let mut latest = self.latest.lock();
         latest.is_stopping = true;
@@ -545,6 +546,12 @@ impl Control {
         drop(latest);
         depart(self, timeout.min(CENTURY), election);
         self.halt();
+    }
+
+    /// Calls [`stop_within`](Self::stop_within) with three eighths of the time that your whole process has
+    /// to shut down. That is the share which a [`Handle`](crate::Handle::stop) takes.
+    pub fn stop(&self, grace_period: Duration) {
+        self.stop_within(share_of_stop(grace_period));
     }
 
     fn with_callers<V>(&self, use_it: impl FnOnce(&mut Desk, &mut Wakers) -> V) -> Option<V> {
@@ -564,6 +571,17 @@ impl Control {
     /// been replaced. Its status then shows a follower without a leader.
     pub fn status(&self) -> Option<Status> {
         self.latest.lock().status()
+    }
+
+    /// The address of the leader, if this replica is hearing from one. The network learns it from the
+    /// leader's packets, so this also works for a leader that you have never configured here.
+    pub fn leader(&self) -> Option<String> {
+        Some(self.address_of(self.leader_id()?).to_string())
+    }
+
+    /// The ID of the [`leader`](Self::leader).
+    pub fn leader_id(&self) -> Option<ReplicaID> {
+        self.status()?.leader
     }
 }
 

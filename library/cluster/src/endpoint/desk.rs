@@ -6,15 +6,17 @@
 
 use crate::api::config::Config;
 use crate::api::error::Error;
+use crate::api::leadership::Leadership;
 use crate::api::pending::{Pending, Wakers};
 use crate::api::store::AnyOutcome;
 use crate::calls::batcher::Batcher;
+use crate::calls::leaderships::Leaderships;
 use crate::calls::proposals::Proposals;
 use crate::calls::reads::Reads;
 use crate::calls::writes::{Priority, Writes};
 use crate::protocol::encodings::Proposed;
 use crate::protocol::entry::{StreamID, Transition};
-use crate::protocol::message::{Leadership, Output, PeerMessage, ReadRequestID};
+use crate::protocol::message::{Output, PeerMessage, ReadRequestID, TermLeader};
 use crate::util::ticker::set_alarm;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
@@ -27,6 +29,9 @@ use std::time::{Duration, Instant};
 pub(crate) struct Desk {
     writes: Writes,
     reads: Reads,
+    leaderships: Leaderships,
+    /// Whether anybody has asked for a leadership, and so needs to hear when the replica stops.
+    is_watched: bool,
     timeout: Duration,
     /// Wakes the replica. `Replica::start` has the only receiver, so we notice when it returns.
     notify: Option<Sender<()>>,
@@ -38,9 +43,9 @@ pub(crate) struct Desk {
 /// What we know of the replica since its start.
 #[derive(Default)]
 struct Run {
-    leadership: Option<Leadership>,
+    leadership: Option<TermLeader>,
     /// Whether that leader takes calls from other replicas, once it has said so.
-    takes_calls: Option<(Leadership, bool)>,
+    takes_calls: Option<(TermLeader, bool)>,
     /// For how long a call waits without a leader, and from when on we count as having none.
     patience: Option<(Duration, Instant)>,
     office: Option<Office>,
@@ -88,6 +93,8 @@ impl Desk {
         Desk {
             writes: Writes::new(config),
             reads: Reads::new(config),
+            leaderships: Leaderships::default(),
+            is_watched: false,
             timeout: config.capped_call_timeout(),
             notify: None,
             refusal: None,
@@ -99,6 +106,7 @@ impl Desk {
     pub(crate) fn open(&mut self, wakers: &mut Wakers) -> (Sender<()>, Receiver<()>) {
         if self.notify.is_some() {
             self.stop(wakers);
+            self.leaderships = Leaderships::default();
         }
         let (notify, notifications) = bounded(1);
         self.notify = Some(notify.clone());
@@ -108,14 +116,21 @@ impl Desk {
 
     /// `request` ends with its ID.
     pub(super) fn write(
-        &mut self, request: Bytes, now: Instant, wakers: &mut Wakers,
+        &mut self, request: Bytes, leadership: Option<&Leadership>, now: Instant,
+        wakers: &mut Wakers,
     ) -> Result<Pending<()>, Error> {
         // If other writes are waiting, the replica knows, and will send this one with them.
         if !self.writes.has_waiting() {
             self.wake(wakers);
         }
         self.admit()?;
-        self.writes.begin(request, now + self.timeout, Priority::Normal)
+        let term = leadership.map(|it| self.leaderships.admit(it)).transpose()?;
+        self.writes.begin(request, now + self.timeout, Priority::Normal, term)
+    }
+
+    pub(super) fn leaderships(&mut self) -> &mut Leaderships {
+        self.is_watched = true;
+        &mut self.leaderships
     }
 
     pub(super) fn read(&mut self, now: Instant, wakers: &mut Wakers) -> Result<Pending<()>, Error> {
@@ -154,13 +169,14 @@ impl Desk {
         self.reads.fail_all(error, wakers);
     }
 
-    /// Ends the calls that have run out of time, and lets the replica repeat what has got lost.
+    /// Ends the calls that have run out of time, and lets the replica repeat what has got lost. Waking
+    /// the replica is also how we find out that it has stopped.
     pub(super) fn tick(&mut self, now: Instant, wakers: &mut Wakers) {
         let patience = self.run.patience.filter(|(_, ends_at)| now >= *ends_at);
         let cutoff = now + patience.map_or(Duration::ZERO, |it| self.timeout.saturating_sub(it.0));
         self.writes.expire(cutoff, &Error::Timeout, wakers);
         self.reads.expire(cutoff, &Error::Timeout, wakers);
-        if self.has_proposals() || self.has_open_calls() {
+        if self.has_proposals() || self.has_open_calls() || self.is_watched {
             self.wake(wakers);
         }
     }
@@ -174,6 +190,7 @@ impl Desk {
 
     fn stop(&mut self, wakers: &mut Wakers) {
         self.refuse(Error::Stopped, wakers);
+        self.leaderships.on_stop(&Error::Stopped, wakers);
         self.reads.on_applied(0, wakers);
         self.run = Run::default();
     }
@@ -301,9 +318,11 @@ impl Desk {
         if status.applied != self.run.applied {
             self.skip_to(status.applied, status.term, wakers);
         }
+        self.leaderships.on_status(status, &mut self.writes, wakers);
+        self.leaderships.on_applied(status.applied, wakers);
         let term = status.term;
         let is_leader = matches!(status.role, Role::Leader { .. });
-        self.run.leadership = status.leader.map(|leader| Leadership { term, leader });
+        self.run.leadership = status.leader.map(|leader| TermLeader { term, leader });
         self.run.office.take_if(|office| !is_leader || office.proposals.term() != term);
         if is_leader {
             self.run.office.get_or_insert_with(|| Office::new(term));
@@ -365,7 +384,7 @@ impl Desk {
     }
 
     /// A leader has said whether it takes calls from other replicas.
-    pub(super) fn on_leader(&mut self, leadership: Leadership, takes_calls: bool) {
+    pub(super) fn on_leader(&mut self, leadership: TermLeader, takes_calls: bool) {
         self.run.takes_calls = self.run.takes_calls.max(Some((leadership, takes_calls)));
     }
 

@@ -49,7 +49,7 @@ pub(crate) enum PeerMessage {
     /// The answer to a `DiscoveryRequest`, with the leader that its sender hears from.
     DiscoveryResponse {
         response: DiscoveryResponse,
-        leadership: Option<Leadership>,
+        leadership: Option<TermLeader>,
         #[serde(deserialize_with = "or_default")]
         token: Token,
     },
@@ -178,7 +178,7 @@ pub(crate) enum ChangeError {
 
 /// The leader of a term. A later term compares as greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Leadership {
+pub(crate) struct TermLeader {
     pub(crate) term: Term,
     pub(crate) leader: ReplicaID,
 }

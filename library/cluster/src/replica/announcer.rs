@@ -4,7 +4,7 @@
 use super::shared::Shared;
 use crate::membership::member::LocalMember;
 use crate::monitor::announcements::Announcements;
-use crate::protocol::message::Leadership;
+use crate::protocol::message::TermLeader;
 use little_raft::{ReplicaID, Status};
 use std::sync::Arc;
 
@@ -19,14 +19,14 @@ impl Announcer {
     }
 
     pub(super) fn on_status(
-        &mut self, status: &Status, leadership: Option<Leadership>, local_member: &LocalMember,
+        &mut self, status: &Status, leadership: Option<TermLeader>, local_member: &LocalMember,
     ) {
         let name = self.shared.mailbox.logger.name();
         let own_id = self.shared.mailbox.id();
         let address = |id: ReplicaID| {
             local_member.addresses().get(&id).map_or_else(|| id.to_string(), ToString::to_string)
         };
-        if let Some(Leadership { leader, term }) = leadership
+        if let Some(TermLeader { leader, term }) = leadership
             && self.announcements.on_leader(name, own_id, leader, term, address)
         {
             self.shared.counters.leader_changes.add(1);

@@ -159,6 +159,7 @@ impl Lifecycle {
             calls.fail_store_calls(&error, wakers);
         }
         if let Err(error) = self.check_running() {
+            calls.leaderships.on_stop(&error, wakers);
             calls.repairs.fail_all(&error, wakers);
             calls.releases.fail_all(&error, wakers);
             calls.bootstrap.fail(error, wakers);

@@ -3,7 +3,7 @@
 use super::lifecycle::Lifecycle;
 use super::shared::Shared;
 use crate::api::error::Error;
-use crate::calls::departure::{Departing, depart};
+use crate::calls::departure::{Departing, depart, share_of_stop};
 use crate::util::subjects::REPLICA;
 use little_raft::{Index, ReplicaID, Status};
 use little_raft_system as system;
@@ -20,7 +20,7 @@ impl Shared {
             self.update_lifecycle(Lifecycle::depart);
             self.mailbox.wake();
             let remaining = deadline.saturating_duration_since(system::now());
-            depart(self, remaining, self.config.longest_election_timeout());
+            depart(self, share_of_stop(remaining), self.config.longest_election_timeout());
         }
         self.mailbox.halt();
         if self.exit.wait_until(deadline).is_none() {

@@ -4,6 +4,7 @@
 mod backups;
 mod calls;
 mod feeds;
+mod leaderships;
 mod lifecycle;
 mod members;
 mod restarts;

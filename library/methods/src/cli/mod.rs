@@ -180,6 +180,30 @@ pub fn main_with<S: Service>(
     configure: impl FnOnce(&mut Settings),
     serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
 ) -> ExitCode {
+    dispatch::<S>(arguments, |dir, options| {
+        run(dir, options, None, configure, |node, _| serve(node))
+    })
+}
+
+/// Like [`main_with`], but the node's connections come from your `transport`, so that Raft can share a
+/// port with your API. `docs/controllers.md` in the repository shows that with axum.
+///
+/// A node needs connections to become a member, so **we call `serve` at once.** Listen at
+/// [`Host::address`], and pass the streams of the other nodes to [`Host::accept`]. Until the node is a
+/// member, its calls fail or wait. `--tls` and `RAFT_SECRET` work as usual, and `--listen` is refused.
+pub fn main_with_transport<S: Service>(
+    arguments: impl IntoIterator<Item = impl Into<OsString>>, transport: Transport,
+    configure: impl FnOnce(&mut Settings),
+    serve: impl FnOnce(Replicated<S>, Host) -> StoreResult<()> + Send + 'static,
+) -> ExitCode {
+    dispatch::<S>(arguments, |dir, options| run(dir, options, Some(transport), configure, serve))
+}
+
+/// Parses the command line, carries out its command, and prints the result.
+fn dispatch<S: Service>(
+    arguments: impl IntoIterator<Item = impl Into<OsString>>,
+    run: impl FnOnce(&Path, &Options) -> StoreResult<Stopped>,
+) -> ExitCode {
     let mut arguments = Vec::from_iter(arguments.into_iter().map(Into::into));
     let parser = Command::augment_subcommands(little_raft_admin::command());
     let parser = parser.about("Runs a node, or gives a command to a node").long_about(None);
@@ -204,7 +228,7 @@ pub fn main_with<S: Service>(
     let result = if is_json && !matches!(command, Command::Online(Request::Sql { .. })) {
         Err("this command has no JSON output: try `status --json`".into())
     } else {
-        carry_out::<S>(command, dir, |dir, options| run(dir, options, configure, serve))
+        carry_out::<S>(command, dir, run)
     };
     // A reader that has seen enough, such as `head`, does not make the command fail.
     let _ = match &result {
@@ -279,11 +303,14 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn run<S: Service>(
-    dir: &Path, options: &Options, configure: impl FnOnce(&mut Settings),
-    serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
+    dir: &Path, options: &Options, own_transport: Option<Transport>,
+    configure: impl FnOnce(&mut Settings),
+    serve: impl FnOnce(Replicated<S>, Host) -> StoreResult<()> + Send + 'static,
 ) -> StoreResult<Stopped> {
     let exits_on_signal = exit_on_signal_as_pid_1()?;
-    let host = Host::open_with(dir, &options.cluster, &options.address, options.transport()?)?;
+    let serves_at_once = own_transport.is_some();
+    let transport = options.transport(own_transport)?;
+    let host = Host::open_with(dir, &options.cluster, &options.address, transport)?;
     let Settings { config, max_key_bytes, stops_on_signal } =
         options.settings::<S>(host.address(), configure);
     let admin = Admin::open(host)?;
@@ -308,7 +335,7 @@ fn run<S: Service>(
         let replica = replica.clone();
         move |request| answer(&replica, &shared, &request)
     });
-    while replica.handle().group_id().is_none() {
+    while !serves_at_once && replica.handle().group_id().is_none() {
         if replica.handle().status().is_none() {
             return Ok(replica.stop()?);
         }
@@ -318,9 +345,10 @@ fn run<S: Service>(
     let serve_and_stop = {
         let replica = replica.clone();
         let served = served.clone();
+        let host = admin.host().clone();
         move || {
             exits_on_signal.store(false, SeqCst);
-            let result = catch_unwind(AssertUnwindSafe(|| serve(replica.clone())));
+            let result = catch_unwind(AssertUnwindSafe(|| serve(replica.clone(), host)));
             *served.lock() = result.unwrap_or_else(|_| Err("the program has panicked".into()));
             replica.stop()
         }
@@ -332,8 +360,15 @@ fn run<S: Service>(
 }
 
 impl Options {
-    fn transport(&self) -> StoreResult<Transport> {
-        let transport = self.listen.as_ref().map_or_else(Transport::tcp, Transport::tcp_at);
+    fn transport(&self, own_transport: Option<Transport>) -> StoreResult<Transport> {
+        let transport = match (own_transport, &self.listen) {
+            (Some(_), Some(_)) => {
+                return Err("this program opens its own port: drop --listen".into());
+            }
+            (Some(transport), None) => transport,
+            (None, Some(address)) => Transport::tcp_at(address),
+            (None, None) => Transport::tcp(),
+        };
         #[cfg(feature = "tls")]
         match &self.tls[..] {
             [] => {}

@@ -338,6 +338,20 @@ fn a_program_learns_when_its_node_leads_and_terms_do_not_go_back_in_a_restore() 
 }
 
 #[test]
+fn the_client_of_a_leadership_only_writes_in_its_term() {
+    let cluster = Cluster::new(2);
+    let nodes = cluster.start_all::<Log, 2>();
+    make_leader(&nodes[0]);
+    let leadership = nodes[0].wait_for_leadership().wait().unwrap();
+    let client = nodes[0].client_as_leader(&leadership).with_consistency(Consistency::Linearizable);
+    assert_eq!(client.term().wait(), Ok(leadership.term()));
+    make_leader(&nodes[1]);
+    leadership.ended().wait().unwrap();
+    assert_eq!(client.term().wait(), Err(CallError::Replica(Error::LeadershipEnded)));
+    assert!(client.count().wait().is_ok() && nodes[0].leadership().is_none());
+}
+
+#[test]
 fn dropping_the_last_client_frees_the_directory_and_the_port() {
     let cluster = Cluster::new(1);
     for count in [1, 2] {

@@ -27,12 +27,14 @@ struct List<R = u32> {
     callers: Callers<R, (usize, R)>,
     /// The hook that is not passed on.
     forgotten: &'static str,
+    /// What the leader puts in front of each batch.
+    stamp: Option<R>,
 }
 
 impl<R> List<R> {
     fn new(timeout: Duration, max_pending_bytes: usize) -> Self {
         let callers = Callers::with_limits(timeout, max_pending_bytes);
-        List { items: Vec::new(), callers, forgotten: "" }
+        List { items: Vec::new(), callers, forgotten: "", stamp: None }
     }
 
     fn patient() -> Self {
@@ -49,7 +51,11 @@ impl<R: Item> StateMachine<Attempt<R>, Vec<R>> for List<R> {
     }
 
     fn get_pending_transitions(&mut self) -> Vec<Attempt<R>> {
-        self.callers.get_pending_transitions()
+        let mut attempts = self.callers.get_pending_transitions();
+        if !attempts.is_empty() {
+            attempts.splice(..0, self.stamp.clone().map(Attempt::from));
+        }
+        attempts
     }
 
     fn register_transition_state(&mut self, id: u64, state: TransitionState) {
@@ -431,4 +437,57 @@ fn a_clean_stop_on_the_two_traits_finishes_the_open_calls_and_hands_over() {
     let leads = |id| cluster.control(id).status().is_some_and(|it| it.leader == Some(id));
     assert!(cluster.ids().into_iter().any(|id| id != leader && leads(id)));
     assert_eq!(callers(&cluster, follower).submit(7).wait(), Ok((1000, 7)));
+}
+
+#[test]
+fn a_deposed_leaders_decision_is_not_forwarded() {
+    let cluster = start(3, List::patient);
+    let (old, follower) = roles(&cluster);
+    assert_eq!(cluster.control(follower).leader_id(), Some(old));
+    assert_eq!(cluster.control(follower).leader(), Some(old.to_string()));
+    assert!(callers(&cluster, follower).leadership().is_none());
+    let at_old = callers(&cluster, old);
+    let leadership = at_old.wait_for_leadership().wait().unwrap();
+    assert_eq!(at_old.submit_as_leader(&leadership, 1).wait(), Ok((0, 1)));
+
+    cluster.isolate(old);
+    let decision = at_old.submit_as_leader(&leadership, 2);
+    let new = callers(&cluster, cluster.wait_for_leader());
+    let next = new.wait_for_leadership().wait().unwrap();
+    assert!(next.fencing_token() > leadership.fencing_token());
+    assert_eq!(new.submit_as_leader(&next, 3).wait(), Ok((1, 3)));
+    cluster.heal();
+    // If the election has taken long, the old leader has given up on the call.
+    assert!(matches!(decision.wait(), Err(Error::LeadershipEnded | Error::OutcomeUnknown)));
+    assert_eq!(leadership.ended().wait(), Ok(()));
+    assert_eq!(at_old.submit_as_leader(&leadership, 4).wait(), Err(Error::LeadershipEnded));
+    cluster.wait_for("a write", || at_old.submit(5).wait().ok());
+    assert_eq!(cluster.with(old, |list| list.items[..3].to_vec()), [1, 3, 5]);
+}
+
+#[test]
+fn those_who_wait_for_a_leadership_or_its_end_hear_when_their_replica_stops() {
+    let mut cluster = start(3, List::patient);
+    let (leader, follower) = roles(&cluster);
+    let end = callers(&cluster, leader).wait_for_leadership().wait().unwrap().ended();
+    let never = callers(&cluster, follower).wait_for_leadership();
+    cluster.crash(follower);
+    assert_eq!(never.wait().err(), Some(Error::Stopped));
+    cluster.crash(leader);
+    assert!(matches!(end.wait(), Ok(()) | Err(Error::Stopped)));
+}
+
+#[test]
+fn a_leader_may_put_attempts_of_its_own_in_front() {
+    let cluster = start(3, || List { stamp: Some(0), ..List::patient() });
+    let (leader, follower) = roles(&cluster);
+    let calls =
+        (1..=200).map(|item| callers(&cluster, [leader, follower][item as usize % 2]).submit(item));
+    let answers = Vec::from_iter(Vec::from_iter(calls).into_iter().map(|it| it.wait().unwrap()));
+    callers(&cluster, follower).read_barrier().wait().unwrap();
+    let items = cluster.with(follower, |list| list.items.clone());
+    assert_eq!(items[0], 0);
+    for (item, (position, echo)) in (1..).zip(answers) {
+        assert_eq!((echo, items[position]), (item, item));
+    }
 }

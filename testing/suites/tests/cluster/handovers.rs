@@ -174,7 +174,7 @@ fn a_voter_that_has_the_log_but_has_not_applied_it_does_not_take_over() {
     let result = leader.control.transfer_leadership(3, 3 * HEARTBEAT);
     assert_eq!(result, Err(ControlError::NotReady(3)));
 
-    leader.control.stop(DEADLINE);
+    leader.control.stop_within(DEADLINE);
     assert_eq!(healthy.callers.read_barrier().wait(), Ok(()));
     assert!(healthy.leads());
     slow.is_slow.store(false, SeqCst);
@@ -188,7 +188,7 @@ fn a_stopping_leader_whose_successor_goes_down_chooses_another_at_once() {
     let [leader, others @ ..] = net.voters::<5>();
     net.trap.store(true, SeqCst);
     let began = Instant::now();
-    leader.control.stop(DEADLINE);
+    leader.control.stop_within(DEADLINE);
     assert!(began.elapsed() < 10 * HEARTBEAT, "it has waited for the first transfer to time out");
     assert!(!net.trap.load(SeqCst));
     let successor = others.iter().find(|node| node.leads()).unwrap();

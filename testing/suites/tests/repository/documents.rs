@@ -97,7 +97,7 @@ fn items_and_rows(text: &str) -> impl Iterator<Item = &str> {
 /// in quotes, invariants of the simulator, separated by commas.
 #[test]
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
-    let sources = ["little_raft", "library", "testing", "examples/box_office", "examples/tally"];
+    let sources = ["little_raft", "library", "testing", "examples"];
     let sources = sources.iter().flat_map(|dir| files(&root().join(dir), ".rs"));
     let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
     let page = read("docs/guarantees.md");

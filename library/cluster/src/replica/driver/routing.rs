@@ -5,7 +5,7 @@ use super::Driver;
 use crate::calls::reconfigure::ChangeRequest;
 use crate::consistency::replica::Standing;
 use crate::protocol::backlog::decline_entries;
-use crate::protocol::message::{Change, Leadership, Output, PeerMessage, RaftMessage};
+use crate::protocol::message::{Change, Output, PeerMessage, RaftMessage, TermLeader};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::Fetch;
 use crate::replica::confirmations::Unconfirmed;
@@ -44,7 +44,7 @@ impl Driver {
 
     /// Sends a message to the leader, if we know one. The message may get lost.
     pub(super) fn send_to_leader(&mut self, message: PeerMessage) {
-        if let Some(Leadership { leader, .. }) = self.leadership {
+        if let Some(TermLeader { leader, .. }) = self.leadership {
             self.send(leader, message);
         }
     }
@@ -221,7 +221,7 @@ impl Driver {
                 );
             }
             PeerMessage::GroupHealth { term, group_health } => {
-                if self.leadership == Some(Leadership { term, leader: from }) {
+                if self.leadership == Some(TermLeader { term, leader: from }) {
                     self.monitor.on_group_health(group_health, system::now());
                 }
             }

@@ -84,7 +84,8 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 /// # Ok::<(), io::Error>(())
 /// ```
 ///
-/// `examples/grpc_store` in the repository carries the streams over gRPC.
+/// In the repository, `docs/controllers.md` shares a port with axum, and `examples/grpc_store` carries
+/// the streams over gRPC.
 #[derive(Clone)]
 pub struct Transport {
     custom: Option<Arc<Dial>>,
