@@ -40,10 +40,12 @@ pub(crate) fn sum_of_bytes(bytes: impl Iterator<Item: Serialize>, hashes: &[u64;
 }
 
 /// Serializing an entry is the only way to get at its value. The optimizer reduces the serialization
-/// to a single load.
-#[inline]
+/// to a single load. `postcard::serialize_with_flavor` would only be inlined with LTO.
+#[inline(always)]
 pub(crate) fn as_byte(entry: &impl Serialize) -> u8 {
-    postcard::serialize_with_flavor(entry, LastByte(0)).unwrap_or_default()
+    let mut serializer = postcard::Serializer::from_flavor(LastByte(0));
+    let _ = entry.serialize(&mut serializer);
+    serializer.finalize().unwrap_or_default()
 }
 
 /// Postcard's own outputs are not inlined into other packages.

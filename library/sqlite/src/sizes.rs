@@ -77,8 +77,8 @@ pub(crate) fn too_big(max_length: i32) -> Error {
 
 pub(crate) fn too_many_rows() -> Error {
     let message = format!(
-        "this statement may give its zeroblob() or randomblob() to so many rows that every node \
-         would write more than {} MiB. Write fewer rows with each statement",
+        "this statement could write more than {} MiB, because it stores zeroblob() or randomblob() \
+         in many rows: write fewer rows with each statement",
         MAX_BYTES >> 20
     );
     Error::new(ErrorKind::TooBig, message)

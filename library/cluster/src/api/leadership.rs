@@ -66,9 +66,9 @@ impl Leadership {
     /// A number that is greater for each later leader. Send it along to an outside system, and let that
     /// system refuse any lower token than it has seen.
     ///
-    /// The token is the term. A new group counts its terms from the time in milliseconds, so tokens
-    /// also grow across a restore, unless the new machines' clocks are set to a time before the old
-    /// group was created.
+    /// The token is the term. A restored group counts its terms from the time in milliseconds, so tokens
+    /// also grow across a restore, as long as the clocks are roughly right. On the two traits, a cluster
+    /// that starts without a backup counts from 1.
     pub fn fencing_token(&self) -> u64 {
         self.term as u64
     }

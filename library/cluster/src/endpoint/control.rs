@@ -583,6 +583,11 @@ impl Control {
     pub fn leader_id(&self) -> Option<ReplicaID> {
         self.status()?.leader
     }
+
+    /// The address at which the others reach this replica.
+    pub fn address(&self) -> &str {
+        self.mailbox.address.as_str()
+    }
 }
 
 impl Departing for Control {

@@ -296,8 +296,11 @@ impl Desk {
         self.run.has_answered_a_read = true;
         let Some(office) = &mut self.run.office else { return };
         let Some((.., requests)) = office.confirming.pop_front_if(|it| it.0 == id) else { return };
+        if state != ReadState::Ready {
+            return;
+        }
         let mut output = Output::default();
-        for (to, request) in requests.into_iter().filter(|_| state == ReadState::Ready) {
+        for (to, request) in requests {
             output.send(to, PeerMessage::ReadIndex { request, index: self.run.applied });
         }
         self.route(output, wakers);
@@ -432,7 +435,7 @@ impl Desk {
 
     /// Handles the messages that are for this replica, and keeps the others for the endpoint.
     fn route(&mut self, mut output: Output, wakers: &mut Wakers) {
-        let own = self.run.leadership.filter(|_| self.run.office.is_some()).map(|it| it.leader);
+        let own = self.run.office.as_ref().and(self.run.leadership).map(|it| it.leader);
         while !output.messages.is_empty() {
             for (to, message) in take(&mut output.messages) {
                 if Some(to) == own {

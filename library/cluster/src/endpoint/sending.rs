@@ -3,6 +3,7 @@
 use super::Endpoint;
 use super::wire::{EncodedMessage, encode, encoded_size, estimate_size, pack};
 use crate::api::address::Address;
+use crate::calls::commit_notifier::CommitNotifier;
 use crate::protocol::packet::Packet;
 use crate::transport::sender::Dropped;
 use crate::util::subjects::NETWORK;
@@ -61,7 +62,7 @@ impl Endpoint {
         }
         let id = self.id();
         if status.leader != Some(id) || self.silent_term == Some(status.term) {
-            self.commit_notifier = Default::default();
+            self.commit_notifier = CommitNotifier::default();
         }
         let heartbeats = self.commit_notifier.take_due(status.commit, has_proposals);
         due.extend(

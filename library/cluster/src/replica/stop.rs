@@ -45,7 +45,7 @@ impl Shared {
 
 impl Departing for Shared {
     fn status(&self) -> Option<Status> {
-        self.core_status().filter(|_| !self.mailbox.should_halt())
+        if self.mailbox.should_halt() { None } else { self.core_status() }
     }
 
     fn has_open_calls(&self) -> bool {

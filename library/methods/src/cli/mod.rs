@@ -191,6 +191,22 @@ pub fn main_with<S: Service>(
 /// A node needs connections to become a member, so **we call `serve` at once.** Listen at
 /// [`Host::address`], and pass the streams of the other nodes to [`Host::accept`]. Until the node is a
 /// member, its calls fail or wait. `--tls` and `RAFT_SECRET` work as usual, and `--listen` is refused.
+///
+/// ```no_run
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Queue;
+/// # #[little_raft_methods::replicated]
+/// # impl Queue {}
+/// # use little_raft_methods::{Host, StoreResult};
+/// # fn dial(address: &str) -> std::io::Result<std::net::TcpStream> { std::net::TcpStream::connect(address) }
+/// # fn serve_http(_: QueueClient, _: Host) -> StoreResult<()> { Ok(()) }
+/// little_raft_methods::cli::main_with_transport::<Queue>(
+///     std::env::args(),
+///     little_raft_cluster::transport::Transport::custom(dial),
+///     |_settings| {},
+///     |queue, host| serve_http(queue.client(), host),
+/// );
+/// ```
 pub fn main_with_transport<S: Service>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>, transport: Transport,
     configure: impl FnOnce(&mut Settings),
