@@ -72,8 +72,9 @@ use std::{fmt, io};
 ///
 /// let host = Host::open(&dir, "example", "127.0.0.1:0")?;
 /// // `Sum` is the `State` from the front page.
-/// let config = Config::new([host.address()]).bootstrapping();
-/// let replica = host.start("main", config, Sum::default())?;
+/// let replica = host.start("main", Config::new([host.address()]), Sum::default())?;
+/// // This creates the group. A server leaves it to its operator, who does it only once.
+/// replica.bootstrap()?;
 /// assert_eq!(replica.submit(42).wait()?, 42);
 /// assert_eq!(replica.read(|sum| sum.value).wait()?, 42);
 /// replica.stop()?;

@@ -1,9 +1,9 @@
 //! The hashes by which we compare commands, results and states.
 
+use crate::field_paths::{FieldPath, Fields, Inventory, is_unchecked};
 use crate::inventory::{arrangement_of, content_of};
 use crate::measure::Measure;
 use crate::named::CodecError;
-use crate::places::{Fields, Inventory, Place, is_unchecked};
 use crate::structure::{Between, Structure, mix, structure_of};
 use crate::values::MAX_DEPTH;
 use crate::values::digest_of;
@@ -92,8 +92,8 @@ pub fn digest_in_order(value: &impl Serialize) -> Result<u64, CodecError> {
 /// If a value cannot be serialized. Their depths must have been checked.
 pub fn varying_fields<V: Serialize>(one: &V, other: &V) -> Result<Fields, CodecError> {
     let differences = |one: &Inventory, other: &Inventory| {
-        let differs = |it: &&Place| other.get(it.id).map_or(0, |other| other.sum) != it.sum;
-        Fields::from_iter(one.0.iter().filter(differs).map(|place| one.path_of(place)))
+        let differs = |it: &&FieldPath| other.get(it.id).map_or(0, |other| other.sum) != it.sum;
+        Fields::from_iter(one.0.iter().filter(differs).map(|field_path| one.path_of(field_path)))
     };
     let one = content_of(one)?;
     let other = content_of(other)?;
@@ -107,8 +107,9 @@ pub fn varying_fields<V: Serialize>(one: &V, other: &V) -> Result<Fields, CodecE
 /// As for [`varying_fields`].
 pub fn digest_without(value: &impl Serialize, exempt: &Fields) -> Result<u64, CodecError> {
     let content = content_of(value)?;
-    let compared = content.0.iter().filter(|place| !exempt.contains(&content.path_of(place)));
-    Ok(compared.fold(0, |sum, place| sum.wrapping_add(place.sum)))
+    let compared =
+        content.0.iter().filter(|field_path| !exempt.contains(&content.path_of(field_path)));
+    Ok(compared.fold(0, |sum, field_path| sum.wrapping_add(field_path.sum)))
 }
 
 /// A digest for each field that is not empty. Use [`field_of`] to get the path from a key.
@@ -127,13 +128,14 @@ pub fn digests_in_order(
 ) -> Result<FieldDigests, CodecError> {
     let arrangement = arrangement_of(value, Measure::Order)?;
     let mut digests = FieldDigests::new();
-    for place in arrangement.sums.0.iter().filter(|place| place.sum != 0) {
-        let path = arrangement.sums.path_of(place);
-        let around = arrangement.around(place).into_iter().map(|id| arrangement.ordered_in(id));
-        let layout = around.fold(place.count.known(), mix) as u32;
+    for field_path in arrangement.sums.0.iter().filter(|field_path| field_path.sum != 0) {
+        let path = arrangement.sums.path_of(field_path);
+        let around =
+            arrangement.around(field_path).into_iter().map(|id| arrangement.ordered_in(id));
+        let layout = around.fold(field_path.count.known(), mix) as u32;
         if !is_unchecked(&path, unchecked) {
             let digest = digests.entry(format!("{path}#{layout:x}")).or_default();
-            *digest = digest.wrapping_add(place.sum);
+            *digest = digest.wrapping_add(field_path.sum);
         }
     }
     Ok(digests)

@@ -1,20 +1,20 @@
 //! Lists what a value contains, in a form that two versions of a program can compare.
 //!
-//! A *place* is a field or a variant, together with the fields and variants on the way to it, such
-//! as `users → address → street`. All users' streets are in the same place. For each place, the
+//! A *field path* is a field or a variant, together with the fields and variants on the way to it, such
+//! as `users → address → street`. All users' streets are in the same field path. For each field path, the
 //! inventory says how often it occurs, and has the sum of the hashes of everything that is directly
 //! in it. A sum does not care about order, and the hash of a number does not care about its width.
 //! So if another version has read the value without loss, its inventory has the same counts and
-//! sums in the same places, whatever places it has added.
+//! sums in the same field paths, whatever field paths it has added.
 //!
 //! We take the inventory with a serializer that writes nothing. Its [`Measure`] says what the sums
 //! cover. A snapshot needs three measures, so a walk adds up `N` sums side by side.
 
 use crate::byte_list::{as_byte, is_byte};
-use crate::measure::Measure;
-use crate::places::{
-    Count, Cursor, Inventory, Kind, Name, Occurrences, Place, PlaceID, ROOT, Tally,
+use crate::field_paths::{
+    Count, Cursor, FieldPath, FieldPathID, Inventory, Kind, Name, Occurrences, ROOT, Tally,
 };
+use crate::measure::Measure;
 use crate::structure::{Between, keeps_order, mix, mix_bytes, structure_of};
 use crate::values::MAX_DEPTH;
 use serde::Serialize;
@@ -60,40 +60,40 @@ pub(crate) fn survey_of(value: &impl Serialize) -> Result<Survey, String> {
     Ok(Survey { values: values.sums, content: content.sums, arrangement })
 }
 
-/// An inventory, and what has counted as ordered in it. Two sums of a place are only comparable if the
-/// same things were ordered in all places [around](Self::around) it.
+/// An inventory, and what has counted as ordered in it. Two sums of a field path are only comparable if the
+/// same things were ordered in all field paths [around](Self::around) it.
 pub(crate) struct Arrangement {
     pub(crate) sums: Inventory,
-    ordered: BTreeMap<PlaceID, u64>,
+    ordered: BTreeMap<FieldPathID, u64>,
     recursions: BTreeSet<Recursion>,
 }
 
-/// A type that began in the place `outer` occurs again in the place `inner`.
+/// A type that began in the field path `outer` occurs again in the field path `inner`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Recursion {
-    outer: PlaceID,
-    inner: PlaceID,
+    outer: FieldPathID,
+    inner: FieldPathID,
 }
 
 impl Arrangement {
-    /// The entries of a place's ordered lists, plus 2³² for each byte in a list of bytes.
-    pub(crate) fn ordered_in(&self, id: PlaceID) -> u64 {
+    /// The entries of a field path's ordered lists, plus 2³² for each byte in a list of bytes.
+    pub(crate) fn ordered_in(&self, id: FieldPathID) -> u64 {
         self.ordered.get(&id).copied().unwrap_or(0)
     }
 
-    /// The place in which the outermost recursive type begins that has this place of `inventory`.
+    /// The field path in which the outermost recursive type begins that has this field path of `inventory`.
     pub(crate) fn recursive_type_around(
-        &self, place: &Place, inventory: &Inventory,
-    ) -> Option<PlaceID> {
-        let around = inventory.ancestry(place).map(|it| it.id).chain([ROOT]);
+        &self, field_path: &FieldPath, inventory: &Inventory,
+    ) -> Option<FieldPathID> {
+        let around = inventory.ancestry(field_path).map(|it| it.id).chain([ROOT]);
         around.filter(|id| self.recursions.iter().any(|it| it.outer == *id)).last()
     }
 
-    /// A place, and all places whose lists may contain it.
-    pub(crate) fn around(&self, place: &Place) -> BTreeSet<PlaceID> {
+    /// A field path, and all field paths whose lists may contain it.
+    pub(crate) fn around(&self, field_path: &FieldPath) -> BTreeSet<FieldPathID> {
         let ancestry = |id| self.sums.get(id).into_iter().flat_map(|it| self.sums.ancestry(it));
         let mut around = BTreeSet::from([ROOT]);
-        let mut next = Some(place.id);
+        let mut next = Some(field_path.id);
         while let Some(id) = next {
             around.extend(ancestry(id).map(|it| it.id).chain([id]));
             let is_new =
@@ -108,9 +108,9 @@ struct Walk<const N: usize> {
     /// Either a single measure, or those in [`SURVEYED`].
     measures: [Measure; N],
     counts_none: bool,
-    places: RefCell<Tally<N>>,
+    field_paths: RefCell<Tally<N>>,
     /// These two belong to the measure that follows order, of which there is at most one.
-    ordered: RefCell<BTreeMap<PlaceID, u64>>,
+    ordered: RefCell<BTreeMap<FieldPathID, u64>>,
     recursions: RefCell<BTreeSet<Recursion>>,
 }
 
@@ -120,7 +120,7 @@ impl<const N: usize> Walk<N> {
         Walk {
             measures,
             counts_none: true,
-            places: RefCell::new(Tally::new()),
+            field_paths: RefCell::new(Tally::new()),
             ordered: RefCell::default(),
             recursions: RefCell::default(),
         }
@@ -145,7 +145,7 @@ impl<const N: usize> Walk<N> {
             Context { walk: &self, cursor: Cursor::START, outer: None, sums, salts, rust_type: "" };
         root.visit(value).map_err(|error| error.to_string())?;
         root.record(ROOT, Name::default(), Kind::Field, Count::ONCE, sums.get());
-        Ok(self.places.into_inner().finish().map(|sums| Arrangement {
+        Ok(self.field_paths.into_inner().finish().map(|sums| Arrangement {
             sums,
             ordered: self.ordered.borrow().clone(),
             recursions: self.recursions.borrow().clone(),
@@ -247,11 +247,11 @@ impl<'a, const N: usize> Context<'a, N> {
     #[inline(always)]
     fn within(mut self, name: &str) -> Context<'a, N> {
         self.cursor = self.cursor.within(name);
-        self.salted(mix_bytes(name.as_bytes()), Measure::follows_keys)
+        self.salted(mix_bytes(name.as_bytes()), Measure::depends_on_keys)
     }
 
     /// Enters a named type. A type that contains itself starts over where it first began, or a tree
-    /// would have a place for each node.
+    /// would have a field path for each node.
     #[inline(always)]
     fn enter(&mut self, name: &'static str) -> Option<Enclosing<'a>> {
         if name.is_empty() {
@@ -262,7 +262,8 @@ impl<'a, const N: usize> Context<'a, N> {
         if self.walk.has(Measure::follows_order)
             && let Some(outermost) = namesakes.clone().last()
         {
-            let recursion = Recursion { outer: outermost.began_at.place, inner: self.cursor.place };
+            let recursion =
+                Recursion { outer: outermost.began_at.field_path, inner: self.cursor.field_path };
             self.walk.recursions.borrow_mut().insert(recursion);
         }
         let Context { rust_type, cursor, outer, .. } = *self;
@@ -274,16 +275,16 @@ impl<'a, const N: usize> Context<'a, N> {
     }
 
     #[inline(always)]
-    fn record(self, id: PlaceID, name: Name, kind: Kind, count: Count, sums: [u64; N]) {
-        let parent = self.cursor.place;
-        self.walk.places.borrow_mut().add(Occurrences { id, name, kind, parent, count, sums });
+    fn record(self, id: FieldPathID, name: Name, kind: Kind, count: Count, sums: [u64; N]) {
+        let parent = self.cursor.field_path;
+        self.walk.field_paths.borrow_mut().add(Occurrences { id, name, kind, parent, count, sums });
     }
 
     /// Records one occurrence of a variant, and returns the context for its data.
     #[inline(always)]
     fn variant(self, name: Name) -> Context<'a, N> {
         let inside = self.within(&name);
-        self.record(inside.cursor.place_id(), name, Kind::Variant, Count::ONCE, [0; N]);
+        self.record(inside.cursor.field_path_id(), name, Kind::Variant, Count::ONCE, [0; N]);
         inside
     }
 
@@ -294,7 +295,7 @@ impl<'a, const N: usize> Context<'a, N> {
         let cursor = inside.cursor.into_field();
         let sums = Cell::new([0; N]);
         Context { cursor, sums: &sums, ..inside }.visit(value)?;
-        self.record(cursor.place, name, Kind::Field, Count::ONCE, sums.get());
+        self.record(cursor.field_path, name, Kind::Field, Count::ONCE, sums.get());
         Ok(())
     }
 
@@ -341,7 +342,7 @@ impl<'a, const N: usize> Context<'a, N> {
 
     fn count_ordered(self, entries: u64) {
         let mut ordered = self.walk.ordered.borrow_mut();
-        let total = ordered.entry(self.cursor.place).or_default();
+        let total = ordered.entry(self.cursor.field_path).or_default();
         *total = total.wrapping_add(entries);
     }
 }
@@ -576,7 +577,7 @@ macro_rules! unnamed_parts {
 
             fn $method<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
                 // A tuple of zeros is empty.
-                self.context.add(|measure| u64::from(!measure.follows_keys()));
+                self.context.add(|measure| u64::from(!measure.depends_on_keys()));
                 self.context = self.context.within(Cursor::NEXT_IN_TUPLE);
                 self.inside().visit(value)
             }
@@ -602,7 +603,7 @@ macro_rules! named_parts {
             }
 
             fn skip_field(&mut self, name: &'static str) -> Done {
-                let id = self.context.cursor.within(name).place_id();
+                let id = self.context.cursor.within(name).field_path_id();
                 self.context.record(id, name.into(), Kind::Field, Count::SKIPPED, [0; N]);
                 Ok(())
             }
@@ -625,7 +626,7 @@ impl<const N: usize> ser::SerializeMap for Parts<'_, N> {
             self.context.variant(variant.into());
         }
         self.begin_entry();
-        if self.context.walk.has(Measure::follows_keys) {
+        if self.context.walk.has(Measure::depends_on_keys) {
             let key = structure_of(key, Between::Replicas, MAX_DEPTH);
             self.key = key.map_err(ser::Error::custom)?.digest;
         }
@@ -633,7 +634,7 @@ impl<const N: usize> ser::SerializeMap for Parts<'_, N> {
     }
 
     fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
-        self.context.salted(self.key, Measure::follows_keys).visit(value)
+        self.context.salted(self.key, Measure::depends_on_keys).visit(value)
     }
 
     fn serialize_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(

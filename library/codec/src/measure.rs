@@ -35,7 +35,7 @@ fn byte_table(measure: Measure) -> [u64; 256] {
 impl Measure {
     /// Whether it matters under which key, and in which variant, a value is.
     #[inline]
-    pub(crate) fn follows_keys(self) -> bool {
+    pub(crate) fn depends_on_keys(self) -> bool {
         matches!(self, Measure::Content | Measure::Order | Measure::Arrangement)
     }
 

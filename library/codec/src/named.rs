@@ -14,10 +14,10 @@
 //! names each time.
 
 use crate::compact::{self, Translation};
+use crate::field_paths::{Count, FieldPath, Inventory, check_names};
 use crate::inventory::inventory_of;
 use crate::lenient::Lenient;
 use crate::measure::Measure;
-use crate::places::{Count, Inventory, Place, check_names};
 use crate::seal::{self, Reader, Seal};
 use crate::structure::{Between, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// About how many bytes one place takes in a footer.
+/// About how many bytes one field path takes in a footer.
 const USUAL_PLACE_BYTES: usize = 32;
 
 /// Why a value cannot be encoded or decoded. The string is the reason, such as "it is nested too
@@ -273,16 +273,16 @@ fn malformed() -> CodecError {
 
 impl Footer {
     pub(crate) fn new(digest: u64, mut inventory: Inventory) -> Footer {
-        inventory.0.retain(|place| place.count.written > 0);
+        inventory.0.retain(|field_path| field_path.count.written > 0);
         Footer { digest, inventory }
     }
 
     /// `read_back` is the inventory of what the writer gets when it decodes its value.
     fn keep_what_comes_back(&mut self, read_back: &Inventory) {
-        for place in &mut self.inventory.0 {
-            let count = read_back.get(place.id).map_or(Count::default(), |copy| copy.count);
-            if count.known() < place.count.known() {
-                place.count = count;
+        for field_path in &mut self.inventory.0 {
+            let count = read_back.get(field_path.id).map_or(Count::default(), |copy| copy.count);
+            if count.known() < field_path.count.known() {
+                field_path.count = count;
             }
         }
     }
@@ -300,7 +300,7 @@ impl Footer {
 
 fn check_values(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
     // If we write a field more or less often than the writer did, the sums say nothing.
-    let has_changed = |theirs: &Place| {
+    let has_changed = |theirs: &FieldPath| {
         let ours = read.get(theirs.id).filter(|ours| ours.count.written == theirs.count.written);
         ours.is_some_and(|ours| ours.sum as u32 != theirs.sum as u32)
     };

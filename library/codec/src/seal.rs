@@ -13,9 +13,9 @@
 //!
 //! The seal follows the footer, within the footer's length. Release 0.3 ignores it.
 
+use crate::field_paths::{FieldPath, FieldPathID, Fields, Inventory, check_names};
 use crate::inventory::{Survey, arrangement_of, inventory_of};
 use crate::measure::Measure;
-use crate::places::{Fields, Inventory, Place, PlaceID, check_names};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -29,12 +29,12 @@ const RELOADS: usize = 32;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Seal {
     /// In the order of their IDs.
-    places: Vec<Sealed>,
+    field_paths: Vec<Sealed>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Sealed {
-    id: PlaceID,
+    id: FieldPathID,
     written: u64,
     sum: u32,
     arrangement: u32,
@@ -44,26 +44,27 @@ struct Sealed {
 impl Seal {
     pub(crate) fn of(copy: &Survey, exempt: &Fields) -> Seal {
         let Survey { content, arrangement, .. } = copy;
-        let sealed = content.0.iter().filter(|place| !exempt.contains(&content.path_of(place)));
-        let places = sealed.map(|&Place { id, count, sum, .. }| Sealed {
+        let sealed =
+            content.0.iter().filter(|field_path| !exempt.contains(&content.path_of(field_path)));
+        let field_paths = sealed.map(|&FieldPath { id, count, sum, .. }| Sealed {
             id,
             written: count.written,
             sum: sum as u32,
-            arrangement: arrangement.sums.get(id).map_or(0, |place| place.sum as u32),
+            arrangement: arrangement.sums.get(id).map_or(0, |field_path| field_path.sum as u32),
             ordered_lists: arrangement.ordered_in(id),
         });
-        Seal { places: places.collect() }
+        Seal { field_paths: field_paths.collect() }
     }
 
-    fn place(&self, id: PlaceID) -> Option<&Sealed> {
-        self.places.get(self.places.binary_search_by_key(&id, |it| it.id).ok()?)
+    fn field_path(&self, id: FieldPathID) -> Option<&Sealed> {
+        self.field_paths.get(self.field_paths.binary_search_by_key(&id, |it| it.id).ok()?)
     }
 }
 
 /// Holds a loaded snapshot against its seal.
 pub(crate) struct Reader<'a, V> {
     pub(crate) seal: Seal,
-    /// The footer's inventory, which has the names of the sealed places.
+    /// The footer's inventory, which has the names of the sealed field paths.
     pub(crate) names: &'a Inventory,
     pub(crate) unchecked: &'a [&'a str],
     pub(crate) reload: &'a dyn Fn() -> Result<V, String>,
@@ -74,19 +75,22 @@ impl<V: Serialize> Reader<'_, V> {
     pub(crate) fn check(&self, mut loaded: V, has_same_digest: bool) -> Result<V, String> {
         let order = arrangement_of(&loaded, Measure::Arrangement)?;
         // Another pointer or container changes the level at which a recursive type starts over. Its
-        // data then falls into other places, but those have the same names, and the same total.
-        let has_moved = |place: &Place, ours: &Inventory, measure, names: &Inventory| {
-            let Some(root) = order.recursive_type_around(place, names) else { return false };
-            let theirs = self.names.namesakes(place, root);
-            let ours = ours.namesakes(place, root);
+        // data then falls into other field paths, but those have the same names, and the same total.
+        let has_moved = |field_path: &FieldPath, ours: &Inventory, measure, names: &Inventory| {
+            let Some(root) = order.recursive_type_around(field_path, names) else { return false };
+            let theirs = self.names.namesakes(field_path, root);
+            let ours = ours.namesakes(field_path, root);
             // If the writer has left one of them out, the totals say nothing.
-            let sealed: Option<Vec<_>> = theirs.clone().map(|it| self.seal.place(it.id)).collect();
+            let sealed: Option<Vec<_>> =
+                theirs.clone().map(|it| self.seal.field_path(it.id)).collect();
             total_count(theirs) <= total_count(ours.clone())
                 && sealed.is_none_or(|theirs| agree(theirs, ours, measure))
         };
-        let differs = |place: &Place, ours: &Inventory, measure| {
-            self.seal.place(place.id).is_some_and(|theirs| !agree([theirs], [place], measure))
-                && !has_moved(place, ours, measure, ours)
+        let differs = |field_path: &FieldPath, ours: &Inventory, measure| {
+            self.seal
+                .field_path(field_path.id)
+                .is_some_and(|theirs| !agree([theirs], [field_path], measure))
+                && !has_moved(field_path, ours, measure, ours)
         };
         if !has_same_digest {
             let measure = Measure::Content;
@@ -98,19 +102,19 @@ impl<V: Serialize> Reader<'_, V> {
         }
         // This version may have turned a list into a set, or the like, which changes the sums within it.
         let has_same_lists =
-            |id| self.seal.place(id).is_none_or(|it| it.ordered_lists == order.ordered_in(id));
-        self.confirm(loaded, &order.sums, Measure::Arrangement, |place| {
-            differs(place, &order.sums, Measure::Arrangement)
-                && order.around(place).into_iter().all(has_same_lists)
+            |id| self.seal.field_path(id).is_none_or(|it| it.ordered_lists == order.ordered_in(id));
+        self.confirm(loaded, &order.sums, Measure::Arrangement, |field_path| {
+            differs(field_path, &order.sums, Measure::Arrangement)
+                && order.around(field_path).into_iter().all(has_same_lists)
         })
     }
 
-    /// Fails if a place of the `first` load that `is_suspect` comes back the same in all later loads.
+    /// Fails if a field path of the `first` load that `is_suspect` comes back the same in all later loads.
     fn confirm(
         &self, mut loaded: V, first: &Inventory, measure: Measure,
-        is_suspect: impl Fn(&Place) -> bool,
+        is_suspect: impl Fn(&FieldPath) -> bool,
     ) -> Result<V, String> {
-        let suspects = first.0.iter().filter(|place| is_suspect(place));
+        let suspects = first.0.iter().filter(|field_path| is_suspect(field_path));
         let mut suspects = BTreeMap::from_iter(suspects.map(|ours| (ours.id, ours.sum)));
         let mut reloads = 0;
         while let Some((path, _)) = first.find(self.unchecked, |it| suspects.contains_key(&it.id)) {
@@ -123,31 +127,32 @@ impl<V: Serialize> Reader<'_, V> {
             loaded = (self.reload)()?;
             reloads += 1;
             let again = inventory_of(&loaded, measure)?;
-            suspects.retain(|id, sum| again.get(*id).is_some_and(|place| place.sum == *sum));
+            suspects
+                .retain(|id, sum| again.get(*id).is_some_and(|field_path| field_path.sum == *sum));
         }
         Ok(loaded)
     }
 }
 
-fn total_count<'a>(places: impl Iterator<Item = &'a Place>) -> u64 {
-    places.fold(0, |total, place| total.wrapping_add(place.count.known()))
+fn total_count<'a>(field_paths: impl Iterator<Item = &'a FieldPath>) -> u64 {
+    field_paths.fold(0, |total, field_path| total.wrapping_add(field_path.count.known()))
 }
 
-/// Whether some of the writer's places add up to the same as some of ours.
+/// Whether some of the writer's field paths add up to the same as some of ours.
 fn agree<'a>(
-    theirs: impl IntoIterator<Item = &'a Sealed>, ours: impl IntoIterator<Item = &'a Place>,
+    theirs: impl IntoIterator<Item = &'a Sealed>, ours: impl IntoIterator<Item = &'a FieldPath>,
     measure: Measure,
 ) -> bool {
     let mut difference = 0_u32;
     let mut left_out = 0_u64;
-    for place in theirs {
-        let sum = if measure == Measure::Content { place.sum } else { place.arrangement };
+    for field_path in theirs {
+        let sum = if measure == Measure::Content { field_path.sum } else { field_path.arrangement };
         difference = difference.wrapping_add(sum);
-        left_out = left_out.wrapping_add(place.written);
+        left_out = left_out.wrapping_add(field_path.written);
     }
-    for place in ours {
-        difference = difference.wrapping_sub(place.sum as u32);
-        left_out = left_out.wrapping_sub(place.count.written);
+    for field_path in ours {
+        difference = difference.wrapping_sub(field_path.sum as u32);
+        left_out = left_out.wrapping_sub(field_path.count.written);
     }
     // One of the two versions may leave a field out if it is `None`.
     difference == 0 || difference == left_out.wrapping_mul(measure.of_none()) as u32

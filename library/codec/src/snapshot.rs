@@ -3,11 +3,11 @@
 
 use crate::blocks::Blocks;
 use crate::digests::varying_fields;
+use crate::field_paths::{FieldPath, Fields};
 use crate::inventory::{inventory_of, survey_of};
 use crate::measure::Measure;
 use crate::named::{CodecError, Encoded, Footer, decode, encode_and_copy, split_footer};
 use crate::named::{read, read_message_pack, shape_of};
-use crate::places::{Fields, Place};
 use crate::seal::{self, Seal};
 use crate::values::{Format, digest_of, write_message_pack, write_value};
 use rmp_serde::config::BytesMode;
@@ -173,10 +173,10 @@ fn check_nothing_is_dropped<V: Serialize>(
 ) -> Result<(), String> {
     let written = inventory_of(value, Measure::Shape)?;
     let read = inventory_of(copy, Measure::Shape)?;
-    // The inventory may take a string for the name of a variant. So a place can go missing because a
+    // The inventory may take a string for the name of a variant. So a field path can go missing because a
     // set has been written in another order, and we ask for a second opinion.
     let has_other_shape = shape_of(copy)? != shape_of(value)?;
-    let is_lost = |before: &Place| match read.get(before.id) {
+    let is_lost = |before: &FieldPath| match read.get(before.id) {
         Some(after) if after.count.written == before.count.written => {
             after.sum != before.sum && !varying.contains(&written.path_of(before))
         }

@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_parts_in_other_places_are_another_value() {
+    fn the_same_parts_in_other_field_paths_are_another_value() {
         assert_different((1, 2), (2, 1));
         assert_different(12, 21);
         assert_different(vec![1, 2, 3], vec![3, 2, 1]);

@@ -29,7 +29,7 @@ pub(crate) struct Changes {
     ask_interval: Duration,
     /// How long we keep asking a leader that sees too few replicas for a quorum. Right after an
     /// election, the leader just hasn't heard from all replicas yet.
-    patience: Duration,
+    refusal_timeout: Duration,
     /// We wait for members to become ready until a call has only this much time left. If the call
     /// timed out, its caller would learn neither the reason nor the outcome.
     reserve: Duration,
@@ -50,7 +50,7 @@ struct Call {
     /// earlier leader may have made the change without our hearing of it, and somebody else may
     /// have undone the change since.
     has_asked_earlier_leader: bool,
-    /// When a leader first gave a refusal for which we have `patience`.
+    /// When a leader first gave a refusal that may pass within `refusal_timeout`.
     refused_at: Option<Instant>,
 }
 
@@ -70,7 +70,7 @@ impl Changes {
             waiting: Vec::new(),
             next_id: ChangeID { incarnation: system::random(), number: 0 },
             ask_interval: config.retry_interval() / 4,
-            patience: config.shortest_election_timeout(),
+            refusal_timeout: config.shortest_election_timeout(),
             reserve: config.call_timeout / 4,
         }
     }
@@ -197,7 +197,7 @@ impl Changes {
             }
             (Err(ChangeError::NotReady(_) | ChangeError::NotPromoted(_)), _) => {
                 let refused_at = *call.refused_at.get_or_insert(now);
-                now - refused_at < self.patience
+                now - refused_at < self.refusal_timeout
             }
             _ => false,
         };

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 /// A leader that has to leave waits for a ready voter for this fraction of the longest election
 /// timeout. That usually has two heartbeats: one to announce the commit index, and one to hear that
 /// it was applied.
-pub(crate) const PATIENCE_FRACTION: u32 = 4;
+pub(crate) const READY_TIMEOUT_FRACTION: u32 = 4;
 
 /// Whether the state of a voter keeps up, and is not known to lack an entry up to this index.
 pub(crate) type KeepsUp<'a> = &'a dyn Fn(ReplicaID, Index) -> bool;
@@ -29,8 +29,8 @@ pub(crate) type KeepsUp<'a> = &'a dyn Fn(ReplicaID, Index) -> bool;
 pub(crate) struct Handover {
     /// The status at the beginning, or at the latest attempt. Only later answers count.
     since: Status,
-    patience: Duration,
-    patient_until: Instant,
+    ready_timeout: Duration,
+    ready_deadline: Instant,
     now: Instant,
     /// The voters that have had their attempt.
     tried: BTreeSet<ReplicaID>,
@@ -46,9 +46,15 @@ pub(crate) enum HandoverStep {
 }
 
 impl Handover {
-    pub(crate) fn new(status: &Status, patience: Duration, now: Instant) -> Handover {
-        let patient_until = now + patience;
-        Handover { since: status.clone(), patience, patient_until, now, tried: BTreeSet::new() }
+    pub(crate) fn new(status: &Status, ready_timeout: Duration, now: Instant) -> Handover {
+        let ready_deadline = now + ready_timeout;
+        Handover {
+            since: status.clone(),
+            ready_timeout,
+            ready_deadline,
+            now,
+            tried: BTreeSet::new(),
+        }
     }
 
     /// Call this before each step.
@@ -86,20 +92,20 @@ impl Handover {
         }
         let mut candidates = &next.voters & &status.membership.voters;
         candidates.retain(|id| Some(*id) != status.leader && !self.tried.contains(id));
-        let is_out_of_patience = candidates.is_empty() || self.now >= self.patient_until;
+        let has_waited_enough = candidates.is_empty() || self.now >= self.ready_deadline;
         let is_up = |id| has_answered(id, &self.since, status);
         let has_quorum = next.reached_by_quorum(is_up);
         candidates.retain(|id| has_quorum && is_up(*id));
         // If nobody is ready, a voter that lacks the last few entries beats one with a backlog.
         let fitness = |id| (self.is_ready(id, status, keeps_up), keeps_up(id, 0));
         match best_successor(candidates, status, fitness) {
-            Some(id) if is_out_of_patience || self.is_ready(id, status, keeps_up) => {
+            Some(id) if has_waited_enough || self.is_ready(id, status, keeps_up) => {
                 // A transfer begins with a heartbeat, so if it fails, we soon know who is still up.
                 self.since = status.clone();
-                self.patient_until = self.now + self.patience;
+                self.ready_deadline = self.now + self.ready_timeout;
                 HandoverStep::Transfer(id)
             }
-            None if is_out_of_patience => HandoverStep::GiveUp,
+            None if has_waited_enough => HandoverStep::GiveUp,
             _ => HandoverStep::Wait,
         }
     }

@@ -21,14 +21,14 @@
 //! `window` decides how many writes a caller's side sends at once. Three more files make writes
 //! fast at the leader. `batcher` decides when to propose the next entry, `spares` holds it back from the
 //! followers that no quorum needs, and `commit_notifier` tells a follower at once that its commands are
-//! committed. `departure` finishes the open calls before a clean stop, and `handover` chooses a leader's
+//! committed. `drain` finishes the open calls before a clean stop, and `handover` chooses a leader's
 //! successor. `tests` runs the two sides against each other.
 
 pub(crate) mod batcher;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod commit_notifier;
-pub(crate) mod departure;
+pub(crate) mod drain;
 pub(crate) mod handover;
 pub(crate) mod leaderships;
 pub(crate) mod proposals;

@@ -2,7 +2,7 @@
 //! status with what the caller wants, and take one step towards that goal. A `Reconfigurer` lasts
 //! for one term.
 
-use super::handover::{Handover, HandoverStep, PATIENCE_FRACTION};
+use super::handover::{Handover, HandoverStep, READY_TIMEOUT_FRACTION};
 use crate::api::address::Address;
 use crate::api::error::AddressError;
 use crate::api::phase::Phase;
@@ -142,7 +142,7 @@ impl Reconfigurer {
             first_commit: status.commit,
             first_members: settled_members(status),
             probe: None,
-            handover: Handover::new(status, election / PATIENCE_FRACTION, now),
+            handover: Handover::new(status, election / READY_TIMEOUT_FRACTION, now),
             stage: ChangeStage::Begun,
         });
         record.handover.on_status(status, now);

@@ -1,7 +1,7 @@
 //! The part of a state machine that keeps track of its callers.
 
 use super::USUAL_ELECTION;
-use super::desk::Desk;
+use super::call_tracker::CallTracker;
 use super::wire::encode_transition;
 use crate::api::config::Config;
 use crate::api::error::Error;
@@ -86,7 +86,7 @@ use std::time::{Duration, Instant};
 /// Call [`register_status`](Self::register_status) from it. Calls then work at the leader, and fail
 /// with [`Error::NotLeader`] elsewhere.
 pub struct Callers<R, A> {
-    pub(crate) desk: Arc<SharedDesk>,
+    pub(crate) tracker: Arc<SharedCallTracker>,
     types: PhantomData<fn(R) -> A>,
 }
 
@@ -206,21 +206,21 @@ impl<R, A> Callers<R, A> {
     fn new(config: &Config) -> Self {
         // With the highest bit clear, the IDs never wrap around to 0.
         let next_id = AtomicU64::new((system::random() >> 1) + 1);
-        let desk = Arc::new(SharedDesk {
-            desk: Mutex::new(Desk::new(config)),
+        let tracker = Arc::new(SharedCallTracker {
+            tracker: Mutex::new(CallTracker::new(config)),
             next_id,
             has_unsettled: AtomicBool::new(false),
             is_gate_open: AtomicBool::new(false),
         });
-        ticker::register(Arc::downgrade(&desk) as _).expect("a thread for timeouts");
-        Callers { desk, types: PhantomData }
+        ticker::register(Arc::downgrade(&tracker) as _).expect("a thread for timeouts");
+        Callers { tracker, types: PhantomData }
     }
 
     /// Returns the channel to pass as `recv_transition` to
     /// [`Replica::start`](little_raft::Replica::start). Call this once for each start, and keep no
     /// clone of the channel: its end is how the callers learn that the replica has stopped.
     pub fn notifications(&self) -> Receiver<()> {
-        self.desk.with(|desk, wakers| desk.open(wakers).1)
+        self.tracker.with(|tracker, wakers| tracker.open(wakers).1)
     }
 
     /// Resolves once this replica has applied every write that was done anywhere before this call.
@@ -229,7 +229,7 @@ impl<R, A> Callers<R, A> {
     /// # Errors
     /// As for [`submit`](Self::submit), but the outcome is never unknown.
     pub fn read_barrier(&self) -> Pending<()> {
-        let read = self.desk.with(|desk, wakers| desk.read(system::now(), wakers));
+        let read = self.tracker.with(|tracker, wakers| tracker.read(system::now(), wakers));
         read.unwrap_or_else(Pending::failed)
     }
 
@@ -239,12 +239,12 @@ impl<R, A> Callers<R, A> {
     /// # Errors
     /// [`Error::Stopped`].
     pub fn wait_for_leadership(&self) -> Pending<Leadership> {
-        self.desk.with(|desk, _| desk.leaderships().wait())
+        self.tracker.with(|tracker, _| tracker.leaderships().wait())
     }
 
     /// What [`wait_for_leadership`](Self::wait_for_leadership) would return right now, if anything.
     pub fn leadership(&self) -> Option<Leadership> {
-        self.desk.with(|desk, _| desk.leaderships().current())
+        self.tracker.with(|tracker, _| tracker.leaderships().current())
     }
 
     /// Call this from the `StateMachine` method of the same name.
@@ -255,34 +255,34 @@ impl<R, A> Callers<R, A> {
             // Every replica learns the rest from the entries that it applies.
             _ => return,
         };
-        self.desk.with(|desk, _| desk.on_batch(is_appended));
+        self.tracker.with(|tracker, _| tracker.on_batch(is_appended));
     }
 
     /// Call this from the `StateMachine` method of the same name. It releases the answers to the
     /// entry's requests.
     pub fn register_applied_index(&self, index: usize, term: usize) {
-        self.desk.with(|desk, wakers| desk.on_applied_entry(index, term, wakers));
+        self.tracker.with(|tracker, wakers| tracker.on_applied_entry(index, term, wakers));
     }
 
     /// Call this from the `StateMachine` method of the same name.
     pub fn get_pending_reads(&self) -> Vec<u64> {
-        Vec::from_iter(self.desk.with(|desk, _| desk.next_read(system::now())))
+        Vec::from_iter(self.tracker.with(|tracker, _| tracker.next_read(system::now())))
     }
 
     /// Call this from the `StateMachine` method of the same name.
     pub fn register_read_state(&self, id: u64, state: ReadState) {
-        self.desk.with(|desk, wakers| desk.on_read(id, state, wakers));
+        self.tracker.with(|tracker, wakers| tracker.on_read(id, state, wakers));
     }
 
     /// Call this from the `Cluster` method of the same name, unless you use an
     /// [`Endpoint`](super::Endpoint).
     pub fn register_status(&self, status: &Status) {
-        self.desk.with(|desk, wakers| {
+        self.tracker.with(|tracker, wakers| {
             if let Some(leader) = status.leader {
                 let is_leader = matches!(status.role, Role::Leader { .. });
-                desk.on_leader(TermLeader { term: status.term, leader }, is_leader);
+                tracker.on_leader(TermLeader { term: status.term, leader }, is_leader);
             }
-            desk.on_status(status, USUAL_ELECTION, system::now(), wakers);
+            tracker.on_status(status, USUAL_ELECTION, system::now(), wakers);
         });
     }
 }
@@ -314,14 +314,14 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
     }
 
     fn write(&self, request: R, leadership: Option<&Leadership>) -> Pending<A> {
-        let id = self.desk.next_id.fetch_add(1, Relaxed);
+        let id = self.tracker.next_id.fetch_add(1, Relaxed);
         let attempt = Attempt { id, request: Some(request) };
-        let write = match encode_transition(&attempt, self.desk.is_gate_open.load(Relaxed)) {
+        let write = match encode_transition(&attempt, self.tracker.is_gate_open.load(Relaxed)) {
             Ok(mut bytes) => {
                 // The leader needs the ID even if it cannot read the rest.
                 bytes.extend(id.to_le_bytes());
-                self.desk.with(|desk, wakers| {
-                    desk.write(bytes.into(), leadership, system::now(), wakers)
+                self.tracker.with(|tracker, wakers| {
+                    tracker.write(bytes.into(), leadership, system::now(), wakers)
                 })
             }
             Err(error) => Err(Error::Invalid(format!("the request cannot be stored: {error}"))),
@@ -333,7 +333,7 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
     /// returns the answer. It runs at every replica, wherever the caller waits.
     pub fn apply_transition(&self, attempt: Attempt<R>, apply: impl FnOnce(R) -> A) {
         // Only this thread sends requests, so none can have become unsettled behind its back.
-        if !self.desk.has_unsettled.load(Relaxed) {
+        if !self.tracker.has_unsettled.load(Relaxed) {
             return drop(attempt.request.map(apply));
         }
         let began = system::now();
@@ -343,13 +343,13 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
             Some(answer) => Ok(Box::new(answer) as _),
             None => Err(Error::Invalid("the leader cannot read the request: upgrade it".into())),
         };
-        self.desk.with(|desk, _| desk.on_applied_request(attempt.id, time, outcome));
+        self.tracker.with(|tracker, _| tracker.on_applied_request(attempt.id, time, outcome));
     }
 
     /// Call this from the `StateMachine` method of the same name, and return all that it gives you, in
     /// order. You may put [attempts of your own](Attempt::from) in front, such as one with the leader's time.
     pub fn get_pending_transitions(&self) -> Vec<Attempt<R>> {
-        let batch = self.desk.with(|desk, wakers| desk.next_batch(system::now(), wakers));
+        let batch = self.tracker.with(|tracker, wakers| tracker.next_batch(system::now(), wakers));
         let mut attempts = Vec::new();
         let mut requests = VecDeque::new();
         for command in batch.iter().flat_map(|proposal| proposal.commands()) {
@@ -359,11 +359,11 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
             let (attempt, is_unchanged) = decode_and_compare(bytes, &[]).unwrap_or(unreadable);
             attempts.push(attempt);
             // A follower that is behind may not know of a member that runs 0.4.
-            let suits_all = !is_compact(bytes) || self.desk.is_gate_open.load(Relaxed);
+            let suits_all = !is_compact(bytes) || self.tracker.is_gate_open.load(Relaxed);
             requests.extend((is_unchanged && suits_all).then(|| (id, command.slice_ref(bytes))));
         }
         let id_of = |it: &dyn Any| it.downcast_ref::<Attempt<R>>().map(|attempt| attempt.id);
-        self.desk.with(|desk, _| desk.on_proposed(Proposed { requests, id_of }));
+        self.tracker.with(|tracker, _| tracker.on_proposed(Proposed { requests, id_of }));
         attempts
     }
 }
@@ -376,7 +376,7 @@ impl<R, A> Default for Callers<R, A> {
 
 impl<R, A> Clone for Callers<R, A> {
     fn clone(&self) -> Self {
-        Callers { desk: self.desk.clone(), types: PhantomData }
+        Callers { tracker: self.tracker.clone(), types: PhantomData }
     }
 }
 
@@ -386,8 +386,8 @@ impl<R, A> fmt::Debug for Callers<R, A> {
     }
 }
 
-pub(crate) struct SharedDesk {
-    desk: Mutex<Desk>,
+pub(crate) struct SharedCallTracker {
+    tracker: Mutex<CallTracker>,
     next_id: AtomicU64,
     /// Lets a replica at which nobody waits apply requests without the lock and the clock.
     has_unsettled: AtomicBool,
@@ -395,20 +395,20 @@ pub(crate) struct SharedDesk {
     pub(super) is_gate_open: AtomicBool,
 }
 
-impl SharedDesk {
+impl SharedCallTracker {
     /// Wakes the callers after the lock is released, because a waker is the user's code.
-    pub(crate) fn with<V>(&self, use_it: impl FnOnce(&mut Desk, &mut Wakers) -> V) -> V {
+    pub(crate) fn with<V>(&self, use_it: impl FnOnce(&mut CallTracker, &mut Wakers) -> V) -> V {
         let mut wakers = Wakers::default();
-        let mut desk = self.desk.lock();
-        let result = use_it(&mut desk, &mut wakers);
-        self.has_unsettled.store(desk.has_unsettled(), Relaxed);
+        let mut tracker = self.tracker.lock();
+        let result = use_it(&mut tracker, &mut wakers);
+        self.has_unsettled.store(tracker.has_unsettled(), Relaxed);
         result
     }
 }
 
-impl Timed for SharedDesk {
+impl Timed for SharedCallTracker {
     fn tick(&self, now: Instant) -> Duration {
-        self.with(|desk, wakers| desk.tick(now, wakers));
+        self.with(|tracker, wakers| tracker.tick(now, wakers));
         TICK
     }
 

@@ -9,15 +9,15 @@
 //! its successor. The successor ignores a change whose basis is older than its own members.
 
 use super::addresses::AddressBook;
-use super::desk::Desk;
+use super::call_tracker::CallTracker;
 use super::reports::Reports;
 use super::wire::DelegatedChange;
-use super::{SharedDesk, USUAL_ELECTION};
+use super::{SharedCallTracker, USUAL_ELECTION};
 use crate::api::address::Address;
 use crate::api::config::CENTURY;
 use crate::api::pending::Wakers;
-use crate::calls::departure::{Departing, depart, share_of_stop};
-use crate::calls::handover::{Handover, HandoverStep, PATIENCE_FRACTION};
+use crate::calls::drain::{Draining, drain, share_of_stop};
+use crate::calls::handover::{Handover, HandoverStep, READY_TIMEOUT_FRACTION};
 use crate::calls::handover::{has_answered, has_caught_up};
 use crate::calls::releases::check_release;
 use crate::transport::mailbox::Mailbox;
@@ -63,7 +63,7 @@ pub(super) struct LatestStatus {
     pub(super) reports: Reports,
     pub(super) is_removed: bool,
     pub(super) is_stopping: bool,
-    pub(super) callers: Option<Arc<SharedDesk>>,
+    pub(super) callers: Option<Arc<SharedCallTracker>>,
 }
 
 impl LatestStatus {
@@ -539,12 +539,12 @@ impl Control {
     /// that has applied the log (thesis §3.10), and to another if that one goes down. The replica
     /// [halts](Self::halt) once that is done, or the time is up.
     pub fn stop_within(&self, timeout: Duration) {
-        self.with_callers(|desk, _| desk.depart());
+        self.with_callers(|tracker, _| tracker.begin_draining());
         let mut latest = self.latest.lock();
         latest.is_stopping = true;
         let election = latest.max_election_timeout();
         drop(latest);
-        depart(self, timeout.min(CENTURY), election);
+        drain(self, timeout.min(CENTURY), election);
         self.halt();
     }
 
@@ -554,7 +554,9 @@ impl Control {
         self.stop_within(share_of_stop(grace_period));
     }
 
-    fn with_callers<V>(&self, use_it: impl FnOnce(&mut Desk, &mut Wakers) -> V) -> Option<V> {
+    fn with_callers<V>(
+        &self, use_it: impl FnOnce(&mut CallTracker, &mut Wakers) -> V,
+    ) -> Option<V> {
         let callers = self.latest.lock().callers.clone();
         Some(callers?.with(use_it))
     }
@@ -590,17 +592,17 @@ impl Control {
     }
 }
 
-impl Departing for Control {
+impl Draining for Control {
     fn status(&self) -> Option<Status> {
         Control::status(self)
     }
 
     fn has_open_calls(&self) -> bool {
-        self.with_callers(|desk, _| desk.has_open_calls()) == Some(true)
+        self.with_callers(|tracker, _| tracker.has_open_calls()) == Some(true)
     }
 
     fn refuse_waiting_calls(&self) {
-        self.with_callers(|desk, wakers| desk.refuse_waiting(&crate::Error::Stopped, wakers));
+        self.with_callers(|tracker, wakers| tracker.refuse_waiting(&crate::Error::Stopped, wakers));
     }
 
     fn keeps_up(&self, voter: ReplicaID, index: Index) -> bool {
@@ -614,7 +616,7 @@ impl Departing for Control {
 }
 
 fn begin_handover(status: &Status, latest: &LatestStatus) -> Handover {
-    Handover::new(status, latest.max_election_timeout() / PATIENCE_FRACTION, system::now())
+    Handover::new(status, latest.max_election_timeout() / READY_TIMEOUT_FRACTION, system::now())
 }
 
 /// The next step of a call at a leader that has handed over while the members were `basis`.

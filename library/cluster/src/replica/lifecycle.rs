@@ -27,7 +27,7 @@ pub(crate) struct Lifecycle {
     /// still allows stale reads if it was `Current`.
     is_stopped: bool,
     /// Whether a clean stop has begun, so that we only finish the calls that we already have.
-    is_departing: bool,
+    is_draining: bool,
     /// What the consistency check says about our state. We go on applying the log in any standing.
     pub(super) standing: Standing,
     /// Whether a restored group has replaced ours. That does not keep us from applying the log.
@@ -85,12 +85,12 @@ impl Lifecycle {
         self.is_stopped = true;
     }
 
-    pub(super) fn depart(&mut self) {
-        self.is_departing = true;
+    pub(super) fn begin_draining(&mut self) {
+        self.is_draining = true;
     }
 
-    pub(super) fn is_departing(&self) -> bool {
-        self.is_departing
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -111,7 +111,7 @@ impl Lifecycle {
     pub(crate) fn admit_change(&self) -> Result<(), Error> {
         self.check_running()?;
         match &self.stage {
-            _ if self.is_departing => Err(Error::Stopped),
+            _ if self.is_draining => Err(Error::Stopped),
             ReplicaStage::NotMember(why) if why.needs_operator() => {
                 Err(Error::NotMember(why.clone()))
             }
@@ -152,9 +152,9 @@ impl Lifecycle {
         self.stage == ReplicaStage::Current && self.check_standing().is_ok() && !self.is_obsolete
     }
 
-    /// Fails the queued calls that we would no longer accept, even if we were not departing.
+    /// Fails the queued calls that we would no longer accept, even if we were not draining.
     pub(super) fn fail_refused(mut self, calls: &mut Calls, wakers: &mut Wakers) {
-        self.is_departing = false;
+        self.is_draining = false;
         if let Err(error) = self.admit_store_call() {
             calls.fail_store_calls(&error, wakers);
         }

@@ -168,10 +168,10 @@ impl StateLock {
         modify: impl FnOnce(&mut dyn DynStore) -> io::Result<R>,
     ) -> io::Result<R> {
         let stopped = || io::Error::other(Error::Stopped);
-        let mut patience = CHECK_INTERVAL;
+        let mut timeout = CHECK_INTERVAL;
         let mut oldest_reader = None;
         loop {
-            if let Some(_turn) = self.wait_for_readers(patience)
+            if let Some(_turn) = self.wait_for_readers(timeout)
                 && let Some(mut store) = self.store.try_write_for(CHECK_INTERVAL)
             {
                 return modify(store.as_deref_mut().ok_or_else(stopped)?);
@@ -183,14 +183,14 @@ impl StateLock {
             // would keep us out forever, unless we wait longer than they take.
             let reading = &self.queue.lock().reading;
             if oldest_reader.is_some_and(|number| !reading.contains(&number)) {
-                patience *= 2;
+                timeout *= 2;
             }
             oldest_reader = reading.first().copied();
         }
     }
 
-    /// Waits until the writer may have the store. Returns `None` if no read ends within `patience`.
-    fn wait_for_readers(&self, patience: Duration) -> Option<WriteTurn<'_>> {
+    /// Waits until the writer may have the store. Returns `None` if no read ends within `timeout`.
+    fn wait_for_readers(&self, timeout: Duration) -> Option<WriteTurn<'_>> {
         let turn = WriteTurn { lock: self };
         // Dropping a waker may run any code, so these waiters have to outlive our lock on the
         // queue.
@@ -199,7 +199,7 @@ impl StateLock {
         queue.has_writer = true;
         loop {
             if !queue.reading.is_empty() {
-                if !self.reader_left.wait(&mut queue, Some(system::now() + patience)) {
+                if !self.reader_left.wait(&mut queue, Some(system::now() + timeout)) {
                     return None;
                 }
                 continue;
@@ -221,8 +221,8 @@ impl StateLock {
         self.try_to_drop_store(CHECK_INTERVAL);
     }
 
-    fn try_to_drop_store(&self, patience: Duration) {
-        let store = self.store.try_write_for(patience).and_then(|mut store| store.take());
+    fn try_to_drop_store(&self, timeout: Duration) {
+        let store = self.store.try_write_for(timeout).and_then(|mut store| store.take());
         drop(store);
     }
 }

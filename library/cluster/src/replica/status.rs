@@ -228,7 +228,7 @@ impl StatusWatch {
         let mut watched = self.watched.lock();
         take(&mut watched.has_been_used)
             || watched.eager_watchers > 0
-            || watched.status.lifecycle.is_departing()
+            || watched.status.lifecycle.is_draining()
     }
 
     /// Wakes the watchers whose deadline has passed.

@@ -1,9 +1,9 @@
-//! A clean stop: the replica [departs](crate::calls::departure), halts, and saves its state.
+//! A clean stop: the replica [drains](crate::calls::drain), halts, and saves its state.
 
 use super::lifecycle::Lifecycle;
 use super::shared::Shared;
 use crate::api::error::Error;
-use crate::calls::departure::{Departing, depart, share_of_stop};
+use crate::calls::drain::{Draining, drain, share_of_stop};
 use crate::util::subjects::REPLICA;
 use little_raft::{Index, ReplicaID, Status};
 use little_raft_system as system;
@@ -17,10 +17,10 @@ impl Shared {
         let timeout = self.config.stop_timeout();
         let deadline = self.stopping_since() + timeout;
         if self.may_save() {
-            self.update_lifecycle(Lifecycle::depart);
+            self.update_lifecycle(Lifecycle::begin_draining);
             self.mailbox.wake();
             let remaining = deadline.saturating_duration_since(system::now());
-            depart(self, share_of_stop(remaining), self.config.longest_election_timeout());
+            drain(self, share_of_stop(remaining), self.config.longest_election_timeout());
         }
         self.mailbox.halt();
         if self.exit.wait_until(deadline).is_none() {
@@ -43,7 +43,7 @@ impl Shared {
     }
 }
 
-impl Departing for Shared {
+impl Draining for Shared {
     fn status(&self) -> Option<Status> {
         if self.mailbox.should_halt() { None } else { self.core_status() }
     }

@@ -13,7 +13,7 @@ static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 /// `std` cannot skip the holes of a file, and reading more than this for each copy takes too long.
 const MAX_FILE_BYTES: u64 = 256 << 20;
 /// How long we wait for a store's own threads to pause. A test has little data for them to work on.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Changes that are less than this far apart may get the same time of modification.
 const CLOCK_TICK: Duration = Duration::from_millis(16);
 
@@ -44,7 +44,7 @@ impl Image {
                 result => result.map(|()| Some(image)),
             }
         };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             let first = read()?;
             thread::sleep(CLOCK_TICK);

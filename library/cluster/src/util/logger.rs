@@ -72,7 +72,7 @@ impl Logger {
         self.warn_after(LASTING, subject, text);
     }
 
-    fn warn_after(&self, patience: Duration, target: &str, text: &str) {
+    fn warn_after(&self, delay: Duration, target: &str, text: &str) {
         let now = system::now();
         let mut recent = self.recent.lock();
         recent.retain(|_, problem| now - problem.since < INTERVAL);
@@ -83,10 +83,10 @@ impl Logger {
         let problem =
             problem.or_insert(Problem { since: now, until: now + INTERVAL, is_logged: false });
         // This kind of problem is reported for as long as it lasts, so silence means that it is over.
-        if !patience.is_zero() {
-            problem.until = now + patience;
+        if !delay.is_zero() {
+            problem.until = now + delay;
         }
-        if !problem.is_logged && now - problem.since >= patience {
+        if !problem.is_logged && now - problem.since >= delay {
             problem.is_logged = true;
             drop(recent);
             log::warn!(target: target, "{} {text}", self.name);

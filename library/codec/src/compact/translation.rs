@@ -3,7 +3,7 @@
 
 use super::input::Input;
 use super::{MAX_LEVELS, Mismatch, require, tag};
-use crate::places::{Count, Cursor, Inventory, Kind, Occurrences, PlaceID, Tally};
+use crate::field_paths::{Count, Cursor, FieldPathID, Inventory, Kind, Occurrences, Tally};
 use crate::values::Format;
 use rmp::Marker;
 use rmp::encode::{self, ByteBuf, ValueWriteError};
@@ -25,12 +25,12 @@ pub(crate) fn translate(bytes: &[u8]) -> Result<Translation, Mismatch> {
         input: Input::new(bytes),
         output: ByteBuf::from_vec(vec![Format::MessagePack as u8]),
         structs: Vec::new(),
-        places: Tally::new(),
+        field_paths: Tally::new(),
     };
     translator.value(Cursor::START, 0)?;
-    translator.record(Cursor::START, Cursor::START.place, "", Kind::Field, Count::ONCE);
-    let [mut inventory] = translator.places.finish();
-    inventory.0.retain(|place| place.count.written > 0);
+    translator.record(Cursor::START, Cursor::START.field_path, "", Kind::Field, Count::ONCE);
+    let [mut inventory] = translator.field_paths.finish();
+    inventory.0.retain(|field_path| field_path.count.written > 0);
     let digest = translator.input.into_digest()?;
     Ok(Translation { written: translator.output.into_vec(), inventory, digest })
 }
@@ -40,7 +40,7 @@ struct Translator<'a> {
     output: ByteBuf,
     /// The names of the fields of each struct, by its number.
     structs: Vec<Rc<[&'a str]>>,
-    places: Tally<1>,
+    field_paths: Tally<1>,
 }
 
 impl<'a> Translator<'a> {
@@ -110,7 +110,7 @@ impl<'a> Translator<'a> {
         let name = self.name()?;
         encode::write_str(&mut self.output, name)?;
         let inside = at.within(name);
-        self.record(at, inside.place_id(), name, Kind::Variant, Count::ONCE);
+        self.record(at, inside.field_path_id(), name, Kind::Variant, Count::ONCE);
         Ok(inside)
     }
 
@@ -146,13 +146,20 @@ impl<'a> Translator<'a> {
             self.value(inside, depth)?;
             count = Count::ONCE;
         }
-        self.record(at, inside.place, name, Kind::Field, count);
+        self.record(at, inside.field_path, name, Kind::Field, count);
         Ok(count)
     }
 
-    fn record(&mut self, outer: Cursor, id: PlaceID, name: &str, kind: Kind, count: Count) {
+    fn record(&mut self, outer: Cursor, id: FieldPathID, name: &str, kind: Kind, count: Count) {
         let name = name.to_owned().into();
-        self.places.add(Occurrences { id, name, kind, parent: outer.place, count, sums: [0] });
+        self.field_paths.add(Occurrences {
+            id,
+            name,
+            kind,
+            parent: outer.field_path,
+            count,
+            sums: [0],
+        });
     }
 }
 

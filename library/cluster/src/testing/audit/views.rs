@@ -19,7 +19,7 @@ use std::{slice, thread};
 const MIN_STEPS: usize = 4;
 /// A restore may wait until all views have ended. We end our views after this long, and report that
 /// we did.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A snapshot and a scan that have been taken, but not read yet.
 pub(super) struct Frozen {
@@ -112,7 +112,7 @@ impl Audit<'_> {
                 let _until_done = is_restoring;
                 live.restore(initial)
             });
-            if restored.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout) {
+            if restored.recv_timeout(TIMEOUT) == Err(RecvTimeoutError::Timeout) {
                 admit(
                     "has not kept a view open through a restore, because `restore` seems to wait \
                      for the view to end",

@@ -243,13 +243,13 @@ impl Transport {
         configure(socket)?;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            return Ok((after_magic(tls.accept(socket)?)?, Credential::Valid));
+            return Ok((skip_magic(tls.accept(socket)?)?, Credential::Valid));
         }
         let is_open = self.access.contains(&Access::Open);
         match read_array(&mut socket)? {
             noise::MAGIC => {
                 let wire = noise::accept(socket, &self.access)?;
-                Ok((after_magic(wire)?, Credential::Valid))
+                Ok((skip_magic(wire)?, Credential::Valid))
             }
             MAGIC if is_open => Ok((Box::new(socket), Credential::NotNeeded)),
             MAGIC => Ok((Box::new(socket), Credential::Missing)),
@@ -258,7 +258,7 @@ impl Transport {
     }
 }
 
-fn after_magic<'a>(mut wire: impl Wire + 'a) -> io::Result<Box<dyn Wire + 'a>> {
+fn skip_magic<'a>(mut wire: impl Wire + 'a) -> io::Result<Box<dyn Wire + 'a>> {
     if read_array(&mut wire)? != MAGIC {
         return Err(foreign_protocol());
     }

@@ -1,9 +1,9 @@
 //! What a replica does before a clean stop, so that callers don't notice it: it finishes its open
 //! calls, and then hands the leadership over (thesis §3.10).
 //!
-//! [`depart`] runs on the thread that asks for the stop, for a `Handle` and for the two traits alike.
+//! [`drain`] runs on the thread that asks for the stop, for a `Handle` and for the two traits alike.
 
-use super::handover::{Handover, HandoverStep, PATIENCE_FRACTION};
+use super::handover::{Handover, HandoverStep, READY_TIMEOUT_FRACTION};
 use little_raft::{Index, ReplicaID, Role, Status};
 use little_raft_system as system;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A replica that has begun to refuse new calls.
-pub(crate) trait Departing {
+pub(crate) trait Draining {
     /// The core's latest status, or `None` if the core is not running.
     fn status(&self) -> Option<Status>;
 
@@ -28,14 +28,14 @@ pub(crate) trait Departing {
     fn hand_over(&self, successor: ReplicaID);
 }
 
-/// How much of the time for a whole stop goes to [`depart`]. Saving the state may take long, so it gets
+/// How much of the time for a whole stop goes to [`drain`]. Saving the state may take long, so it gets
 /// the larger part.
 pub(crate) fn share_of_stop(stop_timeout: Duration) -> Duration {
     stop_timeout / 8 * 3
 }
 
 /// Returns when the replica may stop, and at the latest after `timeout`. `election` is its longest election timeout.
-pub(crate) fn depart(replica: &dyn Departing, timeout: Duration, election: Duration) {
+pub(crate) fn drain(replica: &dyn Draining, timeout: Duration, election: Duration) {
     let began = system::now();
     let third = timeout / 3;
     // A long queue gets half of the time for the calls, so that what we have sent can still finish.
@@ -49,10 +49,11 @@ pub(crate) fn depart(replica: &dyn Departing, timeout: Duration, election: Durat
     let deadline = began + timeout;
     let mut now = system::now();
     // Whichever voter we settle for needs some of the time too.
-    let patience = (election / PATIENCE_FRACTION).min(deadline.saturating_duration_since(now) / 2);
-    let mut handover = Handover::new(&before, patience, now);
+    let ready_timeout =
+        (election / READY_TIMEOUT_FRACTION).min(deadline.saturating_duration_since(now) / 2);
+    let mut handover = Handover::new(&before, ready_timeout, now);
     let mut attempted_at = now;
-    while now < deadline.min(attempted_at + election + patience) {
+    while now < deadline.min(attempted_at + election + ready_timeout) {
         let Some(status) = replica.status() else { return };
         // We stay until we have applied the successor's first entry. That may need our vote, it settles
         // all that we have proposed, and after a restart, we can be read without a quorum.
@@ -76,7 +77,7 @@ pub(crate) fn depart(replica: &dyn Departing, timeout: Duration, election: Durat
 }
 
 /// Returns whether the open calls have ended before the deadline, and while the core was running.
-fn wait_for_calls(replica: &dyn Departing, deadline: Instant) -> bool {
+fn wait_for_calls(replica: &dyn Draining, deadline: Instant) -> bool {
     while replica.status().is_some() {
         if !replica.has_open_calls() {
             return true;

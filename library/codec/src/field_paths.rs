@@ -1,4 +1,4 @@
-//! The result of an [inventory](crate::inventory): how often each place occurs, and what is in it.
+//! The result of an [inventory](crate::inventory): how often each field path occurs, and what is in it.
 
 use crate::structure::{mix, mix_bytes};
 use crate::values::MAX_DEPTH;
@@ -7,16 +7,16 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::{array, iter};
 
-/// The ID of a place, which is a hash of the names on the way to that place.
-pub(crate) type PlaceID = u32;
+/// The ID of a field path, which is a hash of the names on the way to that field path.
+pub(crate) type FieldPathID = u32;
 
-/// The place of the value as a whole.
-pub(crate) const ROOT: PlaceID = 0;
+/// The field path of the value as a whole.
+pub(crate) const ROOT: FieldPathID = 0;
 
-/// Most commands have no more places than this.
-const USUAL_PLACES: usize = 12;
+/// Most commands have no more field paths than this.
+const USUAL_FIELD_PATHS: usize = 12;
 
-/// Enough that the places of one row of a state rarely share a hint.
+/// Enough that the field paths of one row of a state rarely share a hint.
 const HINTS: usize = 128;
 
 /// The name of a field or a variant. Nearly all names are constants, which we need not copy.
@@ -31,11 +31,11 @@ pub(crate) struct Cursor {
     /// A hash of the fields and variants that lead here.
     path: u64,
     /// The field that we are in.
-    pub(crate) place: PlaceID,
+    pub(crate) field_path: FieldPathID,
 }
 
 impl Cursor {
-    pub(crate) const START: Cursor = Cursor { path: 0, place: ROOT };
+    pub(crate) const START: Cursor = Cursor { path: 0, field_path: ROOT };
     /// The steps to the next part of a tuple, and to a key of a map.
     pub(crate) const NEXT_IN_TUPLE: &str = ",";
     pub(crate) const KEY: &str = ":";
@@ -46,27 +46,27 @@ impl Cursor {
         Cursor { path: mix(self.path, mix_bytes(name.as_bytes())), ..self }
     }
 
-    /// The place of the field or the variant whose name ends the path.
+    /// The field path of the field or the variant whose name ends the path.
     #[inline]
-    pub(crate) fn place_id(self) -> PlaceID {
-        (self.path as PlaceID).max(ROOT + 1)
+    pub(crate) fn field_path_id(self) -> FieldPathID {
+        (self.path as FieldPathID).max(ROOT + 1)
     }
 
     /// Enters the field whose name ends the path.
     #[inline]
     pub(crate) fn into_field(self) -> Cursor {
-        Cursor { place: self.place_id(), ..self }
+        Cursor { field_path: self.field_path_id(), ..self }
     }
 }
 
 /// A footer lists these fields in this order.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Place {
-    pub(crate) id: PlaceID,
+pub(crate) struct FieldPath {
+    pub(crate) id: FieldPathID,
     pub(crate) name: Name,
     pub(crate) kind: Kind,
-    /// The place of the enclosing field.
-    pub(crate) parent: PlaceID,
+    /// The field path of the enclosing field.
+    pub(crate) parent: FieldPathID,
     pub(crate) count: Count,
     /// The sum of the hashes of all that is in this field, but not in a field further down.
     #[serde(with = "low_half")]
@@ -95,62 +95,68 @@ impl Count {
     }
 }
 
-/// The places of a value, in the order of their IDs.
+/// The field paths of a value, in the order of their IDs.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Inventory(pub(crate) Vec<Place>);
+pub(crate) struct Inventory(pub(crate) Vec<FieldPath>);
 
 impl Inventory {
-    pub(crate) fn get(&self, id: PlaceID) -> Option<&Place> {
-        self.0.get(self.0.binary_search_by_key(&id, |place| place.id).ok()?)
+    pub(crate) fn get(&self, id: FieldPathID) -> Option<&FieldPath> {
+        self.0.get(self.0.binary_search_by_key(&id, |field_path| field_path.id).ok()?)
     }
 
-    /// Returns the outermost place that is faulty and not unchecked, with its path.
+    /// Returns the outermost field path that is faulty and not unchecked, with its path.
     pub(crate) fn find(
-        &self, unchecked: &[&str], is_faulty: impl Fn(&Place) -> bool,
-    ) -> Option<(String, &Place)> {
-        let faulty = self.0.iter().filter(|place| is_faulty(place));
+        &self, unchecked: &[&str], is_faulty: impl Fn(&FieldPath) -> bool,
+    ) -> Option<(String, &FieldPath)> {
+        let faulty = self.0.iter().filter(|field_path| is_faulty(field_path));
         faulty
-            .map(|place| (self.path_of(place), place))
+            .map(|field_path| (self.path_of(field_path), field_path))
             .filter(|(path, _)| !is_unchecked(path, unchecked))
-            .min_by_key(|(path, place)| (path.len(), place.kind == Kind::Variant))
+            .min_by_key(|(path, field_path)| (path.len(), field_path.kind == Kind::Variant))
     }
 
-    /// The names of the fields that lead to a place, such as `users.address.street`.
-    pub(crate) fn path_of(&self, place: &Place) -> String {
-        let fields = self.ancestry(place).filter(|place| place.kind == Kind::Field);
-        let mut names = Vec::from_iter(fields.map(|place| &*place.name));
+    /// The names of the fields that lead to a field path, such as `users.address.street`.
+    pub(crate) fn path_of(&self, field_path: &FieldPath) -> String {
+        let fields = self.ancestry(field_path).filter(|field_path| field_path.kind == Kind::Field);
+        let mut names = Vec::from_iter(fields.map(|field_path| &*field_path.name));
         names.reverse();
         names.join(".")
     }
 
-    /// The places within `outer`, or at it, that have the same name as `place`.
+    /// The field paths within `outer`, or at it, that have the same name as `field_path`.
     pub(crate) fn namesakes(
-        &self, place: &Place, outer: PlaceID,
-    ) -> impl Iterator<Item = &Place> + Clone {
+        &self, field_path: &FieldPath, outer: FieldPathID,
+    ) -> impl Iterator<Item = &FieldPath> + Clone {
         let is_within =
-            move |it: &&Place| outer == ROOT || self.ancestry(it).any(|it| it.id == outer);
-        self.0.iter().filter(|it| it.name == place.name).filter(is_within)
+            move |it: &&FieldPath| outer == ROOT || self.ancestry(it).any(|it| it.id == outer);
+        self.0.iter().filter(|it| it.name == field_path.name).filter(is_within)
     }
 
-    /// A place, and the fields around it from the inside out.
-    pub(crate) fn ancestry<'a>(&'a self, place: &'a Place) -> impl Iterator<Item = &'a Place> {
-        let parent = |place: &&Place| self.get(place.parent).filter(|parent| parent.id != ROOT);
+    /// A field path, and the fields around it from the inside out.
+    pub(crate) fn ancestry<'a>(
+        &'a self, field_path: &'a FieldPath,
+    ) -> impl Iterator<Item = &'a FieldPath> {
+        let parent = |field_path: &&FieldPath| {
+            self.get(field_path.parent).filter(|parent| parent.id != ROOT)
+        };
         // The limit only matters if a faulty writer has sent us a cycle.
-        iter::successors(Some(place), parent).take(MAX_DEPTH)
+        iter::successors(Some(field_path), parent).take(MAX_DEPTH)
     }
 }
 
 /// Fails if the reader has lost a field or a variant. We compare counts, because one variant of an
 /// `untagged` enum may have a field that another one lacks.
 pub(crate) fn check_names(
-    written: &Inventory, read: &Inventory, unchecked: &[&str], has_moved: impl Fn(&Place) -> bool,
+    written: &Inventory, read: &Inventory, unchecked: &[&str],
+    has_moved: impl Fn(&FieldPath) -> bool,
 ) -> Result<(), String> {
     let known = |id| read.get(id).map_or(0, |ours| ours.count.known());
-    let is_lost = |theirs: &Place| known(theirs.id) < theirs.count.known() && !has_moved(theirs);
-    let Some((path, place)) = written.find(unchecked, is_lost) else { return Ok(()) };
-    Err(match place.kind {
+    let is_lost =
+        |theirs: &FieldPath| known(theirs.id) < theirs.count.known() && !has_moved(theirs);
+    let Some((path, field_path)) = written.find(unchecked, is_lost) else { return Ok(()) };
+    Err(match field_path.kind {
         Kind::Field => format!("it has a field `{path}` that this program lacks"),
-        Kind::Variant => format!("it has a variant `{}` that this program lacks", place.name),
+        Kind::Variant => format!("it has a variant `{}` that this program lacks", field_path.name),
     })
 }
 
@@ -160,54 +166,60 @@ pub(crate) fn is_unchecked(path: &str, unchecked: &[&str]) -> bool {
     rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-/// Like a [`Place`], but with a sum for each of `N` measures.
+/// Like a [`FieldPath`], but with a sum for each of `N` measures.
 pub(crate) struct Occurrences<const N: usize> {
-    pub(crate) id: PlaceID,
+    pub(crate) id: FieldPathID,
     pub(crate) name: Name,
     pub(crate) kind: Kind,
-    pub(crate) parent: PlaceID,
+    pub(crate) parent: FieldPathID,
     pub(crate) count: Count,
     pub(crate) sums: [u64; N],
 }
 
-/// Adds up the occurrences of places. For the few places of a command, a `BTreeMap` would cost more
+/// Adds up the occurrences of field paths. For the few field paths of a command, a `BTreeMap` would cost more
 /// than the rest of the encoding.
 pub(crate) struct Tally<const N: usize> {
-    /// The first `sorted` places are in order, and differ. The others are merged into them as soon as
+    /// The first `sorted` field paths are in order, and differ. The others are merged into them as soon as
     /// they are as many, so an occurrence takes logarithmic time.
-    places: Vec<Occurrences<N>>,
+    field_paths: Vec<Occurrences<N>>,
     sorted: usize,
-    /// Where we have last seen a place, by the lowest bits of its ID. This is only a hint.
+    /// Where we have last seen a field path, by the lowest bits of its ID. This is only a hint.
     positions: [u16; HINTS],
 }
 
 impl<const N: usize> Tally<N> {
     pub(crate) fn new() -> Tally<N> {
-        Tally { places: Vec::with_capacity(USUAL_PLACES), sorted: 0, positions: [0; HINTS] }
+        Tally {
+            field_paths: Vec::with_capacity(USUAL_FIELD_PATHS),
+            sorted: 0,
+            positions: [0; HINTS],
+        }
     }
 
     #[inline(always)]
     pub(crate) fn add(&mut self, occurrence: Occurrences<N>) {
         let hint = usize::from(self.positions[occurrence.id as usize % HINTS]);
-        match self.places.get_mut(hint) {
-            Some(place) if place.id == occurrence.id => place.add(&occurrence),
+        match self.field_paths.get_mut(hint) {
+            Some(field_path) if field_path.id == occurrence.id => field_path.add(&occurrence),
             _ => self.search_and_add(occurrence),
         }
     }
 
     fn search_and_add(&mut self, occurrence: Occurrences<N>) {
         let hint = &mut self.positions[occurrence.id as usize % HINTS];
-        match self.places[..self.sorted].binary_search_by_key(&occurrence.id, |place| place.id) {
+        match self.field_paths[..self.sorted]
+            .binary_search_by_key(&occurrence.id, |field_path| field_path.id)
+        {
             Ok(position) => {
                 *hint = position as u16;
-                self.places[position].add(&occurrence);
+                self.field_paths[position].add(&occurrence);
             }
             Err(_) => {
-                *hint = self.places.len() as u16;
-                self.places.push(occurrence);
+                *hint = self.field_paths.len() as u16;
+                self.field_paths.push(occurrence);
             }
         }
-        if self.places.len() >= USUAL_PLACES.max(2 * self.sorted) {
+        if self.field_paths.len() >= USUAL_FIELD_PATHS.max(2 * self.sorted) {
             self.merge();
         }
     }
@@ -215,19 +227,21 @@ impl<const N: usize> Tally<N> {
     /// Returns an inventory for each measure.
     pub(crate) fn finish(mut self) -> [Inventory; N] {
         self.merge();
-        array::from_fn(|index| Inventory(self.places.iter().map(|it| it.place(index)).collect()))
+        array::from_fn(|index| {
+            Inventory(self.field_paths.iter().map(|it| it.field_path(index)).collect())
+        })
     }
 
     fn merge(&mut self) {
-        self.places.sort_by_key(|place| place.id);
-        self.places.dedup_by(|later, first| {
+        self.field_paths.sort_by_key(|field_path| field_path.id);
+        self.field_paths.dedup_by(|later, first| {
             let is_same = later.id == first.id;
             if is_same {
                 first.add(later);
             }
             is_same
         });
-        self.sorted = self.places.len();
+        self.sorted = self.field_paths.len();
     }
 }
 
@@ -239,9 +253,9 @@ impl<const N: usize> Occurrences<N> {
         self.sums = array::from_fn(|index| self.sums[index].wrapping_add(other.sums[index]));
     }
 
-    fn place(&self, index: usize) -> Place {
+    fn field_path(&self, index: usize) -> FieldPath {
         let Occurrences { id, ref name, kind, parent, count, sums } = *self;
-        Place { id, name: name.clone(), kind, parent, count, sum: sums[index] }
+        FieldPath { id, name: name.clone(), kind, parent, count, sum: sums[index] }
     }
 }
 
@@ -265,11 +279,11 @@ mod tests {
 
     #[test]
     fn a_tally_counts_like_a_map() {
-        for places in [1, 11, 12, 13, 1000] {
+        for field_paths in [1, 11, 12, 13, 1000] {
             let mut tally = Tally::new();
             let mut expected = BTreeMap::new();
             for number in 0..5000_u64 {
-                let id = (crate::structure::mix(number, 0) % places) as PlaceID;
+                let id = (crate::structure::mix(number, 0) % field_paths) as FieldPathID;
                 let count = Count { written: 1, skipped: 0 };
                 let name = Name::default();
                 tally.add(Occurrences {

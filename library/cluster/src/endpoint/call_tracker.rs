@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 use std::time::{Duration, Instant};
 
-pub(crate) struct Desk {
+pub(crate) struct CallTracker {
     writes: Writes,
     reads: Reads,
     leaderships: Leaderships,
@@ -46,9 +46,9 @@ struct Run {
     leadership: Option<TermLeader>,
     /// Whether that leader takes calls from other replicas, once it has said so.
     takes_calls: Option<(TermLeader, bool)>,
-    /// For how long a call waits without a leader, and from when on we count as having none.
-    patience: Option<(Duration, Instant)>,
-    office: Option<Office>,
+    /// `None` before the first leader, and while we are the only voter.
+    leader_contact: Option<LeaderContact>,
+    leader_state: Option<LeaderState>,
     applied: Index,
     has_been_polled: bool,
     has_seen_a_status: bool,
@@ -56,7 +56,7 @@ struct Run {
     has_applied_an_entry: bool,
     has_answered_a_read: bool,
     /// Whether a clean stop has begun, so that we only finish the calls that we already have.
-    is_departing: bool,
+    is_draining: bool,
     /// Why the replica gets no more entries, which is [`Error::Fenced`] or [`Error::Outdated`].
     exclusion: Option<Error>,
     /// The outcomes of our writes in the current entry. We only learn at its end whether it follows
@@ -67,8 +67,17 @@ struct Run {
     outbox: Vec<(ReplicaID, PeerMessage)>,
 }
 
+/// When we last knew that a leader was working.
+#[derive(Clone, Copy)]
+struct LeaderContact {
+    at: Instant,
+    /// After this long without contact, we count as having no leader. A call then waits for no
+    /// longer than this either.
+    leaderless_timeout: Duration,
+}
+
 /// The leader's side, for one term.
-struct Office {
+struct LeaderState {
     proposals: Proposals,
     batcher: Batcher,
     /// How many of the proposals the core has got, and has not answered for yet.
@@ -88,9 +97,9 @@ struct Office {
 type ReadRequests = BTreeMap<ReplicaID, ReadRequestID>;
 
 /// The side of the callers, and of the ticker.
-impl Desk {
-    pub(super) fn new(config: &Config) -> Desk {
-        Desk {
+impl CallTracker {
+    pub(super) fn new(config: &Config) -> CallTracker {
+        CallTracker {
             writes: Writes::new(config),
             reads: Reads::new(config),
             leaderships: Leaderships::default(),
@@ -140,14 +149,14 @@ impl Desk {
     }
 
     fn admit(&self) -> Result<(), Error> {
-        if self.run.is_departing {
+        if self.run.is_draining {
             return Err(Error::Stopped);
         }
         self.run.exclusion.clone().or_else(|| self.refusal.clone()).map_or(Ok(()), Err)
     }
 
-    pub(super) fn depart(&mut self) {
-        self.run.is_departing = true;
+    pub(super) fn begin_draining(&mut self) {
+        self.run.is_draining = true;
     }
 
     pub(super) fn has_open_calls(&self) -> bool {
@@ -160,7 +169,10 @@ impl Desk {
     }
 
     pub(super) fn has_proposals(&self) -> bool {
-        self.run.office.as_ref().is_some_and(|office| !office.proposals.is_empty())
+        self.run
+            .leader_state
+            .as_ref()
+            .is_some_and(|leader_state| !leader_state.proposals.is_empty())
     }
 
     /// Fails the calls that are certain to have had no effect.
@@ -172,8 +184,12 @@ impl Desk {
     /// Ends the calls that have run out of time, and lets the replica repeat what has got lost. Waking
     /// the replica is also how we find out that it has stopped.
     pub(super) fn tick(&mut self, now: Instant, wakers: &mut Wakers) {
-        let patience = self.run.patience.filter(|(_, ends_at)| now >= *ends_at);
-        let cutoff = now + patience.map_or(Duration::ZERO, |it| self.timeout.saturating_sub(it.0));
+        let cutoff = match self.run.leader_contact {
+            Some(LeaderContact { at, leaderless_timeout }) if now >= at + leaderless_timeout => {
+                now + self.timeout.saturating_sub(leaderless_timeout)
+            }
+            _ => now,
+        };
         self.writes.expire(cutoff, &Error::Timeout, wakers);
         self.reads.expire(cutoff, &Error::Timeout, wakers);
         if self.has_proposals() || self.has_open_calls() || self.is_watched {
@@ -203,7 +219,7 @@ impl Desk {
 }
 
 /// The side of the state machine.
-impl Desk {
+impl CallTracker {
     pub(super) fn next_batch(&mut self, now: Instant, wakers: &mut Wakers) -> Vec<Transition> {
         // Each iteration ends with a status.
         if self.run.has_been_polled && !self.run.has_seen_a_status {
@@ -211,11 +227,11 @@ impl Desk {
         }
         self.run.has_been_polled = true;
         self.send_calls(now, wakers);
-        let Some(office) = self.run.office.as_mut().filter(|it| it.offered == 0) else {
+        let Some(leader_state) = self.run.leader_state.as_mut().filter(|it| it.offered == 0) else {
             return Vec::new();
         };
-        office.are_reads_due = !office.read_requests.is_empty();
-        let Office { proposals, batcher, .. } = office;
+        leader_state.are_reads_due = !leader_state.read_requests.is_empty();
+        let LeaderState { proposals, batcher, .. } = leader_state;
         if proposals.is_empty()
             || batcher.is_holding(now)
             || batcher.lingers(proposals.command_count(), now)
@@ -224,7 +240,7 @@ impl Desk {
         }
         let batch = proposals.next_batch(|| None);
         batcher.on_proposed(now, batch.len() < proposals.len());
-        office.offered = batch.len();
+        leader_state.offered = batch.len();
         batch
     }
 
@@ -234,12 +250,14 @@ impl Desk {
 
     /// The core treats a whole batch alike, so the first of its answers stands for all.
     pub(super) fn on_batch(&mut self, is_appended: bool) {
-        let Some(office) = self.run.office.as_mut().filter(|it| it.offered > 0) else { return };
-        office.is_put_off = !is_appended;
-        let offered = take(&mut office.offered);
+        let Some(leader_state) = self.run.leader_state.as_mut().filter(|it| it.offered > 0) else {
+            return;
+        };
+        leader_state.is_put_off = !is_appended;
+        let offered = take(&mut leader_state.offered);
         if is_appended {
-            let commands = (0..offered).map(|_| office.proposals.pop()).sum();
-            office.batcher.on_appended(commands);
+            let commands = (0..offered).map(|_| leader_state.proposals.pop()).sum();
+            leader_state.batcher.on_appended(commands);
         }
     }
 
@@ -256,10 +274,10 @@ impl Desk {
 
     pub(super) fn on_applied_entry(&mut self, index: Index, term: Term, wakers: &mut Wakers) {
         self.run.has_applied_an_entry = true;
-        if let Some(office) = &mut self.run.office {
-            office.batcher.on_applied(system::now());
+        if let Some(leader_state) = &mut self.run.leader_state {
+            leader_state.batcher.on_applied(system::now());
             // A leader applies first, so the next entry can go out in this very iteration.
-            if self.writes.has_waiting() || office.has_work() {
+            if self.writes.has_waiting() || leader_state.has_work() {
                 self.wake(wakers);
             }
         }
@@ -285,17 +303,20 @@ impl Desk {
 
     /// One read of the core's serves all requests that have arrived so far.
     pub(super) fn next_read(&mut self, now: Instant) -> Option<u64> {
-        let office = self.run.office.as_mut().filter(|it| !it.read_requests.is_empty())?;
+        let leader_state =
+            self.run.leader_state.as_mut().filter(|it| !it.read_requests.is_empty())?;
         let id = system::random();
-        office.are_reads_due = false;
-        office.confirming.push_back((id, now, take(&mut office.read_requests)));
+        leader_state.are_reads_due = false;
+        leader_state.confirming.push_back((id, now, take(&mut leader_state.read_requests)));
         Some(id)
     }
 
     pub(super) fn on_read(&mut self, id: u64, state: ReadState, wakers: &mut Wakers) {
         self.run.has_answered_a_read = true;
-        let Some(office) = &mut self.run.office else { return };
-        let Some((.., requests)) = office.confirming.pop_front_if(|it| it.0 == id) else { return };
+        let Some(leader_state) = &mut self.run.leader_state else { return };
+        let Some((.., requests)) = leader_state.confirming.pop_front_if(|it| it.0 == id) else {
+            return;
+        };
         if state != ReadState::Ready {
             return;
         }
@@ -308,15 +329,15 @@ impl Desk {
 }
 
 /// The side of the cluster.
-impl Desk {
+impl CallTracker {
     /// Ends an iteration, and returns the messages for other replicas. `election` is the longest
     /// election timeout.
     pub(super) fn on_status(
         &mut self, status: &Status, election: Duration, now: Instant, wakers: &mut Wakers,
     ) -> Vec<(ReplicaID, PeerMessage)> {
         self.run.proposed = None;
-        if let Some(office) = &mut self.run.office {
-            office.proposals.assert_appended_in_term(status.term);
+        if let Some(leader_state) = &mut self.run.leader_state {
+            leader_state.proposals.assert_appended_in_term(status.term);
         }
         if status.applied != self.run.applied {
             self.skip_to(status.applied, status.term, wakers);
@@ -326,23 +347,26 @@ impl Desk {
         let term = status.term;
         let is_leader = matches!(status.role, Role::Leader { .. });
         self.run.leadership = status.leader.map(|leader| TermLeader { term, leader });
-        self.run.office.take_if(|office| !is_leader || office.proposals.term() != term);
+        self.run
+            .leader_state
+            .take_if(|leader_state| !is_leader || leader_state.proposals.term() != term);
         if is_leader {
-            self.run.office.get_or_insert_with(|| Office::new(term));
+            self.run.leader_state.get_or_insert_with(|| LeaderState::new(term));
             self.run.takes_calls = self.run.leadership.map(|own| (own, true));
         }
         // A leader that is cut off takes several election timeouts to step down, and its callers
         // should not have to wait for that.
-        let is_in_touch = self.run.office.as_mut().is_none_or(|it| it.has_heard_quorum(status));
+        let is_in_touch =
+            self.run.leader_state.as_mut().is_none_or(|it| it.has_heard_quorum(status));
         if is_leader && is_sole_voter(&status.membership) {
             // Nobody could take over from the only voter, however long it is stuck.
-            self.run.patience = None;
+            self.run.leader_contact = None;
         } else if status.leader.is_some() && is_in_touch {
-            self.run.patience = Some((election, now + election));
+            self.run.leader_contact = Some(LeaderContact { at: now, leaderless_timeout: election });
         }
         self.check_hooks(status, now, wakers);
-        if let Some(office) = &mut self.run.office {
-            office.batcher.on_persisted(now);
+        if let Some(leader_state) = &mut self.run.leader_state {
+            leader_state.batcher.on_persisted(now);
         }
         self.send_calls(now, wakers);
         if self.refusal.is_none() {
@@ -354,14 +378,15 @@ impl Desk {
     /// If we lead, makes sure that the core comes back for our reads, and for our next batch as soon as
     /// the batcher allows one.
     fn schedule_work(&mut self, now: Instant, wakers: &mut Wakers) {
-        let Some(office) = &mut self.run.office else { return };
-        let is_holding = office.batcher.is_holding(now);
-        if (office.has_work() || self.writes.has_waiting())
-            && let Some((end, notify)) = office.batcher.take_alarm(now).zip(self.notify.clone())
+        let Some(leader_state) = &mut self.run.leader_state else { return };
+        let is_holding = leader_state.batcher.is_holding(now);
+        if (leader_state.has_work() || self.writes.has_waiting())
+            && let Some((end, notify)) =
+                leader_state.batcher.take_alarm(now).zip(self.notify.clone())
         {
             set_alarm(end, notify);
         }
-        if !office.read_requests.is_empty() || (office.has_work() && !is_holding) {
+        if !leader_state.read_requests.is_empty() || (leader_state.has_work() && !is_holding) {
             self.wake(wakers);
         }
     }
@@ -395,18 +420,18 @@ impl Desk {
         let mut output = Output::default();
         self.handle(from, message, &mut output);
         self.route(output, wakers);
-        if self.run.office.is_some() {
+        if self.run.leader_state.is_some() {
             self.wake(wakers);
         }
     }
 
     fn handle(&mut self, from: ReplicaID, message: PeerMessage, output: &mut Output) {
-        match (message, &mut self.run.office) {
-            (PeerMessage::Forward(forward), Some(office)) => {
-                office.proposals.on_forward(from, forward, output);
+        match (message, &mut self.run.leader_state) {
+            (PeerMessage::Forward(forward), Some(leader_state)) => {
+                leader_state.proposals.on_forward(from, forward, output);
             }
-            (PeerMessage::ReadRequest(request), Some(office)) => {
-                office.read_requests.insert(from, request);
+            (PeerMessage::ReadRequest(request), Some(leader_state)) => {
+                leader_state.read_requests.insert(from, request);
             }
             (PeerMessage::Gap(gap), _) => self.writes.on_gap(gap, output),
             (PeerMessage::ReadIndex { request, index }, _) => {
@@ -426,7 +451,12 @@ impl Desk {
         let mut output = Output::default();
         // Only a write that finds the queue empty wakes the replica. So while we could not propose the
         // writes anyway, it is cheaper to leave them in the queue.
-        if !self.run.office.as_ref().is_some_and(|office| office.batcher.is_holding(now)) {
+        if !self
+            .run
+            .leader_state
+            .as_ref()
+            .is_some_and(|leader_state| leader_state.batcher.is_holding(now))
+        {
             self.writes.send(leadership, now, &mut output);
         }
         self.reads.send(leadership, now, &mut output);
@@ -435,7 +465,7 @@ impl Desk {
 
     /// Handles the messages that are for this replica, and keeps the others for the endpoint.
     fn route(&mut self, mut output: Output, wakers: &mut Wakers) {
-        let own = self.run.office.as_ref().and(self.run.leadership).map(|it| it.leader);
+        let own = self.run.leader_state.as_ref().and(self.run.leadership).map(|it| it.leader);
         while !output.messages.is_empty() {
             for (to, message) in take(&mut output.messages) {
                 if Some(to) == own {
@@ -460,10 +490,10 @@ impl Desk {
         if is_settled && self.is_first_read_overdue(now) {
             self.suspect("`Callers::register_read_state`");
         }
-        let hook = match &self.run.office {
-            Some(office) if office.offered > 0 => "register_transition_state",
+        let hook = match &self.run.leader_state {
+            Some(leader_state) if leader_state.offered > 0 => "register_transition_state",
             Some(_) if is_settled && !self.run.has_applied_an_entry => "register_applied_index",
-            Some(office) if office.are_reads_due => "get_pending_reads",
+            Some(leader_state) if leader_state.are_reads_due => "get_pending_reads",
             _ => return self.refusal = None,
         };
         let text = format!("your `StateMachine::{hook}` has to call `Callers::{hook}`");
@@ -475,9 +505,10 @@ impl Desk {
 
     /// A read has to wait for a quorum, so only the time until we last heard one counts.
     fn is_first_read_overdue(&self, now: Instant) -> bool {
-        let oldest = self.run.office.as_ref().and_then(|office| office.confirming.front());
+        let oldest =
+            self.run.leader_state.as_ref().and_then(|leader_state| leader_state.confirming.front());
         let Some((_, began, _)) = oldest else { return false };
-        let heard_at = self.run.patience.map_or(now, |(election, ends_at)| ends_at - election);
+        let heard_at = self.run.leader_contact.map_or(now, |contact| contact.at);
         !self.run.has_answered_a_read && heard_at > *began + self.timeout / 2
     }
 
@@ -490,9 +521,9 @@ impl Desk {
     }
 }
 
-impl Office {
-    fn new(term: Term) -> Office {
-        Office {
+impl LeaderState {
+    fn new(term: Term) -> LeaderState {
+        LeaderState {
             proposals: Proposals::new(term),
             batcher: Batcher::default(),
             offered: 0,
@@ -523,7 +554,7 @@ fn is_sole_voter(membership: &Membership) -> bool {
     membership.voters.len() == 1 && membership.outgoing.is_subset(&membership.voters)
 }
 
-impl Drop for Desk {
+impl Drop for CallTracker {
     fn drop(&mut self) {
         self.stop(&mut Wakers::default());
     }
