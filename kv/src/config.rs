@@ -23,7 +23,7 @@ pub(crate) const SUBDIRECTORY: &str = "kv";
 const MAX_INITIAL_MEMBERS: usize = 9;
 /// The longest name that a file can have.
 pub(crate) const MAX_NAME_BYTES: usize = 255;
-/// The library's limits.
+/// `little_raft_cluster`'s limits on the name of a cluster, and on an address.
 const MAX_CLUSTER_NAME_BYTES: usize = 64;
 const MAX_ADDRESS_BYTES: usize = 260;
 /// The smallest `memory_bytes`. Incoming requests get an eighth of the budget, and a single one is
@@ -56,7 +56,7 @@ pub struct Config {
     /// development only, so it comes from the command line and cannot be set in the file.
     #[serde(skip)]
     pub bootstraps: bool,
-    /// Whether a node that cannot authenticate clients serves other machines all the same. This comes
+    /// Whether the node serves other machines even if it cannot authenticate clients. This comes
     /// from the command line too.
     #[serde(skip)]
     pub allows_anonymous_clients: bool,

@@ -62,7 +62,7 @@ pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
     if replica.last.index == 0 || replica.has_diverged {
         return Ok(Some(NodeData { id: None, replica, contents: None }));
     }
-    // We describe this very node, whatever the others have made of its log.
+    // We want this node's own state, even if it has diverged from the other nodes.
     let mut recovery = with_state_of(Recovery::accepting_loss(), dir);
     if replica.fatal_command.is_some() {
         recovery = recovery.before_fatal_command();

@@ -74,8 +74,9 @@ pub(crate) fn open(files: &TlsFiles) -> io::Result<Tls> {
 /// Returns the current TLS configuration of the client port.
 pub(crate) type ServerConfigs = Box<dyn Fn() -> ServerConfig + Send + Sync>;
 
-/// Sets up TLS for the clients of the node `name`, if they use it. If they share the files of the Raft
-/// port, they only get the renewals that `peers` has accepted.
+/// Sets up TLS for the client port of the node `name`, if it is configured. If that port shares its
+/// certificate files with the Raft port, it only picks up a renewed certificate once `peers`, the
+/// Raft port's TLS, has accepted it.
 pub(crate) fn open_for_clients(
     config: &Config, name: &str, peers: Option<&Tls>,
 ) -> io::Result<Option<ServerConfigs>> {
@@ -148,7 +149,7 @@ fn load(
 pub(crate) fn explain_refusal(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<TlsError>()?;
     match error {
-        // rustls has no variant for this error of its verifier.
+        // rustls has no enum variant for this error, so we have to match the text.
         TlsError::InvalidCertificate(_) if error.to_string().contains("UnsupportedCertVersion") => {
             let advice = "issue it again with an extension, such as extendedKeyUsage=clientAuth";
             Some(format!("its certificate is not of X.509 version 3: {advice}"))

@@ -1,4 +1,5 @@
-//! Reads configuration files, ours and etcd's, within limits. The path may name any file at all.
+//! Reads kv's and etcd's configuration files. We limit their size and depth, because the user may
+//! have given us the wrong file.
 
 use little_raft_admin::escape;
 use serde::de::DeserializeOwned;
@@ -43,7 +44,7 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     })
 }
 
-/// The parser's own messages are for programmers, and name Rust's types.
+/// Rewords an error for an operator. The parser's own messages name Rust's types.
 fn describe(error: &Error) -> String {
     let text = match error {
         Error::AliasError { error, .. } => return describe(error),

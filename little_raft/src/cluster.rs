@@ -19,10 +19,10 @@ use crate::{Message, RejectionReason, ReplicaID, Request, Status};
 ///   size of messages, such as UDP, has to fragment it, or a replica that needs it never catches up.
 pub trait Cluster<T, D = Vec<u8>> {
     /// Sends a message to another replica. It is fine if the message gets lost, or arrives late,
-    /// twice, out of order or at the wrong replica of the cluster. Only a vote and its request must
-    /// not be under way for so long that both replicas lose their data and recover meanwhile. The
-    /// leader resends a lost snapshot after 100 heartbeat timeouts, or sooner if you report
-    /// [`Hint::Reconnected`].
+    /// twice, out of order or at the wrong replica of the cluster. The one exception: a
+    /// `RequestVote` or a `Vote` must not be delayed for so long that both its sender and its
+    /// receiver lose their data and recover in the meantime. The leader resends a lost snapshot
+    /// after 100 heartbeat timeouts, or sooner if you report [`Hint::Reconnected`].
     ///
     /// A follower that has fallen behind gets about 4,096 transitions per message. If that could be
     /// too many bytes for your transport, use `little_raft_cluster::transport::split_message`.
@@ -70,14 +70,15 @@ pub trait Cluster<T, D = Vec<u8>> {
     /// change has started, so watch the [`Status`] to see whether it completes.
     fn register_request_result(&mut self, _result: Result<(), RejectionReason>) {}
 
-    /// Reports the state of [`get_snapshot`](crate::StateMachine::get_snapshot) before the first
-    /// message is sent, if there is one. You can use it to keep replicas with different initial
-    /// states apart, as `Endpoint` does. Otherwise, the first leader's state wins.
+    /// Reports the initial state that [`get_snapshot`](crate::StateMachine::get_snapshot) has
+    /// returned, if any, before the first message is sent. You can use it to refuse connections
+    /// from replicas with a different initial state, as `little_raft_cluster`'s `Endpoint` does.
+    /// Otherwise, the first leader's state wins.
     fn register_initial_state(&mut self, _state: &D) {}
 
     /// Removes from `pending` the transitions that you could not send, and returns them. They are
     /// abandoned with [`ConflictWithLeader`](crate::TransitionAbandonedReason::ConflictWithLeader).
-    /// Called before transitions enter the log, where such a transition would hold up all later ones.
+    /// Called before they enter the log, where one that cannot be sent would block all later ones.
     fn refuse_transitions(&mut self, _pending: &mut Vec<T>) -> Vec<T> {
         Vec::new()
     }

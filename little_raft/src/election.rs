@@ -122,8 +122,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Votes for a candidate whose log is at least as up-to-date (§5.4.1) as ours and our floor, but
-    /// for only one in each term. A pre-vote asks about the next term, in which we have not voted.
+    /// Grants our vote, at most once per term, if the candidate's log is at least as up-to-date
+    /// (§5.4.1) as both our log and `floor`, which covers any entries that we lost with our data. A
+    /// pre-vote asks about the next term, in which we have not voted.
     pub(crate) fn on_request_vote(&mut self, from: ReplicaID, last: LogId, pre_vote: bool) {
         let may_vote = pre_vote || self.voted_for.is_none_or(|id| id == from);
         if may_vote && last >= self.log.last().max(self.floor) {
@@ -146,7 +147,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             self.campaign(/* pre_vote */ false, self.suspects());
         } else if is_won && !self.is_recovering() {
             ::log::info!("{} is the leader for term {}", self.name, self.term);
-            // The others get the initial state from the first leader, so they all have the same.
+            // The first leader installs its initial state as a snapshot, which it then sends to the
+            // others, so that all replicas start from the same state.
             if let Some(snapshot) = self.initial.take() {
                 self.install(snapshot, self.log.membership().clone());
             }
@@ -170,7 +172,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             }
             // A snapshot on its way to the peer may be lost, so stop waiting for it to arrive.
             (Hint::Down(id) | Hint::Reconnected(id), Role::Leader { peers, transferee, .. }) => {
-                // Nor do we wait for a transferee that is gone.
+                // Abort a leadership transfer whose target is down.
                 transferee.take_if(|to_id| hint == Hint::Down(*to_id));
                 peers.entry(id).and_modify(|peer| peer.snapshot_sent_at = None);
             }

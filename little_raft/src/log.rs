@@ -70,8 +70,9 @@ impl<T: Clone, D> Log<T, D> {
 
     /// Adds an entry at the end.
     pub fn append(&mut self, entry: Entry<T>) {
-        // We make a copy of our own. Replicas in one process share their entries, and each status
-        // clones this `Arc`, so their threads would contend for its reference count.
+        // We copy the membership instead of sharing the entry's `Arc`. Replicas in one process
+        // share their entries, and each status clones this `Arc`, so their threads would contend
+        // for its reference count.
         let membership = entry.membership.as_deref().cloned().map(Arc::new);
         self.memberships.extend(Some(self.last().index + 1).zip(membership));
         self.entries.push_back(entry);

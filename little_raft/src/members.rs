@@ -12,20 +12,20 @@
 //! # Recovering (§4.3 of "Viewstamped Replication Revisited")
 //!
 //! Raft relies on each replica to remember its votes and its entries. A replica that starts empty
-//! cannot tell whether it is new, or has forgotten them. So it does not vote, campaign or accept
-//! entries at first. It asks the others, with a nonce that tells their answers from old ones, until
-//! it has a *floor*: an entry that covers all that it may have acknowledged. There are three ways to
-//! get one:
+//! cannot tell whether it is new, or has lost its data. So at first it does not vote, campaign or
+//! accept entries. It asks the others for a *floor*: an entry at or after every entry that it may
+//! have acknowledged. A nonce lets it ignore responses to an earlier start. There are three ways to
+//! get a floor:
 //!
 //! * **The others are empty too.** Then the cluster is new, and the floor is the empty log.
-//! * **The leader has committed an entry without us,** which it appended after we asked. Any quorum
-//!   includes a replica with that entry. So a vote that we have forgotten elects nobody who lacks it,
-//!   and an acknowledgement that we have forgotten is only for entries before it.
+//! * **The leader has committed an entry without us,** which it appended after we asked. That entry
+//!   is the floor. Every quorum includes a replica that has it, so a vote that we have forgotten
+//!   cannot elect a candidate that lacks it. And we can only have acknowledged earlier entries.
 //! * **We are one of two voters.** The other one is in every quorum, so its log is the floor.
 //!
-//! Then the replica follows as usual, but until its log has reached the floor, it only votes for a
-//! candidate whose log has, and cannot be elected. For that long it also persists the term 0, so a
-//! restart begins the recovery again.
+//! Then the replica becomes a follower. Until its log reaches the floor, it cannot be elected, and
+//! only votes for candidates whose logs have reached the floor. Until then it also persists its
+//! term as 0, so that a restart begins the recovery again.
 
 use {crate::*, RejectionReason::*, Role::*, raft::*, rand::*, std::collections::*, std::sync::*};
 
@@ -57,7 +57,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 // would qualify, which is why we also require this term's first entry.
                 let needed = self.commit.saturating_sub(self.max_inflight).max(*since);
                 let recent = self.now.saturating_sub(*self.election_timeout.end());
-                // Below its floor, a restart would send the peer back into its recovery.
+                // A recovering peer only counts once it has reached its floor. Until then, a
+                // restart would make it begin its recovery again.
                 let floor = |it: &Progress| it.floors.values().fold(needed, |a, b| b.index.max(a));
                 let is_ready = |it: &Progress| it.matched >= floor(it) && it.acked_at >= recent;
                 let counts = |id| peers.get(&id).map_or(id == self.id, is_ready);
@@ -102,20 +103,21 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         *peers = others.map(|id| (id, peers.remove(&id).unwrap_or(new.clone()))).collect();
     }
 
-    /// Whether this replica may lack entries that it has acknowledged in an earlier life.
+    /// Whether this replica may still lack entries that it acknowledged before it lost its data.
     pub fn is_recovering(&self) -> bool {
         matches!(self.role, Recovering { .. }) || self.log.last() < self.floor
     }
 
-    /// Begins to ask for a floor, unless we have loaded a term. With a storage, all initial voters
-    /// must be empty to found a cluster, so one disk that survives prevents a second founding.
-    /// Without one, a majority must be.
+    /// Starts the recovery, unless we have loaded a term from the storage. With a storage, we only
+    /// found a new cluster if all initial voters are empty, so one surviving disk prevents a second
+    /// cluster. Without a storage, an empty majority is enough.
     pub fn recover_if_empty(&mut self, has_storage: bool) {
         let 0 = self.term else { return };
         let mut others = self.log.membership().all_voters();
         let may_found = others.remove(&self.id) && self.log.last().term == 0;
         let spare = may_found.then_some(if has_storage { 0 } else { others.len() / 2 });
-        // A sole voter has nobody to ask, so it gives any members that it has added time to call.
+        // A sole voter has nobody to ask. But it may have added members before it lost its data, so
+        // it gives them time to contact it before it founds a new cluster.
         let patience = self.election_timeout.end().saturating_mul(2);
         self.heartbeat_at = if others.is_empty() { patience } else { self.now };
         self.role = Recovering { nonce: self.random.random(), awaited: others, spare };
@@ -125,7 +127,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     pub(crate) fn ask_for_floor(&mut self) {
         let Recovering { nonce, awaited, spare } = self.role.clone() else { return };
         self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
-        // A majority is only enough if the rest has had time to tell us of an election, and has not.
+        // We only settle for an empty majority after one heartbeat timeout in which no message has
+        // had a term above 0. Such a term would mean that the cluster already exists.
         let is_quiet = self.term == 0 && self.now >= self.heartbeat_timeout;
         match spare.is_some_and(|spare| awaited.len() <= if is_quiet { spare } else { 0 }) {
             true => self.resume(LogId::default()),
@@ -136,31 +139,36 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Handles a message while we have no floor.
     pub(crate) fn await_floor(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Recovering { nonce: ours, awaited, .. } = &mut self.role else { return };
-        // The message may be the last answer, or show that a leader is ready to give one.
+        // Run `ask_for_floor` at the next tick: this may be the last response that we need, or come
+        // from a leader that can give us a floor.
         self.heartbeat_at = self.now;
         match body {
             Body::Recovered { nonce, .. } if nonce != *ours => {}
             Body::Recovered { floor, .. } if floor.term == 0 => _ = awaited.remove(&from),
             Body::Recovered { floor, .. } => self.resume(floor),
-            // Only a leader of 0.4 sends odd timestamps. It cannot answer us, but `prev` covers all
-            // that we have acknowledged to it.
+            // A leader that runs release 0.4 does not understand `Recover`. We recognize it by its
+            // odd timestamps, since ours are even. Its `prev` serves as the floor, because it
+            // covers everything that we have acknowledged to that leader.
             Body::Append { prev, sent_at, .. } if sent_at.as_nanos() % 2 == 1 => self.resume(prev),
-            // The sender may have joined later. We ask it too, and found nothing if it has a log.
+            // The sender may be a member that was added later. We ask it too, so that we don't
+            // found a new cluster if it has a log.
             _ => _ = awaited.insert(from),
         }
     }
 
-    /// Becomes a follower. We may have voted in this term before, so that vote is spent.
+    /// Ends the wait for a floor, and becomes a follower. We may have voted in this term before we
+    /// lost our data, so we record a vote for ourselves, which keeps us from voting again.
     fn resume(&mut self, floor: LogId) {
         self.floor = floor;
         self.voted_for = (self.term > 0).then_some(self.id);
         self.role = Follower;
     }
 
-    /// Gives a replica its floor, if we can. It keeps asking until somebody does.
+    /// Sends a recovering replica its floor, if we know one. It keeps asking until it gets one.
     pub(crate) fn on_recover(&mut self, from: ReplicaID, nonce: u64) {
         let last = self.log.last();
-        // We are in every quorum if the two of us are the only voters, and the other is never alone.
+        // If we and the sender are the only voters, we are in every quorum, so our log is a valid
+        // floor. The exception is a joint membership in which the sender alone forms one side.
         let Membership { voters, outgoing, .. } = &**self.log.membership();
         let is_pair = voters | outgoing == [self.id, from].into() && !self.is_recovering();
         if last.term == 0 || (is_pair && ![voters, outgoing].contains(&&[from].into())) {
@@ -168,7 +176,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
         let Leader { peers, .. } = &mut self.role else { return };
         let Some(peer) = peers.get_mut(&from) else { return };
-        // For a new nonce, the floor is our next entry, and we append an empty one right away.
+        // For a new nonce, the floor is our next entry, so we append an empty one right away. We
+        // respond to a later request, once that entry is committed.
         match *peer.floors.entry(nonce).or_insert(LogId { index: last.index + 1, ..last }) {
             it if it > last => _ = self.propose(Arc::default()),
             it if it.index <= self.commit => self.send(from, Body::Recovered { nonce, floor: it }),

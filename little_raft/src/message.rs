@@ -167,11 +167,12 @@ pub enum Body<T, D = Vec<u8>> {
     TimeoutNow,
     /// Tells the receiver that its term is out of date.
     NewerTerm,
-    /// The sender has started empty, and asks what it may have forgotten. Each start draws a new
-    /// `nonce`.
+    /// The sender has started without data, and asks how far its log must reach to cover what it
+    /// may have lost. It picks a new `nonce` at each start.
     Recover { nonce: u64 },
-    /// The response to `Recover`. The log up to `floor` covers all that the receiver may have
-    /// acknowledged. If its term is 0, it only says that the sender has no entries either.
+    /// The response to `Recover`. The log up to `floor` covers every entry that the receiver may
+    /// have acknowledged. A `floor` with the term 0 only says that the sender has no entries
+    /// either.
     Recovered { nonce: u64, floor: LogId },
 }
 
@@ -223,10 +224,11 @@ pub enum Role {
     /// replica (thesis §3.10).
     #[non_exhaustive]
     Leader { since: Index, peers: BTreeMap<ReplicaID, Progress>, transferee: Option<ReplicaID> },
-    /// Has started empty, and takes no part until a leader has told it what it may have forgotten.
-    /// It founds a new cluster instead once no more than `spare` replicas are `awaited`, and all
-    /// others have said that they are empty too. A replica that is joining, or has a part of a log,
-    /// has no `spare`, and never founds one. `nonce` tells the answers from old ones.
+    /// Has started without data, and takes no part until it learns how far its log must reach to
+    /// cover what it may have lost. `awaited` are the replicas that have not reported being empty
+    /// too. Once at most `spare` of them remain, it founds a new cluster instead. `spare` is `None`
+    /// if it must never do that, because it is joining or has a part of a log. Responses must echo
+    /// `nonce`, so that it can ignore those to an earlier start.
     #[non_exhaustive]
     Recovering { nonce: u64, awaited: BTreeSet<ReplicaID>, spare: Option<usize> },
 }
@@ -253,8 +255,8 @@ pub struct Progress {
     /// If a snapshot is on its way to the peer, when it was sent (§7). The peer only gets
     /// heartbeats until it has installed the snapshot.
     pub snapshot_sent_at: Option<Duration>,
-    /// For each [empty start](Role::Recovering) of the peer in this term: its nonce, and the entry
-    /// that we have to commit without the peer before it may take part.
+    /// For each [recovery](Role::Recovering) of the peer in this term, by its nonce: the entry that
+    /// we have to commit without the peer before it may take part again.
     pub floors: BTreeMap<u64, LogId>,
 }
 

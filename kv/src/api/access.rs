@@ -94,8 +94,9 @@ impl Server {
         self.database.config().root_token_sha256.as_ref().is_some_and(|root| sha256(token) == *root)
     }
 
-    /// Whether only `auth enable` could keep strangers out, if we served a client at `address` that
-    /// has no certificate.
+    /// Whether we must refuse a client at `address` that has no certificate, unless `auth enable`
+    /// is in effect. That applies to a remote client if there is no root token, and anonymous
+    /// clients are not explicitly allowed.
     pub(crate) fn is_unprotected_from(&self, address: IpAddr) -> bool {
         let config = self.database.config();
         !address.is_loopback()
@@ -132,7 +133,7 @@ impl Server {
         &self, client: &Client, password: String, hashed: &str,
     ) -> Result<String, Status> {
         self.store_for_root(&client.caller).await?;
-        // This is what a script with an unset variable sends.
+        // An empty password most likely comes from a script with an unset variable.
         if password.is_empty() && hashed.is_empty() {
             return Err(Status::invalid_argument(
                 "the password is empty: choose another one, or add the user with --no-password",
@@ -194,7 +195,8 @@ impl Auth for Arc<Server> {
             return Err(Status::unknown(NO_PASSWORD));
         }
         let user = user.unwrap_or_default();
-        // A snapshot from etcd may have users whose password is empty.
+        // A snapshot imported from etcd may have users with an empty password. They must not log
+        // in.
         if password.is_empty() {
             return Err(Status::invalid_argument(WRONG_PASSWORD));
         }

@@ -4,9 +4,10 @@
 //! counted them by address, one program with an old password would lock out everybody behind the
 //! same proxy. So we count them for each pair of address and user.
 //!
-//! Somebody could still keep the hashing threads busy by trying ever new names. So the logins from
-//! one address take turns, and those from other addresses wait behind at most one of them. That also
-//! keeps a burst of guesses from all passing the check before the first one is counted.
+//! Somebody could still keep the hashing threads busy by trying a new name each time. So we check
+//! the logins from one address one at a time, and those from other addresses wait behind at most
+//! one of them. That also stops a burst of concurrent guesses from all passing the limit before the
+//! first failure is counted.
 
 use crate::api::sha256;
 use crate::lock;
@@ -32,7 +33,7 @@ pub(super) struct Logins {
 #[derive(PartialEq, Eq, Hash)]
 struct Guesser {
     address: IpAddr,
-    /// The name itself may be long.
+    /// We store a hash, because the client may send a very long name.
     name_sha256: String,
 }
 

@@ -104,7 +104,7 @@ pub(crate) struct Server {
 pub(crate) struct Client {
     pub(crate) caller: Caller,
     pub(crate) address: IpAddr,
-    /// The port is closed to this client, unless `auth enable` is in effect.
+    /// Whether we must refuse this client, unless `auth enable` is in effect.
     pub(crate) needs_auth_enabled: bool,
     /// Whether the client has shown a certificate from our CA, even if that names no user.
     pub(crate) has_certificate: bool,

@@ -71,7 +71,7 @@ impl Server {
         let upload = NamedTempFile::new_in(dir).map_err(unusable)?;
         let mut file = tokio::fs::File::from_std(upload.reopen().map_err(unusable)?);
         file.write_all(&first.bytes).await.map_err(unusable)?;
-        // The first piece only has the token, and the second one shows what kind of file this is.
+        // If the first piece only has the token, we check the file's type on the second one.
         if first.bytes.is_empty()
             && let Some(piece) = pieces.message().await?
         {

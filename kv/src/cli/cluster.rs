@@ -56,7 +56,8 @@ async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, F
         }
         responses.push((member, status));
     }
-    // A closed port only answers on loopback, which is not the address that its node advertises.
+    // A node without authentication refuses clients at its advertised address, and only answers on
+    // loopback. So we also try the endpoints that the user has given us.
     if denial.is_some() {
         for node in client.each() {
             let Ok(response) = quick_status(&node).await else { continue };

@@ -34,14 +34,14 @@ pub(super) struct Started {
     pub(super) replica: Replica,
     pub(super) etcd_data: EtcdData,
     pub(super) bootstrap_token: Option<String>,
-    /// The library only listens at one of the Raft addresses.
+    /// The listeners for our other Raft addresses, because the library only binds one of them.
     pub(super) further_listeners: Vec<TcpListener>,
 }
 
 /// Binds all Raft addresses but one, and returns that one for the library.
 ///
-/// The library demands TLS or a secret by the address at which it listens, and then applies them to
-/// all ports. So if any address is beyond loopback, the library has to get such an address.
+/// The library decides from its own listening address whether it requires TLS or a secret, and then
+/// applies that to all ports. So if any address is not loopback, we must give it such an address.
 fn bind_further_ports(addresses: &[String]) -> io::Result<(String, Vec<TcpListener>)> {
     let bind = |address: &String| -> io::Result<TcpListener> {
         let explain = |error| io::Error::other(format!("cannot listen on {address}: {error}"));

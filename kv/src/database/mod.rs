@@ -340,7 +340,8 @@ impl Database {
         Changes(store)
     }
 
-    /// While the result is alive, the leader sends each write to this node at once.
+    /// While the returned subscription is alive, the leader sends each write to this node without
+    /// delay.
     pub(crate) fn stay_prompt(&self) -> Option<little_raft_cluster::Subscription> {
         self.replica.with(Handle::subscribe)
     }

@@ -51,7 +51,8 @@ pub fn translate(flags: &Flags, known: Option<&Identity>) -> Result<Translation,
     let mut warnings = flags.check()?;
     let mut config = Config::new("etcd", Vec::new(), &flags.data_dir());
     config.replaces_etcd = true;
-    // The default is loopback, so whoever names another URL to listen on has asked for an open port.
+    // etcd listens on loopback by default, so a user who sets another URL wants to serve other
+    // machines, even without authentication.
     config.allows_anonymous_clients = true;
     let token = flags.get("initial-cluster-token").filter(|token| *token != CLUSTER_TOKEN);
     config.cluster_token = token.map(String::from);

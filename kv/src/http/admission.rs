@@ -31,19 +31,19 @@ const PUBLIC_METHODS: [&str; 6] = [
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Senders {
     Users,
-    /// Those who have not authenticated may only send a small one.
+    /// Unauthenticated clients may send it too, but only with a small body.
     Anybody,
 }
 
 impl Senders {
-    /// For the gRPC method at `path`.
+    /// Who may call the gRPC method at `path`.
     pub(super) fn of(path: &str) -> Senders {
         let is_public = PUBLIC_METHODS.iter().any(|public| path.starts_with(public));
         if is_public { Senders::Anybody } else { Senders::Users }
     }
 }
 
-/// Fails if the port is closed to this client.
+/// Fails if we only serve this client with authentication, and `auth enable` is not in effect.
 pub(super) async fn check_port(server: &Server, client: &Client) -> Result<(), Status> {
     if !client.needs_auth_enabled {
         return Ok(());

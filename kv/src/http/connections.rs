@@ -320,7 +320,8 @@ impl Accepted {
             }
             let connection = Arc::downgrade(activity);
             let mut caller = port.server.caller(request.headers(), common_name);
-            // Otherwise, `auth disable` would give everything to a request that we have let in.
+            // We only admit this client because authentication is on. If `auth disable` ran before
+            // its request, the request would otherwise get full access without a user.
             caller.requires_user |= needs_auth_enabled;
             let client = Arc::new(Client {
                 caller,
@@ -345,7 +346,8 @@ impl Accepted {
         // An outsider closes the connection after each response, so that the client's next request
         // can reach another node.
         builder.http1().max_buf_size(PIECE).keep_alive(!port.server.database.is_outsider());
-        // Otherwise HTTP/1 would copy each piece, and that copy would be outside the budget.
+        // Without vectored writes, HTTP/1 would copy each piece into a buffer that our memory
+        // budget does not count.
         builder.http1().writev(true);
         builder
             .http2()
@@ -387,7 +389,8 @@ struct Outgoing {
     _busy: Busy,
 }
 
-/// A part of a response, which tells the budget that the client is still reading as it is sent.
+/// A part of a response. As it is sent, it tells the memory budget that the client is still
+/// reading.
 struct Piece {
     bytes: Bytes,
     client: Arc<Client>,

@@ -1,4 +1,4 @@
-//! Counts the parts of a request before we build it.
+//! Counts the elements of a request before we decode it.
 //!
 //! An empty compare takes two or three bytes on the wire, and over a hundred in memory. So a request
 //! that is well within the limit on its size could take hundreds of megabytes, only to be refused
@@ -9,8 +9,8 @@ use crate::config::Limits;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use tonic::Status;
 
-/// With nesting, a transaction may have ten times `transaction_steps`, and no step has as many as 25
-/// fields.
+/// With nesting, a transaction may have ten times `transaction_steps` steps, and each has fewer
+/// than 25 fields. So a valid request has fewer than 250 elements per allowed step.
 const ELEMENTS_PER_STEP: usize = 256;
 /// The number of the field `request_txn` in a `RequestOp`.
 const NESTED_TXN: u32 = 4;

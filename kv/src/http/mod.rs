@@ -65,7 +65,7 @@ const JSON_PATHS: [&str; 2] = ["/v3/", "/v3beta/"];
 /// The paths that need no authentication. The monitoring port serves only these.
 const MONITORING_PATHS: [&str; 6] =
     ["/metrics", "/livez", "/healthz", "/health", "/readyz", "/version"];
-/// The paths that even a closed client port serves.
+/// The health probes, which we serve even to clients that `admission` would refuse.
 const PROBE_PATHS: [&str; 4] = ["/livez", "/healthz", "/health", "/readyz"];
 
 /// What a port serves.

@@ -108,7 +108,7 @@ fn describe_promotion(member: &MemberHealth) -> Option<String> {
     ))
 }
 
-/// `None` unless the member's latest check keeps `wait` from succeeding.
+/// Explains why the member's latest state comparison keeps `wait` from succeeding, if it does.
 fn describe_check(member: &MemberHealth) -> Option<String> {
     let address = &member.address;
     match member.last_check {

@@ -1,4 +1,4 @@
-//! The help texts of the metrics. A test checks that the README has the same.
+//! The help texts of the metrics. A test checks that they match the README.
 
 pub(crate) fn help_for(name: &str) -> &'static str {
     match name {

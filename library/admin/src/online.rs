@@ -299,7 +299,8 @@ impl Client<'_> {
                 Phase::Diverged => {
                     *divergence.get_or_insert(health.reason.clone()) != health.reason
                 }
-                // The leader's report may still have a check of the old data.
+                // The leader may still report a check of the replaced data, so we only count later
+                // ones.
                 _ => own_check(&health).is_some_and(|it| it.differs && it.index > began_at),
             };
             if differs_again && health.is_disputed {
@@ -362,8 +363,8 @@ impl Client<'_> {
         let mut term_began = Instant::now();
         loop {
             let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
-            // A request is lost if the leader changes, or a member restarts. So is what the leader
-            // has found out about the order.
+            // A new leader knows neither our request nor whether the states differed in their
+            // order, so we ask again in each new term. A member's restart also loses the request.
             if term.replace(health.term) != Some(health.term) {
                 index = index.max(health.commit);
                 term_began = Instant::now();
@@ -549,8 +550,8 @@ fn own_check(health: &Health) -> Option<LastCheck> {
     member_at(health, Some(&health.address))?.last_check
 }
 
-/// Another member that is serving, or only waits for the end of a dispute, and a voter if there is
-/// one.
+/// Picks another member that is serving, or that only waits for a dispute about the state to be
+/// resolved. Prefers a voter.
 fn healthy_peer(health: &Health) -> Option<&MemberHealth> {
     let is_disputing = |it: &MemberHealth| {
         it.phase == Phase::Loading && it.last_check.is_some_and(|it| it.differs)

@@ -1,7 +1,7 @@
-//! A connection carries one request and one response, each as a line of JSON. Requests that
-//! involve a backup have more, because the program may run as another user or see other files than
-//! the operator. It answers them with `Ready`, and the client passes it an open file. After a
-//! `Backup`, the client also sends a `Done`, once it has put the new backup in its place.
+//! A connection carries one request and one response, each as a line of JSON. Requests that involve
+//! a backup take more steps, because the program may run as another user or see other files than
+//! the operator. The program answers them with `Ready`, and the client passes it an open file.
+//! After a `Backup`, the client also sends `Done`, once it has moved the new backup into place.
 
 use little_raft_cluster::health::Health;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
@@ -55,7 +55,7 @@ pub(crate) enum Action {
     Check,
     ReplaceData,
     KeepGroup,
-    /// With the program's own copy of the backup to start from, if any.
+    /// Has the path of the program's own copy of the backup to start from, if any.
     Bootstrap(Option<PathBuf>),
 }
 

@@ -63,7 +63,7 @@ struct Server {
     bootstrap_check: Mutex<Option<BootstrapCheck>>,
     /// Held while a signal stops the replicas, so that `main` does not return before they have saved.
     stopping: Mutex<()>,
-    /// Set by a signal. A replica whose start ends after that is stopped at once.
+    /// Set by a signal. A replica that finishes starting afterwards is stopped at once.
     must_stop: AtomicBool,
     is_closing: AtomicBool,
 }
@@ -368,7 +368,8 @@ impl Server {
         Ok(AdminResponse::Done)
     }
 
-    /// Works on a copy of the client's file, which may be a pipe, and is read several times.
+    /// Bootstraps a group from the client's backup. We copy the file first, because it may be a
+    /// pipe, and we have to read it several times.
     fn bootstrap_from(
         &self, group: &str, name: &str, stream: &UnixStream,
     ) -> StoreResult<AdminResponse> {

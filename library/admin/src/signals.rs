@@ -16,7 +16,7 @@ use std::{io, process, thread};
 /// SIGHUP is left alone, because a handler for it would undo `nohup`.
 const FATAL_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
 
-/// From now on, SIGINT and SIGTERM end the process after they have deleted our scratch copies.
+/// Makes SIGINT and SIGTERM delete our temporary copies of the data before they end the process.
 ///
 /// # Errors
 /// If the handler cannot be installed, or no thread can be started.

@@ -14,7 +14,7 @@ pub fn escape(text: &str) -> String {
     escaped
 }
 
-/// Joins lines, each of which stays one line.
+/// Escapes each line and joins them, so that no line can contain a line break of its own.
 pub fn escape_lines(lines: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     Vec::from_iter(lines.into_iter().map(|line| escape(line.as_ref()))).join("\n")
 }

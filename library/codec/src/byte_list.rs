@@ -1,6 +1,7 @@
-//! Serde presents a `Vec<u8>` as a list of numbers, and handling those one by one would cost many
-//! times as much as a string does. So we read such a list in one piece, write it in a loop that the
-//! compiler can vectorize, and look the hashes of its bytes up in a table. No result changes.
+//! Fast paths for `Vec<u8>`. Serde presents it as a list of numbers, and handling those one by one
+//! would cost many times as much as a string does. So we read such a list in one piece, write it in
+//! a loop that the compiler can vectorize, and look up the hashes of its bytes in a table. The
+//! results are the same as on the slow path.
 
 use castaway::cast;
 use postcard::ser_flavors::Flavor;
@@ -14,8 +15,8 @@ pub(crate) fn is_byte<T>() -> bool {
     type_name::<T>() == "&u8"
 }
 
-/// Whether [`from_bytes`] can make a `V`. Unlike a type's name, this is exact, so we never bypass
-/// the `Deserialize` of any other type.
+/// Whether `V` is a `Vec<u8>` or an `Option` of one. We compare the types themselves, and not their
+/// names, so we never bypass the `Deserialize` of some other type.
 #[inline(always)]
 pub(crate) fn is_byte_list<V>() -> bool {
     from_bytes::<V>(&[]).is_some()
@@ -39,8 +40,9 @@ pub(crate) fn sum_of_bytes(bytes: impl Iterator<Item: Serialize>, hashes: &[u64;
     bytes.fold(0, |sum, entry| sum.wrapping_add(hashes[usize::from(as_byte(&entry))]))
 }
 
-/// Serializing an entry is the only way to get at its value. The optimizer reduces the serialization
-/// to a single load. `postcard::serialize_with_flavor` would only be inlined with LTO.
+/// Returns the value of a list entry that is known to be a `u8`. Generic code can only get at it by
+/// serializing it, which the optimizer reduces to a single load. We avoid
+/// `postcard::serialize_with_flavor`, because it would only be inlined with LTO.
 #[inline(always)]
 pub(crate) fn as_byte(entry: &impl Serialize) -> u8 {
     let mut serializer = postcard::Serializer::from_flavor(LastByte(0));
@@ -48,7 +50,8 @@ pub(crate) fn as_byte(entry: &impl Serialize) -> u8 {
     serializer.finalize().unwrap_or_default()
 }
 
-/// Postcard's own outputs are not inlined into other packages.
+/// A postcard output that only keeps the last byte written. Postcard's own outputs would be slower,
+/// because they are not inlined into other crates.
 struct LastByte(u8);
 
 impl Flavor for LastByte {

@@ -40,14 +40,14 @@ pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, CodecError> {
     Ok(digest_of(value)?)
 }
 
-/// What a simulation compares of two states, also across releases.
+/// The digests by which a simulation compares two states, which may be from different releases.
 #[derive(Clone, Copy, Debug)]
 pub struct StateDigest {
     /// A digest that ignores the order within lists and strings, because a `HashSet` may be written
     /// as either.
     pub in_any_order: u64,
-    /// A digest in which order counts. It is `None` if nobody has asked for it, or if we have seen
-    /// that the order is arbitrary, which we cannot always see.
+    /// A digest in which order counts. It is `None` if it was not requested, or if the state is
+    /// known to have an arbitrary order. We cannot always detect an arbitrary order.
     pub in_order: Option<u64>,
     /// About how many bytes the encoded state has, if we know that. Equal states may have different
     /// sizes.
@@ -55,7 +55,8 @@ pub struct StateDigest {
 }
 
 impl StateDigest {
-    /// Whether two states agree in their order too. If not, they very likely differ.
+    /// Whether both digests match, ignoring `in_order` if either side lacks it. If they don't, the
+    /// states very likely differ.
     pub fn matches_in_order(self, other: StateDigest) -> bool {
         self.in_any_order == other.in_any_order
             && self.in_order.zip(other.in_order).is_none_or(|(own, other)| own == other)
@@ -85,11 +86,12 @@ pub fn digest_in_order(value: &impl Serialize) -> Result<u64, CodecError> {
     Ok(structure_of(value, Between::Releases, MAX_STATE_DEPTH)?.digest)
 }
 
-/// The fields in which two values differ, apart from their order. Pass two loads of the same bytes,
-/// to find a part that each copy writes differently, such as its own address.
+/// The fields in which two values differ, ignoring order. Pass two copies that were decoded from
+/// the same bytes, to find fields that serialize differently in each copy, such as a memory
+/// address.
 ///
 /// # Errors
-/// If a value cannot be serialized. Their depths must have been checked.
+/// If a value cannot be serialized. The caller must have checked that neither is nested too deeply.
 pub fn varying_fields<V: Serialize>(one: &V, other: &V) -> Result<Fields, CodecError> {
     let differences = |one: &Inventory, other: &Inventory| {
         let differs = |it: &&FieldPath| other.get(it.id).map_or(0, |other| other.sum) != it.sum;
@@ -100,8 +102,9 @@ pub fn varying_fields<V: Serialize>(one: &V, other: &V) -> Result<Fields, CodecE
     Ok(&differences(&one, &other) | &differences(&other, &one))
 }
 
-/// Hashes a state without what is directly in the `exempt` fields. That is slower than
-/// [`digest_of_state`], and misses two entries of a list that have swapped a value.
+/// Hashes a state without the `exempt` fields, but still with the fields that are nested in them.
+/// This is slower than [`digest_of_state`], and does not notice if two entries of a list swap the
+/// values of a field.
 ///
 /// # Errors
 /// As for [`varying_fields`].
@@ -119,7 +122,8 @@ pub type FieldDigests = BTreeMap<String, u64>;
 /// a handwritten `Serialize` turns into one of those can make equal values differ.
 ///
 /// Another release may keep the same data in other containers, and so hash it differently. Each key
-/// therefore also says what has counted as ordered, in its field and around it.
+/// therefore ends in a hash of what we treated as ordered, in that field and the enclosing ones.
+/// Only digests with equal keys are comparable.
 ///
 /// # Errors
 /// As for [`varying_fields`].

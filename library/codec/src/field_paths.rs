@@ -1,4 +1,5 @@
-//! The result of an [inventory](crate::inventory): how often each field path occurs, and what is in it.
+//! The result of an [inventory](crate::inventory): for each field path, such as
+//! `users.address.street`, how often it occurs in a value, and a checksum of its contents.
 
 use crate::structure::{mix, mix_bytes};
 use crate::values::MAX_DEPTH;
@@ -7,16 +8,17 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::{array, iter};
 
-/// The ID of a field path, which is a hash of the names on the way to that field path.
+/// The ID of a field path, which is a hash of the names along that path.
 pub(crate) type FieldPathID = u32;
 
-/// The field path of the value as a whole.
+/// The empty path, which stands for the whole value.
 pub(crate) const ROOT: FieldPathID = 0;
 
-/// Most commands have no more field paths than this.
+/// The initial capacity of a [`Tally`]. Most commands have no more field paths than this.
 const USUAL_FIELD_PATHS: usize = 12;
 
-/// Enough that the field paths of one row of a state rarely share a hint.
+/// The size of a [`Tally`]'s lookup cache. The fields of one struct rarely collide in this many
+/// slots.
 const HINTS: usize = 128;
 
 /// The name of a field or a variant. Nearly all names are constants, which we need not copy.
@@ -30,45 +32,45 @@ pub type Fields = BTreeSet<String>;
 pub(crate) struct Cursor {
     /// A hash of the fields and variants that lead here.
     path: u64,
-    /// The field that we are in.
+    /// The path of the innermost field that we are in.
     pub(crate) field_path: FieldPathID,
 }
 
 impl Cursor {
     pub(crate) const START: Cursor = Cursor { path: 0, field_path: ROOT };
-    /// The steps to the next part of a tuple, and to a key of a map.
+    /// Pseudo-names that extend a path by the next element of a tuple, or by a key of a map.
     pub(crate) const NEXT_IN_TUPLE: &str = ",";
     pub(crate) const KEY: &str = ":";
 
-    /// Continues the path with the name of a field or a variant, or with another step.
+    /// Extends the path by the name of a field or a variant, or by one of the pseudo-names above.
     #[inline(always)]
     pub(crate) fn within(self, name: &str) -> Cursor {
         Cursor { path: mix(self.path, mix_bytes(name.as_bytes())), ..self }
     }
 
-    /// The field path of the field or the variant whose name ends the path.
+    /// The ID for the field or the variant that was last passed to [`within`](Self::within).
     #[inline]
     pub(crate) fn field_path_id(self) -> FieldPathID {
         (self.path as FieldPathID).max(ROOT + 1)
     }
 
-    /// Enters the field whose name ends the path.
+    /// Enters the field that was last passed to [`within`](Self::within).
     #[inline]
     pub(crate) fn into_field(self) -> Cursor {
         Cursor { field_path: self.field_path_id(), ..self }
     }
 }
 
-/// A footer lists these fields in this order.
+/// One entry of an inventory. Footers store this struct with postcard, so don't reorder its fields.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct FieldPath {
     pub(crate) id: FieldPathID,
     pub(crate) name: Name,
     pub(crate) kind: Kind,
-    /// The field path of the enclosing field.
+    /// The ID of the enclosing field.
     pub(crate) parent: FieldPathID,
     pub(crate) count: Count,
-    /// The sum of the hashes of all that is in this field, but not in a field further down.
+    /// The sum of the hashes of the values in this field, not counting those in nested fields.
     #[serde(with = "low_half")]
     pub(crate) sum: u64,
 }
@@ -95,7 +97,7 @@ impl Count {
     }
 }
 
-/// The field paths of a value, in the order of their IDs.
+/// All field paths that occur in a value, sorted by ID.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Inventory(pub(crate) Vec<FieldPath>);
 
@@ -104,7 +106,8 @@ impl Inventory {
         self.0.get(self.0.binary_search_by_key(&id, |field_path| field_path.id).ok()?)
     }
 
-    /// Returns the outermost field path that is faulty and not unchecked, with its path.
+    /// Returns the outermost entry for which `is_faulty` holds, with its dotted path. Skips
+    /// everything within the `unchecked` fields.
     pub(crate) fn find(
         &self, unchecked: &[&str], is_faulty: impl Fn(&FieldPath) -> bool,
     ) -> Option<(String, &FieldPath)> {
@@ -115,7 +118,7 @@ impl Inventory {
             .min_by_key(|(path, field_path)| (path.len(), field_path.kind == Kind::Variant))
     }
 
-    /// The names of the fields that lead to a field path, such as `users.address.street`.
+    /// Spells out a field path with dots, such as `users.address.street`. Variants are left out.
     pub(crate) fn path_of(&self, field_path: &FieldPath) -> String {
         let fields = self.ancestry(field_path).filter(|field_path| field_path.kind == Kind::Field);
         let mut names = Vec::from_iter(fields.map(|field_path| &*field_path.name));
@@ -123,7 +126,7 @@ impl Inventory {
         names.join(".")
     }
 
-    /// The field paths within `outer`, or at it, that have the same name as `field_path`.
+    /// The paths at or below `outer` that end in the same name as `field_path`.
     pub(crate) fn namesakes(
         &self, field_path: &FieldPath, outer: FieldPathID,
     ) -> impl Iterator<Item = &FieldPath> + Clone {
@@ -132,7 +135,7 @@ impl Inventory {
         self.0.iter().filter(|it| it.name == field_path.name).filter(is_within)
     }
 
-    /// A field path, and the fields around it from the inside out.
+    /// Yields `field_path`, then its parent, and so on, without the root.
     pub(crate) fn ancestry<'a>(
         &'a self, field_path: &'a FieldPath,
     ) -> impl Iterator<Item = &'a FieldPath> {
@@ -176,14 +179,15 @@ pub(crate) struct Occurrences<const N: usize> {
     pub(crate) sums: [u64; N],
 }
 
-/// Adds up the occurrences of field paths. For the few field paths of a command, a `BTreeMap` would cost more
-/// than the rest of the encoding.
+/// Builds an inventory by adding up the occurrences of each field path. A command has so few paths
+/// that a `BTreeMap` would cost more than the rest of the encoding.
 pub(crate) struct Tally<const N: usize> {
-    /// The first `sorted` field paths are in order, and differ. The others are merged into them as soon as
-    /// they are as many, so an occurrence takes logarithmic time.
+    /// The first `sorted` entries are sorted by ID and have no duplicates. New entries are
+    /// appended, and merged in once there are as many new as sorted ones, so adding one takes
+    /// amortized logarithmic time.
     field_paths: Vec<Occurrences<N>>,
     sorted: usize,
-    /// Where we have last seen a field path, by the lowest bits of its ID. This is only a hint.
+    /// A cache from the lowest bits of an ID to its index in `field_paths`. It may be out of date.
     positions: [u16; HINTS],
 }
 

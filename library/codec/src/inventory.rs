@@ -1,14 +1,14 @@
 //! Lists what a value contains, in a form that two versions of a program can compare.
 //!
-//! A *field path* is a field or a variant, together with the fields and variants on the way to it, such
-//! as `users → address → street`. All users' streets are in the same field path. For each field path, the
-//! inventory says how often it occurs, and has the sum of the hashes of everything that is directly
-//! in it. A sum does not care about order, and the hash of a number does not care about its width.
-//! So if another version has read the value without loss, its inventory has the same counts and
-//! sums in the same field paths, whatever field paths it has added.
+//! A *field path* names a field or a variant by all fields and variants that lead to it, such as
+//! `users → address → street`. The streets of all users share that one path. For each path, the
+//! inventory says how often it occurs, and has the sum of the hashes of the values directly in it.
+//! A sum does not care about order, and the hash of a number does not care about its width. So if
+//! another version has read the value without loss, its inventory has the same count and sum for
+//! each of the writer's paths, even if it has added paths of its own.
 //!
-//! We take the inventory with a serializer that writes nothing. Its [`Measure`] says what the sums
-//! cover. A snapshot needs three measures, so a walk adds up `N` sums side by side.
+//! We take the inventory by walking the value with a serializer that writes nothing. A [`Measure`]
+//! says what goes into the sums. A snapshot needs three measures, so one walk computes `N` sums.
 
 use crate::byte_list::{as_byte, is_byte};
 use crate::field_paths::{
@@ -28,7 +28,7 @@ use std::{array, iter};
 /// The measures of a [`Survey`].
 const SURVEYED: [Measure; 3] = [Measure::Values, Measure::Content, Measure::Arrangement];
 
-/// Takes the inventory of a value, whose depth must have been checked.
+/// Takes the inventory of a value. The caller must have checked that it is not nested too deeply.
 pub(crate) fn inventory_of(value: &impl Serialize, measure: Measure) -> Result<Inventory, String> {
     Ok(arrangement_of(value, measure)?.sums)
 }
@@ -39,7 +39,7 @@ pub(crate) fn content_of(value: &impl Serialize) -> Result<Inventory, String> {
     Ok(content.sums)
 }
 
-/// Takes the inventory for a measure that follows order.
+/// Takes the inventory for a measure that is sensitive to order.
 pub(crate) fn arrangement_of(
     value: &impl Serialize, order: Measure,
 ) -> Result<Arrangement, String> {
@@ -47,7 +47,8 @@ pub(crate) fn arrangement_of(
     Ok(arrangement)
 }
 
-/// What the footer and the seal of a snapshot are made of.
+/// The three inventories from which we build a snapshot's footer and its seal (the content
+/// checksums).
 pub(crate) struct Survey {
     pub(crate) values: Inventory,
     pub(crate) content: Inventory,
@@ -60,15 +61,17 @@ pub(crate) fn survey_of(value: &impl Serialize) -> Result<Survey, String> {
     Ok(Survey { values: values.sums, content: content.sums, arrangement })
 }
 
-/// An inventory, and what has counted as ordered in it. Two sums of a field path are only comparable if the
-/// same things were ordered in all field paths [around](Self::around) it.
+/// An inventory, with a record of which lists we treated as ordered. Two versions can only compare
+/// their sums for a field if they treated the same lists as ordered, in that field and in all
+/// fields [around](Self::around) it.
 pub(crate) struct Arrangement {
     pub(crate) sums: Inventory,
     ordered: BTreeMap<FieldPathID, u64>,
     recursions: BTreeSet<Recursion>,
 }
 
-/// A type that began in the field path `outer` occurs again in the field path `inner`.
+/// A recursive type, which first occurs in the field `outer`, and again in the nested field
+/// `inner`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Recursion {
     outer: FieldPathID,
@@ -76,12 +79,14 @@ struct Recursion {
 }
 
 impl Arrangement {
-    /// The entries of a field path's ordered lists, plus 2³² for each byte in a list of bytes.
+    /// How many entries the ordered lists in this field have. Each byte of a byte list counts as
+    /// 2³².
     pub(crate) fn ordered_in(&self, id: FieldPathID) -> u64 {
         self.ordered.get(&id).copied().unwrap_or(0)
     }
 
-    /// The field path in which the outermost recursive type begins that has this field path of `inventory`.
+    /// If `field_path` of `inventory` lies within a recursive type, returns the field in which the
+    /// outermost such type first occurs.
     pub(crate) fn recursive_type_around(
         &self, field_path: &FieldPath, inventory: &Inventory,
     ) -> Option<FieldPathID> {
@@ -89,7 +94,8 @@ impl Arrangement {
         around.filter(|id| self.recursions.iter().any(|it| it.outer == *id)).last()
     }
 
-    /// A field path, and all field paths whose lists may contain it.
+    /// `field_path` and all fields whose lists may contain it: its ancestors, and the fields in
+    /// which an enclosing type recurses.
     pub(crate) fn around(&self, field_path: &FieldPath) -> BTreeSet<FieldPathID> {
         let ancestry = |id| self.sums.get(id).into_iter().flat_map(|it| self.sums.ancestry(it));
         let mut around = BTreeSet::from([ROOT]);
@@ -109,7 +115,7 @@ struct Walk<const N: usize> {
     measures: [Measure; N],
     counts_none: bool,
     field_paths: RefCell<Tally<N>>,
-    /// These two belong to the measure that follows order, of which there is at most one.
+    /// `ordered` and `recursions` are for the order-sensitive measure. A walk has at most one.
     ordered: RefCell<BTreeMap<FieldPathID, u64>>,
     recursions: RefCell<BTreeSet<Recursion>>,
 }
@@ -172,9 +178,9 @@ struct Context<'a, const N: usize> {
     outer: Option<&'a Enclosing<'a>>,
     /// Each measure's sum for this occurrence of the field that we are in.
     sums: &'a Cell<[u64; N]>,
-    /// For each measure, an odd number by which we multiply each hash. It stands for the keys that
-    /// lead here, so the sum changes if two keys swap their values. It is 1 unless the measure
-    /// follows keys, and 0 if the measure has no sums.
+    /// For each measure, an odd number by which we multiply each hash. It is derived from the keys
+    /// that lead here, so the sum changes if two keys swap their values. It is 1 if the measure
+    /// does not depend on keys, and 0 if the measure has no sums.
     salts: [u64; N],
     /// The type of the value that is being serialized.
     rust_type: &'static str,
@@ -183,14 +189,14 @@ struct Context<'a, const N: usize> {
 /// Serializes the parts of a collection or a struct.
 struct Parts<'a, const N: usize> {
     context: Context<'a, N>,
-    /// The type of this value, if it has a name and is not inside of itself.
+    /// The type of this value, or `None` if it has no name or is a recursive occurrence.
     own_type: Option<Enclosing<'a>>,
     /// Whether this is a struct with `#[serde(flatten)]`, which serde presents as a map of unknown
     /// length.
     is_flattened: bool,
     /// Whether this is a list whose order counts.
     is_ordered: bool,
-    /// How many parts we have had.
+    /// How many parts we have serialized so far.
     count: u64,
     /// In a map, the digest of the key whose value comes next.
     key: u64,
@@ -232,7 +238,7 @@ impl<'a, const N: usize> Context<'a, N> {
         }
     }
 
-    /// Mixes a hash into the salts of the measures that follow it.
+    /// Mixes `hash` into the salt of each measure for which `follows` returns true.
     #[inline(always)]
     fn salted(mut self, hash: u64, follows: impl Fn(Measure) -> bool) -> Context<'a, N> {
         for (index, salt) in self.salts.iter_mut().enumerate() {
@@ -250,8 +256,8 @@ impl<'a, const N: usize> Context<'a, N> {
         self.salted(mix_bytes(name.as_bytes()), Measure::depends_on_keys)
     }
 
-    /// Enters a named type. A type that contains itself starts over where it first began, or a tree
-    /// would have a field path for each node.
+    /// Enters a named type. If we are already inside that type, we reset the path to its first
+    /// occurrence. Otherwise a tree would have a separate field path for each node.
     #[inline(always)]
     fn enter(&mut self, name: &'static str) -> Option<Enclosing<'a>> {
         if name.is_empty() {
@@ -319,7 +325,8 @@ impl<'a, const N: usize> Context<'a, N> {
         Parts { is_ordered, ..self.parts("", None) }
     }
 
-    /// Adds the entries of a `Vec<u8>`. A measure without a table follows their order.
+    /// Adds the entries of a `Vec<u8>`. If a measure has no lookup table, we hash each byte
+    /// together with its position.
     #[inline]
     fn add_byte_list(self, bytes: impl Iterator<Item = u8>, is_ordered: bool) {
         let tables: [_; N] =
@@ -443,7 +450,8 @@ impl<'a, const N: usize> Serializer for Context<'a, N> {
 
     #[inline]
     fn serialize_none(self) -> Done {
-        // Without a salt, a seal can tell how many `None`s another version leaves out.
+        // We don't salt a `None`, so each one adds the same constant. That lets the check of a seal
+        // allow for the `None`s that another version skips.
         if self.walk.counts_none {
             Context { salts: [1; N], ..self }.add(Measure::of_none);
         }
@@ -569,14 +577,15 @@ impl<const N: usize> SerializeSeq for Parts<'_, N> {
     }
 }
 
-/// Implements the traits for values whose parts have a position, which belongs to their path.
+/// Implements the traits for tuples and the like, where an element's position is part of its path.
 macro_rules! unnamed_parts {
     ($($trait:ident: $method:ident;)*) => {$(
         impl<const N: usize> ser::$trait for Parts<'_, N> {
             end!();
 
             fn $method<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
-                // A tuple of zeros is empty.
+                // The measures that ignore zeros must not count the elements either, so that a
+                // tuple of zeros adds nothing.
                 self.context.add(|measure| u64::from(!measure.depends_on_keys()));
                 self.context = self.context.within(Cursor::NEXT_IN_TUPLE);
                 self.inside().visit(value)

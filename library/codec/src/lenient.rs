@@ -20,7 +20,7 @@ pub(crate) struct Lenient<T> {
 
 impl<T> Lenient<T> {
     pub(crate) fn new(inner: T) -> Lenient<T> {
-        // A variant with fields takes two of these levels, and one without takes one.
+        // A variant with fields uses two levels of `depth`, and one without fields uses one.
         Lenient { inner, depth: 2 * MAX_DEPTH + 1 }
     }
 }

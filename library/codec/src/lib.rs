@@ -1,11 +1,14 @@
 #![doc = include_str!("../README.md")]
 
-// `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make sure
-// that a reader with other types knows all names, and reads through `lenient`. `compact` is a quicker
-// format for commands, which falls back on `named`. `snapshot` adds a `seal` to a whole state, and
-// `digests` compares two states. `measure` says what an inventory adds up, and `field_paths` holds the
-// result. `byte_list` speeds up a `Vec<u8>`. `outline` tells a test where two values differ.
-// `blocks` holds a large encoded value.
+// A map of the modules:
+// * `values` writes and reads a value, `structure` hashes it, and `blocks` holds a large encoding.
+// * `named` appends an `inventory` of the value's fields, so that a reader with other types notices
+//   any field that it lacks. It reads through `lenient`.
+// * `measure` says what an inventory hashes, and `field_paths` holds the result.
+// * `compact` is a faster format for commands, which falls back on `named`.
+// * `snapshot` encodes a whole state, and `seal` adds a checksum of each field's content.
+// * `digests` compares two states, and `outline` tells a test where two values differ.
+// * `byte_list` has fast paths for `Vec<u8>`.
 
 mod blocks;
 mod byte_list;

@@ -6,9 +6,10 @@ use std::sync::LazyLock;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Measure {
-    /// Nothing, so that we only count the names. That is enough for the footer of a command.
+    /// Hashes nothing, so the inventory only counts names. That is enough for the footer of a
+    /// command.
     Names,
-    /// Each value as it is, wherever it is in its field. The footer of a state has these sums.
+    /// Hashes each value, regardless of its key or position. The footer of a state has these sums.
     Values,
     /// The types and the lengths, and whether each number or string is empty. A value that has lost
     /// a field or a variant has another shape, whereas "-0.00" has the shape of "0.00".
@@ -19,12 +20,12 @@ pub(crate) enum Measure {
     Content,
     /// Like `Content`, but order counts in the types that [keep it](keeps_order).
     Order,
-    /// Like `Order`, but for all that may have an order: each string, and each list that is written
-    /// from a type that keeps its order. A seal has these sums too.
+    /// Like `Order`, but order also counts in every string, and in every list that a custom
+    /// `Serialize` produces from an ordered type. A seal has these sums too.
     Arrangement,
 }
 
-/// What each byte adds to the sum of a list, where each entry also counts as 1.
+/// Lookup tables for what each byte of a list adds to the sum: its hash, plus 1 for being an entry.
 static BYTE_VALUES: LazyLock<[u64; 256]> = LazyLock::new(|| byte_table(Measure::Values));
 static BYTE_CONTENTS: LazyLock<[u64; 256]> = LazyLock::new(|| byte_table(Measure::Content));
 
@@ -55,7 +56,8 @@ impl Measure {
     }
 
     pub(crate) fn of_float(self, number: f64) -> u64 {
-        // A field may have been an integer in another version.
+        // Hash a whole number like an integer, because another version may use an integer type
+        // here.
         if number.fract() == 0.0 && number.abs() < u128::MAX as f64 {
             return self.of_integer(number < 0.0, number.abs() as u128);
         }
@@ -82,7 +84,7 @@ impl Measure {
 
     pub(crate) fn of_bytes(self, bytes: &[u8]) -> u64 {
         match self {
-            // Another version may have a `Vec<u8>` here.
+            // Hash it like a list of numbers, because another version may have a `Vec<u8>` here.
             Measure::Content => {
                 let table = &*BYTE_CONTENTS;
                 bytes.iter().fold(0, |sum, byte| sum.wrapping_add(table[usize::from(*byte)]))
@@ -97,7 +99,8 @@ impl Measure {
 
     #[inline]
     pub(crate) fn of_none(self) -> u64 {
-        // Only one of two versions may have this field at all.
+        // The order-sensitive measures ignore a `None`, because the other version may lack the
+        // field.
         if self.follows_order() || self == Measure::Names { 0 } else { mix(0, 3) }
     }
 

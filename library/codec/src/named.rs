@@ -8,10 +8,10 @@
 //! value, as `values` writes it | footer, and any seal, in postcard | their length: u32
 //! ```
 //!
-//! Without a [`Seal`], the reader does not compare values, because a value that was read correctly
-//! need not be written the same way again. And the writer only lists the names that it gets back when it reads the
-//! value itself. So a program can read what it has written, unless its types come up with other
-//! names each time.
+//! Unless there is a [`Seal`] with checksums of the content, the reader only compares names,
+//! because a value that was read correctly may still serialize differently the second time. The
+//! writer also decodes its own output, and only lists the names that survive. So a program can
+//! always read what it has written, unless its types produce different names each time.
 
 use crate::compact::{self, Translation};
 use crate::field_paths::{Count, FieldPath, Inventory, check_names};
@@ -84,7 +84,7 @@ pub fn encode_state<V: Serialize + DeserializeOwned>(value: &V) -> Result<Encode
     Ok(encode_and_copy(value)?.0)
 }
 
-/// Like [`encode_state`], but also returns the copy that we have read back, unless it has changed.
+/// Like [`encode_state`], but also returns the decoded copy, if the round trip has not changed it.
 pub(crate) fn encode_and_copy<V: Serialize + DeserializeOwned>(
     value: &V,
 ) -> Result<(Encoded, Option<V>), CodecError> {
@@ -112,8 +112,8 @@ pub fn encode_command<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<
 /// Like [`encode_command`], but several times cheaper for both sides, because it names the fields of
 /// each struct only once. Release 0.4 cannot read the result.
 ///
-/// Some values still get the bytes of `encode_command`, such as those with `flatten`, `tag`, a
-/// `Some(None)`, or a type within itself.
+/// It falls back to `encode_command` for some values, such as those with `#[serde(flatten)]`,
+/// `#[serde(tag)]`, a `Some(None)`, or a recursive type.
 ///
 /// # Errors
 /// As for [`encode_command`].
@@ -121,7 +121,7 @@ pub fn encode_compact<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<
     compact::encode(value).or_else(|_| encode_command(value))
 }
 
-/// Whether [`encode_compact`] has given these bytes the format that release 0.4 cannot read.
+/// Whether these bytes are in the compact format, which release 0.4 cannot read.
 pub fn is_compact(bytes: &[u8]) -> bool {
     bytes.first() == Some(&compact::FORMAT)
 }
@@ -188,8 +188,8 @@ pub fn decode<V: Serialize + DeserializeOwned>(
     Ok(decode_and_compare(bytes, unchecked)?.0)
 }
 
-/// Like [`decode`], but also says whether the value is the writer's, apart from the order of lists.
-/// Only then may `bytes` stand for it.
+/// Like [`decode`], but also says whether the result equals the value that was written, apart from
+/// the order of lists. Only then can you reuse `bytes` as the encoding of the result.
 ///
 /// # Errors
 /// As for [`decode`].
@@ -223,7 +223,8 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
     }
     let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
     let value: V = read(written)?;
-    // A number is quicker to write than to read.
+    // The footer begins with the digest. Encoding ours and comparing the bytes is quicker than
+    // parsing the footer.
     let mut buffer = [0; 10];
     let digest = postcard::to_slice(&digest_of(&value)?, &mut buffer).map_err(|_| malformed())?;
     let has_same_digest = footer.starts_with(digest);
@@ -277,7 +278,8 @@ impl Footer {
         Footer { digest, inventory }
     }
 
-    /// `read_back` is the inventory of what the writer gets when it decodes its value.
+    /// Lowers the counts to those that survive a round trip, so that the writer can read its own
+    /// output. `read_back` is the inventory of the decoded copy.
     fn keep_what_comes_back(&mut self, read_back: &Inventory) {
         for field_path in &mut self.inventory.0 {
             let count = read_back.get(field_path.id).map_or(Count::default(), |copy| copy.count);
@@ -299,7 +301,7 @@ impl Footer {
 }
 
 fn check_values(written: &Inventory, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
-    // If we write a field more or less often than the writer did, the sums say nothing.
+    // The sums are only comparable if the field occurs as often in our value as in the writer's.
     let has_changed = |theirs: &FieldPath| {
         let ours = read.get(theirs.id).filter(|ours| ours.count.written == theirs.count.written);
         ours.is_some_and(|ours| ours.sum as u32 != theirs.sum as u32)

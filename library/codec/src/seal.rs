@@ -1,15 +1,17 @@
-//! A seal says what a snapshot must load as.
+//! A seal is a checksum of each field's content, which detects a snapshot that is decoded wrongly.
 //!
-//! Suppose that a new version of a dependency reads the stored number 21 as 42. All names are as
-//! they were, so the footer has no objection, and a replica that loads a backup has no peer who
-//! could have one. So the writer of a snapshot reads it back, and appends the sum of each field of
-//! that copy. The reader computes the same sums, and refuses a field that has changed.
-//! `testing/findings/fixedbitset-patch-release.sh` shows a real dependency that misreads its data.
+//! Suppose that a new version of a dependency reads the stored number 21 as 42. No name has
+//! changed, so the check of the footer passes, and a replica that restores a backup has no peer to
+//! compare its state with. So the writer of a snapshot decodes it again, and appends a checksum of
+//! each field of that copy. The reader computes the same checksums, and refuses the snapshot if one
+//! differs. `testing/findings/fixedbitset-patch-release.sh` shows a real dependency that misreads
+//! its data.
 //!
-//! Not every difference is a misreading. A `HashSet` may be written as a list or as a string, and some
-//! types write their own address. So the reader loads the snapshot again. Such a field gives itself
-//! away by coming back in yet another form, whereas a misreading is always the same. If the writer has
-//! seen a field vary, it leaves that field out of the seal.
+//! Not every difference is an error. A `HashSet` is written in a random order, as a list or even as
+//! a string, and some types write their own memory address. So on a mismatch, the reader decodes
+//! the snapshot again. Such a field changes from one load to the next, whereas a misread field is
+//! always the same. If the writer has already seen a field vary, it leaves that field out of the
+//! seal.
 //!
 //! The seal follows the footer, within the footer's length. Release 0.3 ignores it.
 
@@ -22,13 +24,13 @@ use std::collections::BTreeMap;
 /// The last byte of a seal. A footer ends in a varint, whose last byte is below 128.
 pub(crate) const END: u8 = 0xff;
 
-/// How often we load a snapshot again before we refuse it. A set of two entries keeps the wrong order
-/// throughout once in eight billion times.
+/// How often we reload a snapshot before we refuse it. The chance that a `HashSet` of two entries
+/// has the wrong order in all 33 loads, so that we refuse a good snapshot, is one in eight billion.
 const RELOADS: usize = 32;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Seal {
-    /// In the order of their IDs.
+    /// Sorted by ID.
     field_paths: Vec<Sealed>,
 }
 
@@ -61,26 +63,28 @@ impl Seal {
     }
 }
 
-/// Holds a loaded snapshot against its seal.
+/// Checks a decoded snapshot against its seal.
 pub(crate) struct Reader<'a, V> {
     pub(crate) seal: Seal,
-    /// The footer's inventory, which has the names of the sealed field paths.
+    /// The footer's inventory. We need it for the names, because the seal only has IDs.
     pub(crate) names: &'a Inventory,
     pub(crate) unchecked: &'a [&'a str],
     pub(crate) reload: &'a dyn Fn() -> Result<V, String>,
 }
 
 impl<V: Serialize> Reader<'_, V> {
-    /// Returns `loaded`, or a later load of the same bytes, unless it lacks a name or misreads a field.
+    /// Checks that `loaded` has all the writer's fields and variants, with the same content.
+    /// Returns `loaded`, or a later load of the same bytes if we had to reload them.
     pub(crate) fn check(&self, mut loaded: V, has_same_digest: bool) -> Result<V, String> {
         let order = arrangement_of(&loaded, Measure::Arrangement)?;
-        // Another pointer or container changes the level at which a recursive type starts over. Its
-        // data then falls into other field paths, but those have the same names, and the same total.
+        // If a release wraps a recursive type in another pointer or container, the inventory
+        // detects the recursion at another level. The same data then appears under different paths.
+        // So within such a type, we compare the totals of all paths that end in the same name.
         let has_moved = |field_path: &FieldPath, ours: &Inventory, measure, names: &Inventory| {
             let Some(root) = order.recursive_type_around(field_path, names) else { return false };
             let theirs = self.names.namesakes(field_path, root);
             let ours = ours.namesakes(field_path, root);
-            // If the writer has left one of them out, the totals say nothing.
+            // If the seal lacks one of these paths, we can only compare the counts.
             let sealed: Option<Vec<_>> =
                 theirs.clone().map(|it| self.seal.field_path(it.id)).collect();
             total_count(theirs) <= total_count(ours.clone())
@@ -100,7 +104,9 @@ impl<V: Serialize> Reader<'_, V> {
             })?;
             loaded = self.confirm(loaded, ours, measure, |it| differs(it, ours, measure))?;
         }
-        // This version may have turned a list into a set, or the like, which changes the sums within it.
+        // This version may have turned a list into a set, which changes the sums of everything in
+        // it. So we only check a field's order if both versions have the same ordered lists around
+        // it.
         let has_same_lists =
             |id| self.seal.field_path(id).is_none_or(|it| it.ordered_lists == order.ordered_in(id));
         self.confirm(loaded, &order.sums, Measure::Arrangement, |field_path| {
@@ -109,7 +115,8 @@ impl<V: Serialize> Reader<'_, V> {
         })
     }
 
-    /// Fails if a field path of the `first` load that `is_suspect` comes back the same in all later loads.
+    /// Reloads the snapshot to find out whether the suspect fields of the `first` load are misread,
+    /// or merely vary. Fails if one of them has the same sum in every load.
     fn confirm(
         &self, mut loaded: V, first: &Inventory, measure: Measure,
         is_suspect: impl Fn(&FieldPath) -> bool,
@@ -121,8 +128,9 @@ impl<V: Serialize> Reader<'_, V> {
             if reloads == RELOADS {
                 return Err(refusal(&path, measure));
             }
-            // Memory may not have room for two copies, so we first try with one. But a new copy may get
-            // the old one's address, which would hide a field that holds it.
+            // Two copies may not fit into memory, so we drop the old one before the first reload.
+            // But the new copy may then reuse its memory, and a field that holds a pointer would
+            // not seem to vary. So during later reloads, we keep the previous copy alive.
             let _earlier = (reloads > 0).then_some(loaded);
             loaded = (self.reload)()?;
             reloads += 1;
@@ -138,7 +146,7 @@ fn total_count<'a>(field_paths: impl Iterator<Item = &'a FieldPath>) -> u64 {
     field_paths.fold(0, |total, field_path| total.wrapping_add(field_path.count.known()))
 }
 
-/// Whether some of the writer's field paths add up to the same as some of ours.
+/// Whether the writer's sums in `theirs` have the same total as the sums in `ours`.
 fn agree<'a>(
     theirs: impl IntoIterator<Item = &'a Sealed>, ours: impl IntoIterator<Item = &'a FieldPath>,
     measure: Measure,

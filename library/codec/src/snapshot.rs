@@ -1,5 +1,5 @@
-//! Encodes a whole state, which then takes the place of the log that led to it. So unlike any other
-//! value, a snapshot must not drop anything, and it gets a [`Seal`].
+//! Encodes a whole state as a snapshot. The log is dropped afterwards, so unlike other values, a
+//! snapshot must not lose any data, and it gets a [`Seal`] with checksums of its content.
 
 use crate::blocks::Blocks;
 use crate::digests::varying_fields;
@@ -16,8 +16,8 @@ use serde::de::DeserializeOwned;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
 use std::marker::PhantomData;
 
-/// Like [`encode_state`](crate::encode_state), but [`decode`] refuses to read the result as another
-/// value.
+/// Like [`encode_state`](crate::encode_state), but adds checksums of the content, so that
+/// [`decode`] fails if it would produce a different value.
 ///
 /// # Errors
 /// As for [`encode`](crate::encode), or if a field or a variant would be lost, unless it is within
@@ -29,7 +29,8 @@ pub fn encode_snapshot<V: Serialize + DeserializeOwned>(
     Ok(Encoded { bytes: sealed(bytes, &Seal::of(&survey_of(&copy)?, &varying)), is_lossy })
 }
 
-/// Returns a copy that shares nothing with the original, as a clone might.
+/// Returns a deep copy by encoding and decoding the value. A clone might share data with the
+/// original.
 ///
 /// # Errors
 /// As for [`encode_snapshot`].
@@ -41,7 +42,7 @@ pub fn detached_copy<V: Serialize + DeserializeOwned>(
 
 struct Checked<V> {
     encoded: Encoded,
-    /// What we have read back, and where a second load has differed from it.
+    /// The decoded copy, and the fields in which a second decoded copy differed from it.
     copy: V,
     varying: Fields,
 }
@@ -60,10 +61,11 @@ fn check<V: Serialize + DeserializeOwned>(
     Ok(Checked { encoded, copy, varying })
 }
 
-/// The quick first part of [`encode_snapshot`], which is the only part that needs the value. The check
-/// then uses up the bytes while it builds its copy, so that memory never holds both.
+/// A snapshot that is serialized but not yet verified. Making a draft is quick, and is the only
+/// step of [`encode_snapshot`] that needs the value. The verification frees the bytes as it decodes
+/// them, so memory never holds both the whole encoding and the decoded copy.
 ///
-/// That only works for a value which comes back unchanged from our first format, as nearly all do.
+/// This only works for a value that survives a round trip through MessagePack, as nearly all do.
 #[derive(Debug)]
 pub struct Draft<V> {
     blocks: Blocks,
@@ -111,7 +113,8 @@ fn blocks_of(value: &impl Serialize) -> Result<Blocks, String> {
     to.into_inner().map_err(|error| error.to_string())
 }
 
-/// Like [`encode_snapshot`], but saves memory by checking a [`Draft`], and writing the bytes again.
+/// Like [`encode_snapshot`], but needs less memory. It verifies a [`Draft`], which consumes the
+/// bytes, and then serializes the value a second time.
 ///
 /// # Errors
 /// As for [`encode_snapshot`].
@@ -127,7 +130,7 @@ pub fn encode_large<V: Serialize + DeserializeOwned>(
     Ok(blocks)
 }
 
-/// A value's bytes, from which we can load copies while the value changes.
+/// A serialized value, from which we can decode copies even after the original has changed.
 #[derive(Debug)]
 pub struct Loadable<V> {
     bytes: Vec<u8>,
@@ -135,7 +138,8 @@ pub struct Loadable<V> {
 }
 
 impl<V: Serialize + DeserializeOwned> Loadable<V> {
-    /// Writes a value whose depth has been checked. Returns `None` if MessagePack cannot hold it.
+    /// Serializes a value, or returns `None` if MessagePack cannot hold it. The caller must have
+    /// checked that it is not nested too deeply.
     pub fn of(value: &V) -> Option<Loadable<V>> {
         let bytes = write_value(value, Format::MessagePack, BytesMode::Normal).ok()?;
         Some(Loadable { bytes, value: PhantomData })
@@ -147,7 +151,7 @@ impl<V: Serialize + DeserializeOwned> Loadable<V> {
         Ok(read(&self.bytes)?)
     }
 
-    /// The bytes, which also have the order of each map.
+    /// The encoding. Unlike a digest, it reflects the order of each map.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -159,7 +163,7 @@ fn sealed(mut bytes: Vec<u8>, seal: &Seal) -> Vec<u8> {
     let start = written.len();
     let seal = postcard::serialize_with_flavor(&(seal, seal::END), Vec::new());
     let seal = seal.expect("postcard supports a seal");
-    // The vector may be large, so it must not double.
+    // The vector may be large, so don't let `extend` double its capacity.
     bytes.reserve_exact(seal.len());
     bytes.truncate(bytes.len() - size_of::<u32>());
     bytes.extend(seal);
@@ -173,8 +177,9 @@ fn check_nothing_is_dropped<V: Serialize>(
 ) -> Result<(), String> {
     let written = inventory_of(value, Measure::Shape)?;
     let read = inventory_of(copy, Measure::Shape)?;
-    // The inventory may take a string for the name of a variant. So a field path can go missing because a
-    // set has been written in another order, and we ask for a second opinion.
+    // The inventory may mistake a string for the name of a variant, so a path can seem to be
+    // missing just because a set was written in another order. We therefore only count it as lost
+    // if the shape of the whole value has changed too.
     let has_other_shape = shape_of(copy)? != shape_of(value)?;
     let is_lost = |before: &FieldPath| match read.get(before.id) {
         Some(after) if after.count.written == before.count.written => {

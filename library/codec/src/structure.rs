@@ -82,9 +82,9 @@ impl Between {
     }
 }
 
-/// Whether a value that was declared with this type has an order of its own. Serde cannot tell a
-/// list from a set, nor a text from a set that writes itself as one. This is only a hint: two sums are
-/// not compared if it has been different for them.
+/// Whether this type has a meaningful order, judging by its name. Serde cannot tell a list from a
+/// set, nor a string from a set that serializes as one. The answer may differ between releases, and
+/// then we don't compare their sums.
 pub(crate) fn keeps_order(rust_type: &str) -> bool {
     const POINTERS: [&str; 5] =
         ["&", "alloc::boxed::Box<", "alloc::sync::Arc<", "alloc::borrow::Cow<", "'_, "];

@@ -21,15 +21,16 @@ thread_local! {
     static IS_STORING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this thread is writing or reading one of our formats. A type of ours can then add fields
-/// that no digest, footer or seal covers, and that older releases skip.
+/// Whether this thread is encoding or decoding a value, as opposed to hashing it. Our own types,
+/// such as `Feed`, use this to store extra fields that no digest or checksum covers, and that older
+/// releases skip.
 pub fn is_storing() -> bool {
     IS_STORING.get()
 }
 
-/// Runs `run` while [`is_storing`] holds.
+/// Calls `run` with [`is_storing`] set to true.
 pub(crate) fn storing<R>(run: impl FnOnce() -> R) -> R {
-    /// The user's serde code may panic.
+    /// Restores the previous flag, even if the user's serde code panics.
     struct Before(bool);
     impl Drop for Before {
         fn drop(&mut self) {

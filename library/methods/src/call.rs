@@ -183,14 +183,15 @@ impl<S: Service> Node<S> {
                 let delay = node.shared.throttle.lock().delay(now);
                 let wait = (now - began + delay).min(node.call_timeout);
                 let is_over = || (system::now() - began >= wait).then_some(());
-                // The outcome stands even if the replica stops.
+                // The call has already run, so we return its outcome even if the replica stops.
                 let _ = node.shared.wait_idly_for(is_over).await;
             }
             Ok(outcome)
         }
     }
 
-    /// We wait for half of the timeout at most, which leaves the write enough time to get an outcome.
+    /// Submits the write once the throttle admits it. We wait for at most half of the timeout,
+    /// which leaves the write enough time to complete.
     async fn write_when_admitted(
         self: &Arc<Self>, method: &str, began: Instant, submit: Submit,
         command: impl Fn() -> Command + Send + 'static,
@@ -323,7 +324,8 @@ impl<S: Service> Node<S> {
     /// Waits until a blocking query should run again. It only fails if the replica stops.
     async fn wait_for_change(&self, changes: u64) -> Result<(), Error> {
         let _blocked = self.shared.blocked_queries.enter();
-        // A follower with a subscriber gets each entry at once.
+        // While a follower has a subscriber, it gets each new entry without delay, so we notice the
+        // change sooner.
         let _subscription = self.handle.subscribe();
         let ran_at = system::now();
         let has_changed = || self.shared.summary.lock().changes != changes;

@@ -34,7 +34,7 @@ pub(crate) enum Action<'a> {
     Upgrade { after: u64, step: Step },
     /// An operator's statement, for the state's console.
     Statement(&'a str),
-    /// A `Stamp` with a new seed for random numbers. It needs rules 2.
+    /// A `Stamp` with a new seed for random numbers. Only used from version 2 of the rules on.
     SeededStamp(Option<Stamp>, Seed),
 }
 
@@ -56,7 +56,7 @@ pub(crate) enum Step {
     Fail(String),
     /// Ends a trial, or forgets a failure, so that the leader begins again.
     Reset,
-    /// Puts newer rules into force. The seed serves until the next `SeededStamp`.
+    /// Switches to a newer version of the rules. `seed` is used until the next `SeededStamp`.
     RaiseRules {
         rules: u32,
         seed: Seed,

@@ -36,7 +36,8 @@ pub(crate) struct Context {
     pub(crate) term: Term,
     pub(crate) version: u32,
     pub(crate) randomness: Randomness,
-    /// For the events that the call pushes, also when an undo repeats it.
+    /// The call's position in the log. Feeds record it with each event that the call pushes, so a
+    /// call that is replayed after a panic must keep it.
     pub(crate) origin: Origin,
 }
 
@@ -45,8 +46,9 @@ pub(crate) struct Context {
 pub struct Seed {
     /// Random bytes that no client knows.
     pub key: [u8; 32],
-    /// How many calls have had this key before. A call that fails leaves no other trace, but its
-    /// error may show the caller what it drew, so the next call must draw something else.
+    /// How many calls have already used this key. It gives each call different numbers. Otherwise a
+    /// call that fails could reveal its numbers in its error, and the next call would draw them
+    /// again.
     pub calls: u32,
 }
 
@@ -57,7 +59,8 @@ pub(crate) enum Randomness {
     Unseeded,
     /// The leader has put this seed into the log, so all nodes draw the same numbers.
     FromLog(Seed),
-    /// The code only runs here, and must not learn what a write is going to draw.
+    /// For code that only runs on this node, such as a query. It gets a fresh seed, because with
+    /// the log's seed a client could predict the random numbers of the next write.
     Local,
 }
 

@@ -20,8 +20,8 @@ pub enum CallError {
     /// arguments. A retry can fail like this too, if it has rebuilt a `HashSet` among the
     /// arguments, or if a release has changed their types.
     KeyInUse,
-    /// The method ran and panicked. Its changes were taken back, unless the state is a struct with data
-    /// of Little Raft 0.3, and some member has not run since.
+    /// The method ran and panicked, and its changes were rolled back. The exception is an in-memory
+    /// state from Little Raft 0.3, which keeps the changes until every member has been upgraded.
     Panicked,
     /// An earlier call with this idempotency key has run, but its result could not be stored, or
     /// has another type in this release.

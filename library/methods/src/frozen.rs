@@ -1,11 +1,11 @@
 //! A copy of a state in memory, to which we can return after a panic or the trial of a migration.
 //!
-//! A clone may share data with the state, as the clone of an `Arc<Mutex<_>>` does, even in a field
-//! that serde skips. Nothing in a type tells us so. We therefore go back to an encoding of the state,
-//! as a restart would.
+//! A clone is not enough, because it may share data with the state through an `Arc<Mutex<_>>`, even
+//! in a field that serde skips, and we cannot detect that from the type. So we serialize the state,
+//! and roll back by decoding it, as a restart would.
 //!
-//! But a few states come back changed, or not at all, so we also keep a clone. We encode it once more
-//! before we use it. If the two encodings differ, it has changed along with the state.
+//! But a few states don't survive that round trip, so we keep a clone as a fallback. Before we use
+//! the clone, we serialize it again. If the bytes have changed, it shares data with the state.
 //!
 //! All writes wait while we take the copy, and hardly any copy is ever decoded. So we leave out the
 //! codec's checks, which take several times as long as the encoding.
@@ -26,12 +26,13 @@ pub struct Frozen<S> {
     clone: Option<S>,
     /// `None` if the state cannot be serialized. Then we have to rely on the clone.
     image: Option<Image<S>>,
-    /// The checked encoding, if the state has a `Some(None)`, which the image has as `None`.
+    /// The result of the codec's full `encode`. We only need it if the state has a `Some(None)`,
+    /// which `image` would turn into `None`.
     exact: Option<Vec<u8>>,
 }
 
-/// All that serde sees of a value. Only `encoding` has the order of lists and maps, and only the
-/// `structure` tells `Some(None)` from `None`.
+/// A value's encoding and its digest. We need both to notice every change: only `encoding` has the
+/// order of lists and maps, and only `structure` tells `Some(None)` from `None`.
 #[derive(Debug)]
 struct Image<S> {
     encoding: Loadable<S>,
@@ -49,8 +50,8 @@ impl<S> Frozen<S> {
 }
 
 impl<S: Clone + Serialize + DeserializeOwned> Frozen<S> {
-    /// Becomes a copy of `state`, and returns whether it has. We never give up a copy that we can
-    /// verify for one that we cannot.
+    /// Replaces the copy with a new one of `state`. Returns false and keeps the old copy if `state`
+    /// cannot be serialized but the old copy could, because we could not verify the new one.
     pub(crate) fn renew(&mut self, state: &S) -> bool {
         if self.image.is_some() && structure(state).is_none() {
             return false;
@@ -65,8 +66,8 @@ impl<S: Clone + Serialize + DeserializeOwned> Frozen<S> {
         true
     }
 
-    /// Puts `state` back to what it was, and returns whether that was possible. It is not if clones
-    /// share data, and the type cannot read what it writes.
+    /// Rolls `state` back to the copy. Returns false if that is impossible, because the clone has
+    /// changed along with the state, and the encoding cannot be decoded.
     pub(crate) fn restore(&mut self, state: &mut S, unchecked: &[&str]) -> bool {
         let decoded = attempt(|| self.decode(unchecked));
         let digest = decoded.as_ref().and_then(|it| attempt(|| digest_in_any_order(it).ok()));
@@ -74,8 +75,8 @@ impl<S: Clone + Serialize + DeserializeOwned> Frozen<S> {
         let is_intact = |clone: &S| self.image.as_ref().is_none_or(|image| image.shows(clone));
         if !is_exact && let Some(clone) = self.clone.take().filter(is_intact) {
             drop(decoded);
-            // We keep the very clone that `image` describes, because another one might write a set in
-            // another order.
+            // The state gets a second clone, and we keep the original one. `image` was made from
+            // it, and another clone might serialize a set in a different order.
             *state = clone;
             self.clone = Some(replace(state, state.clone()));
             return true;
@@ -109,7 +110,8 @@ fn structure(value: &impl Serialize) -> Option<Structure> {
     attempt(|| structure_of(value, Between::RoundTrip, MAX_DEPTH).ok())
 }
 
-/// A handwritten `Serialize` may well unwrap a lock that the method's panic has poisoned.
+/// Runs the user's serde code, and returns `None` if it panics. For example, a handwritten
+/// `Serialize` may unwrap a lock that the method's panic has poisoned.
 fn attempt<R>(code: impl FnOnce() -> Option<R>) -> Option<R> {
     catch_unwind(AssertUnwindSafe(code)).ok().flatten()
 }

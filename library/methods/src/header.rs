@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 use std::sync::Arc;
 
-/// The newest rules that this release can apply. A cluster only changes to them once all of its
-/// members can, as `upgrade.rs` explains.
+/// The newest version of the *rules* that this release supports. The rules say how a node applies
+/// commands, so a cluster only switches once all members support them, as `upgrade.rs` explains.
 ///
 /// 1. The rules of 0.3.
 /// 2. Random numbers come from a seed in the log. A method that panics changes nothing. A migration
@@ -55,10 +55,10 @@ pub(crate) struct Header {
     pub(crate) trial: Option<Trial>,
     /// Why the latest migration failed. We don't try again until an operator asks us to.
     pub(crate) migration_error: Option<String>,
-    /// The [rules](RULES) that are in force. `records.rs` stores this field and the next one.
+    /// The version of the [rules](RULES) that is in force. `records.rs` stores `rules` and `seed`.
     #[serde(skip)]
     pub(crate) rules: u32,
-    /// The latest seed in the log. Rules 1 have none.
+    /// The latest seed in the log, or `None` under version 1 of the rules.
     #[serde(skip)]
     pub(crate) seed: Option<Seed>,
 }
@@ -150,7 +150,8 @@ impl Header {
         Context { time, term, version, randomness, origin: Origin::current() }
     }
 
-    /// Like [`context`](Self::context), for a call whose result goes to a client.
+    /// Like [`context`](Self::context), but also advances the seed. This call's result goes to a
+    /// client, so the next call must draw different random numbers.
     pub(crate) fn context_of_call(&mut self) -> Context {
         let context = self.context();
         if let Some(seed) = &mut self.seed {

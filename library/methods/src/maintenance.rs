@@ -33,8 +33,8 @@ const MAX_NOTE_AGE: Duration = Duration::from_secs(5);
 const LARGE_LEAD: Duration = Duration::from_secs(60);
 /// A snapshot that fails may fill the disk each time, so we don't hurry. The value is arbitrary.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// A start repeats each undo since the latest snapshot. A snapshot takes about as much work as this
-/// many of them.
+/// A restart replays the log since the latest snapshot, and has to roll back each panic in it
+/// again. A snapshot costs about as much as this many rollbacks.
 const UNDOS_PER_SNAPSHOT: u64 = 5;
 
 /// A later release may only add fields, at the end.
@@ -51,9 +51,10 @@ struct Note {
     /// Whether the node serves, or did so a moment ago. While there is no leader, only the node
     /// itself knows whether it serves, and a rollback restarts every leader.
     is_serving: bool,
-    /// The newest rules that the node can apply.
+    /// The newest version of the rules that the node supports.
     rules: u32,
-    /// What the library says about a note that we have received.
+    /// From `Handle::notes`: whether we have heard from this process since any other member last
+    /// started. If not, it may have been stopped for a rollback.
     #[serde(skip)]
     is_confirmed: bool,
 }
@@ -93,7 +94,8 @@ pub(crate) struct Maintenance<S: Service> {
     pace: Pace,
     step: Option<Pending<Outcome>>,
     snapshot: Option<SnapshotRequest>,
-    /// How many reasons for a snapshot we had when we asked for our latest one that succeeded.
+    /// The counter `reasons` in `snapshot_if_due` when we requested the latest successful snapshot.
+    /// Another snapshot is due once that counter is higher.
     saved_reasons: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Tools for backups. None of them needs a running cluster, and none modifies its input.
 //!
-//! They work in a private, temporary directory beside the file that they read or write, because that disk is
-//! more likely to have room for a whole state than the system's.
+//! They work in a private, temporary directory beside the file that they read or write, because
+//! that disk is more likely to have room for a whole state than the system's.
 
 use crate::command::{Command, Outcome};
 use crate::records::Own;
@@ -66,7 +66,8 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> S
         path.as_mut_os_string().push(suffix);
         refuse_to_overwrite(&path)?;
     }
-    // If we may not read the directory, we must fail now, and not once the file is in place.
+    // Syncing the directory needs read permission. We try it now, so that we don't fail after the
+    // file is already in place.
     file.parent().map_or(Ok(()), sync_dir)?;
     let scratch = scratch_beside(&file)?;
     let mut unpacker = Unpacker { file: scratch.path().join("unpacked"), unpack: S::Kind::unpack };

@@ -1,22 +1,24 @@
 //! Decides how fast the leader ticks while a timer has a backlog.
 //!
-//! Each command only lets a timer fire a hundred times, and all nodes have to agree on that number.
-//! But the leader is free to submit more commands. So during a backlog it submits a burst of ticks,
-//! and the next burst as soon as that one is applied.
+//! A timer fires at most a hundred times per command, and all nodes have to agree on that limit.
+//! But the leader is free to submit more commands. So during a backlog it submits a burst of
+//! *ticks*, which are empty commands, and the next burst as soon as the previous one is applied.
 //!
-//! A timer that does nothing stays due as well, and must not make us fill the log. If a timer's due
-//! time advances, we know that it is getting somewhere. If not, it may be broken, or many things
-//! may be due at the same instant. We cannot tell which, so it gets a limited number of ticks.
+//! A broken timer also stays due, and must not make us fill the log. If a timer's due time
+//! advances, we know that it is making progress. If not, it may be broken, or many items may be due
+//! at the same instant. We cannot tell which, so it gets a limited number of ticks.
 
 use crate::header::Header;
 use std::time::{Duration, Instant};
 
-/// A timer fires up to this much late, and a call may take this much longer to notice its timeout.
+/// How often the maintenance thread wakes up. A timer may fire this much too late, and a call may
+/// take this much longer to notice its timeout.
 pub(crate) const TICK: Duration = Duration::from_millis(50);
-/// This many ticks make 6,400 calls, which take longer than it takes to commit them.
+/// A burst of this size fires a timer 6,400 times, which takes longer than committing the burst. So
+/// larger bursts would gain little.
 const MAX_BURST: usize = 64;
-/// We give up hurrying after this many ticks without visible progress. They are enough for a million
-/// things that are due at once, and only take some tens of kilobytes in the log.
+/// We stop sending bursts after this many ticks in which no due time has advanced. That is enough
+/// for a million items that are due at once, and only takes some tens of kilobytes in the log.
 pub(crate) const MAX_BLIND_TICKS: usize = 10_000;
 
 #[derive(Default)]
@@ -24,7 +26,7 @@ pub(crate) struct Pace {
     /// The cluster time at which a backlog last made visible progress, and our ticks since then.
     progress_at: u64,
     blind_ticks: usize,
-    /// The size of the latest burst, and when we submitted it. `None` unless we are in a hurry.
+    /// The size of the latest burst, and when we submitted it. `None` unless we are sending bursts.
     burst: Option<(usize, Instant)>,
 }
 
@@ -32,8 +34,8 @@ impl Pace {
     /// How many ticks to submit. Call this when a tick is due, and the previous ones are done.
     pub(crate) fn next_ticks(&mut self, header: &Header, now: Instant) -> usize {
         let previous = self.burst.take();
-        // A timer that has used up its calls has a failure without a backoff, and that failure
-        // starts anew whenever the due time advances.
+        // A timer that hits the limit of calls per command is recorded as a failure with no
+        // backoff. That failure's `since` is reset whenever the timer's due time advances.
         let backlogs = header.timer_failures.values().filter(|it| it.retry_at <= header.time);
         let Some(progress_at) = backlogs.map(|failure| failure.since).max() else { return 1 };
         if progress_at != self.progress_at {
@@ -43,7 +45,7 @@ impl Pace {
         if self.blind_ticks >= MAX_BLIND_TICKS {
             return 1;
         }
-        // Writes wait behind a burst, so a slow timer gets small ones.
+        // Writes queue behind a burst, so we halve its size if the previous one was slow.
         let ticks = match previous {
             Some((ticks, at)) if now - at < TICK => (2 * ticks).min(MAX_BURST),
             Some((ticks, _)) => ticks.div_ceil(2),

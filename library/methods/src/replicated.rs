@@ -81,7 +81,8 @@ impl<S: Service> Replicated<S> {
         Replicated::around(start(config, store)?, shared, wall_clock, call_timeout)
     }
 
-    /// Makes a node of a replica that has just been started. `shared` comes from its store.
+    /// Wraps a replica that has just been started, and spawns its maintenance thread. `shared`
+    /// comes from the replica's store.
     pub(crate) fn around(
         handle: Handle<ServiceStore<S>>, shared: Arc<Shared>, wall_clock: fn() -> SystemTime,
         call_timeout: Duration,
@@ -108,8 +109,8 @@ impl<S: Service> Replicated<S> {
         self.caller(Submit::Normal).into()
     }
 
-    /// Returns a client whose writes enter the log in the term of `leadership` or never, as with
-    /// [`Handle::submit_as_leader`]. Once the leadership has ended, they fail with
+    /// Returns a client whose writes can only enter the log during the term of `leadership`, as
+    /// with [`Handle::submit_as_leader`]. Once the leadership has ended, they fail with
     /// [`Error::LeadershipEnded`].
     pub fn client_as_leader(&self, leadership: &Leadership) -> S::Client
     where
@@ -155,7 +156,7 @@ impl<S: Service> Replicated<S> {
         self.follow_with(read, cursor, max_events, timeout)
     }
 
-    /// The cursor in front of the event with this number, as from [`Handle::cursor_in`].
+    /// Returns the cursor just before the event with this number. See [`Handle::cursor_in`].
     ///
     /// # Errors
     /// If this node is not a member yet.
@@ -172,10 +173,10 @@ impl<S: Service> Replicated<S> {
         Ok(self.handle().cursor_with(boundary)?)
     }
 
-    /// The number of the event that follows a cursor, as from [`Handle::number_in`].
+    /// Returns the number of the event that follows a cursor. See [`Handle::number_in`].
     ///
     /// # Errors
-    /// If the cursor does not fit the feed, or this node does not have the reader's events yet.
+    /// If the cursor is not from this feed, or this node has not caught up with the cursor yet.
     pub fn number_in<E: Clone>(
         &self, feed: impl Fn(&S) -> &Feed<E>, cursor: Cursor,
     ) -> Result<u64, CallError> {

@@ -58,7 +58,7 @@ pub trait Service: Sized + Send + 'static {
     #[doc(hidden)]
     const CLONES_ARE_INDEPENDENT: bool = false;
 
-    /// The two constants above.
+    /// Bundles `UNCHECKED_FIELDS` and `CLONES_ARE_INDEPENDENT`.
     #[doc(hidden)]
     const OPTIONS: Options = Options {
         unchecked: Self::UNCHECKED_FIELDS,

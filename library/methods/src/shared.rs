@@ -46,7 +46,7 @@ pub(crate) struct Shared {
     /// Fires after each log entry, and at each tick of the maintenance thread. The ticks let a call
     /// notice that its time is up, without an async runtime.
     pub(crate) changed: Event,
-    /// Only fires at the ticks.
+    /// Like `changed`, but only fires at the maintenance thread's ticks.
     ticked: Event,
 }
 

@@ -163,7 +163,7 @@ pub trait KeyTable {
 
 type Fields = &'static [&'static str];
 
-/// What the user has said about a state in memory.
+/// The user's settings for an in-memory state.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub(crate) unchecked: Fields,
@@ -220,12 +220,13 @@ pub trait Kind<S> {
     /// A copy for a slow query, which must not change with the state.
     fn view(state: &S, options: Options) -> StoreResult<S>;
 
-    /// As for `Frozen::renew`. A durable state has transactions instead.
+    /// Saves the state for a rollback with `Frozen::renew`. A durable state uses transactions
+    /// instead.
     fn freeze(_state: &S, _copy: &mut Frozen<S>) -> bool {
         false
     }
 
-    /// As for `Frozen::restore`.
+    /// Rolls the state back with `Frozen::restore`.
     fn thaw(_copy: &mut Frozen<S>, _state: &mut S, _unchecked: Fields) -> bool {
         false
     }
@@ -299,7 +300,8 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
             let copy = state.clone();
             return Ok(Box::new(move |to| encode(&copy)?(to)));
         }
-        // As with a clone, an error only fails the snapshot.
+        // We defer any error to the returned closure, so that it only fails this snapshot, as it
+        // would if we had encoded a clone there.
         let encoded = encode(state);
         Ok(Box::new(|to| encoded?(to)))
     }

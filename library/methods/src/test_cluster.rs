@@ -20,12 +20,13 @@ use std::time::Duration;
 /// [`TestCluster`](testing::TestCluster), with [`client`](Self::client) in the place of `submit`, and
 /// needs the feature `check`.
 ///
-/// It compares the replicas, but leaves the audit to [`check`](crate::check::check).
+/// It checks that the replicas agree. For the full checks, use [`check`](crate::check::check).
 pub struct TestCluster<S: Service> {
-    /// This comes first, so that it ends the replicas before the nodes would stop them cleanly.
+    /// This field is dropped first, so the replicas are killed before dropping `nodes` could shut
+    /// them down cleanly.
     cluster: testing::TestCluster<ServiceStore<S>>,
     nodes: BTreeMap<ReplicaID, Replicated<S>>,
-    /// What each store that has just been opened shares with its node, by the name of its directory.
+    /// The `Shared` of each newly opened store, by directory name, until `start_nodes` takes it.
     opened: Arc<Mutex<BTreeMap<String, Arc<Shared>>>>,
     call_timeout: Duration,
 }
@@ -64,7 +65,7 @@ impl<S: Service> TestCluster<S> {
         cluster
     }
 
-    /// Gives a node to each replica that has just been started.
+    /// Wraps each newly started replica in a `Replicated`.
     fn start_nodes(&mut self) {
         for handle in self.cluster.running() {
             let Some(shared) = self.opened.lock().remove(handle.address()) else { continue };

@@ -1,42 +1,45 @@
-//! Keeps the callers of a method that panics from taking the other callers' time.
+//! Keeps a method that panics repeatedly from starving the other calls.
 //!
 //! Undoing a panic takes a few passes over the whole state, and all writes wait meanwhile. Once a
-//! call is in the log, every node has to run it, so we can only slow such calls down where they come
-//! in. After each undo, the store is owed a *rest* of several times as long. Every node undoes every
-//! panic, so each has about the same idea of that rest, wherever the calls came from.
+//! call is in the log, every node has to run it, so we can only slow such calls down at the node
+//! that receives them. Each undo adds to a cooldown, called the *rest*, several times as much as it
+//! took. Every node undoes every panic, so all nodes have about the same cooldown.
 //!
-//! We cannot tell which calls are going to panic, but we know which ones have. So a caller only hears
-//! of its panic when the rest is over. That holds back just the clients that repeat such a call,
-//! whatever their arguments, and nobody else who calls the same method.
+//! We cannot tell which calls are going to panic, but we know which ones did. So we delay the
+//! response to such a call until the cooldown is over. That only slows down the clients that keep
+//! causing panics, whatever their arguments, and not the other callers of the same method.
 //!
-//! But no call waits beyond its timeout, and some clients don't wait at all. So a method that has
-//! panicked only gets as many calls into the log as we could hold back if they all panicked. Its
-//! other calls wait, and then fail with `Busy`, including those that would have succeeded.
+//! But we cannot delay a response beyond the call's timeout, and some clients don't wait for
+//! responses. So once a method has panicked, we only admit as many of its calls as would keep the
+//! cooldown within the timeout if they all panicked. Its other calls wait, and then fail with
+//! `Busy`, including those that would have succeeded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Undos take an eighth of the time at most. That leaves room for the snapshots that they cause.
+/// The cooldown is this many times as long as the undo, so undos take at most an eighth of the
+/// time. That leaves room for the snapshots that they cause.
 const REST_FACTOR: u32 = 8;
-/// Nobody waits for a shorter rest, so a rare panic in a small state is reported at once.
+/// We subtract this from each delay, so a rare panic in a small state is reported at once.
 const MIN_REST: Duration = Duration::from_millis(100);
-/// A start can repeat thousands of undos that are quicker than this.
+/// Quicker undos don't count towards a snapshot, because a restart can replay thousands of them.
 const SLOW_UNDO: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 pub(crate) struct Throttle {
-    /// This is zero until the node takes calls.
+    /// Zero until the node starts to accept calls.
     call_timeout: Duration,
     rest_until: Option<Instant>,
-    /// What the latest undo has added to the rest.
+    /// What the latest undo has added to the cooldown.
     latest_rest: Duration,
-    /// The methods that have panicked during this rest, each with its calls that are under way.
+    /// The methods that have panicked during this cooldown, each with its number of calls in
+    /// flight.
     suspects: BTreeMap<&'static str, Count>,
     slow_undos: u64,
 }
 
-/// Counts the calls that are in some state. The count stays correct if a call is dropped.
+/// A counter of live guards, so it stays correct if the call that holds a guard is cancelled.
 #[derive(Default)]
 pub(crate) struct Count {
     token: Arc<()>,
@@ -53,7 +56,7 @@ impl Count {
     }
 }
 
-/// Lets a call into the log. Keep it until the call has its outcome.
+/// A permit to submit one call. Hold it until the call has its outcome.
 pub(crate) struct Ticket {
     _counted: Option<Arc<()>>,
 }
@@ -63,7 +66,7 @@ impl Throttle {
         self.call_timeout = call_timeout;
     }
 
-    /// How many undos have taken long enough to slow down a start.
+    /// How many undos were slow enough that replaying them would delay a restart.
     pub(crate) fn slow_undos(&self) -> u64 {
         self.slow_undos
     }
@@ -110,8 +113,9 @@ mod tests {
         Throttle { call_timeout: TIMEOUT, ..Throttle::default() }
     }
 
-    /// Plays ten minutes of 32 clients whose calls all panic, and returns the percentage of the time
-    /// that the store spends on undos, and whether a 33rd caller of their method ever had to wait.
+    /// Simulates ten minutes of 32 clients whose calls all panic. Returns the percentage of the
+    /// time that the store spends on undos, and whether a 33rd caller of their method ever had to
+    /// wait.
     fn flood(undo: Duration, do_clients_wait: bool) -> (u128, bool) {
         let mut throttle = throttle();
         let start = Instant::now();

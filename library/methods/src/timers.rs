@@ -3,8 +3,8 @@
 //! All nodes have to fire a timer at the same point, so we go by the log rather than by their
 //! clocks. Before an entry, and again after each of its commands, every node fires the timers that
 //! are due at that entry's time. If there is nothing else to write, the leader appends an empty
-//! entry when the next timer is due. If a timer is still due after [`MAX_CALLS`] calls, it goes on
-//! at the next command, and `pace` sees to it that one comes soon.
+//! entry when the next timer is due. If a timer is still due after [`MAX_CALLS`] calls, it
+//! continues at the next command, which `pace.rs` makes the leader submit soon.
 //!
 //! A timer that fails usually stays due. If we called it again at once, it would keep the others
 //! from their turn, and the leader would append entries without end. So a failing timer backs off.
@@ -29,8 +29,8 @@ const MAX_CALLS: usize = 100;
 /// upper bound is how long an operator has to wait after a repair.
 const MIN_BACKOFF: u64 = 1_000_000;
 const MAX_BACKOFF: u64 = 10_000_000;
-/// A timer that stays due at one time without an error only backs off after this long, in case
-/// many things are due in the same second.
+/// If a timer succeeds but its due time does not advance, we wait this long before we back off,
+/// because many items may be due in the same second.
 const MAX_STANDSTILL: u64 = 60_000_000;
 /// An error may quote any amount of data, and we write it at every checkpoint.
 const MAX_ERROR_CHARS: usize = 500;

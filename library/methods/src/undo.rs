@@ -1,14 +1,15 @@
-//! Takes back what a method has changed in a struct before it panicked. SQLite does that by itself.
+//! Rolls back what a method has changed in an in-memory state before it panicked. A SQLite state
+//! uses savepoints instead.
 //!
 //! A copy for each call would cost far too much. So we keep an older, [`Frozen`] copy of the state,
 //! and a list of the calls that have succeeded since. After a panic, we go back to the copy, and
 //! repeat those calls. We take a new copy once repeating the list would take ten times as long as
 //! copying, or once panics have made us spend as much time on the list as a new copy would take.
 //!
-//! A panic still costs a few passes over the state. So if a client sends the same call many times, we
-//! only run it again once something has changed that the method can see. Nobody can tell that from
-//! running it each time, so the nodes need not agree on what they remember. `throttle.rs` deals with
-//! the clients that this does not stop.
+//! A panic still costs a few passes over the state. So we remember which calls have panicked, and
+//! fail an identical call without running it, until something changes that the method can see. The
+//! outcome is the same as if we had run it, so the nodes need not remember the same calls.
+//! `throttle.rs` deals with clients that vary their calls.
 
 use crate::context::{Context, failed_in, noting_time};
 use crate::frozen::Frozen;
@@ -23,14 +24,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// So copies take at most about a tenth of the methods' time.
+/// We take a new copy once the calls since the last one have taken this many times as long as
+/// copying. So copies cost at most about a tenth of the methods' time.
 const CALLS_PER_COPY: u32 = 10;
 /// A small state is not worth copying more often than this. The value is arbitrary.
 const MIN_REDO_TIME: Duration = Duration::from_millis(10);
-/// Each byte of the list counts as this much time. A state is copied at about a byte per nanosecond,
-/// so the list does not get much larger than the state.
+/// We charge this much time for each byte in the redo list, so that large arguments trigger a new
+/// copy too. A state is copied at about a byte per nanosecond, so the list does not get much larger
+/// than the state.
 const TIME_PER_BYTE: Duration = Duration::from_nanos(10);
-/// How many different calls we remember to have panicked. The value is arbitrary.
+/// How many different panicking calls we remember. The value is arbitrary.
 const MAX_PANICS: usize = 16;
 
 pub(crate) struct Undo<S> {
@@ -38,7 +41,7 @@ pub(crate) struct Undo<S> {
     /// The state before the calls in `redo`. It is empty until a call needs it.
     copy: Frozen<S>,
     redo: Vec<Done>,
-    /// The arguments of all those calls, one after the other.
+    /// The arguments of the calls in `redo`, concatenated.
     arguments: Vec<u8>,
     times: Times,
     /// The calls that have panicked on the present state.
@@ -55,7 +58,7 @@ struct Times {
     redo: Duration,
 }
 
-/// The user's code that may change the state.
+/// A call of a method or a timer, which may change the state.
 #[derive(Clone, Copy)]
 pub(crate) struct Call<'a> {
     pub(crate) name: &'static str,
@@ -100,7 +103,7 @@ impl<S: Service> Undo<S> {
     ) -> StoreResult<std::thread::Result<R>> {
         let Call { name, arguments, context } = call;
         let run = |state: &mut S| context.run(|| code(state)).map_err(|it| failed_in(name, it));
-        // Under rules 1, the changes stay.
+        // SQLite rolls back by itself, and under version 1 of the rules, a panic keeps its changes.
         if S::Kind::IS_DURABLE || header.rules < 2 {
             return run(state);
         }
@@ -182,8 +185,9 @@ impl<S: Service> Undo<S> {
 }
 
 impl Times {
-    /// The slowest call does not count. With `Arc::make_mut`, it is the first call after a copy that
-    /// pays for the clone, and that call alone must not make the next copy due.
+    /// Whether the redo list is long enough to justify a new copy. We ignore the slowest call: with
+    /// `Arc::make_mut`, the first call after a copy pays for the clone, and that call alone must
+    /// not trigger the next copy.
     fn is_list_too_long(&self) -> bool {
         self.calls - self.slowest_call > MIN_REDO_TIME.max(self.copy * CALLS_PER_COPY)
     }

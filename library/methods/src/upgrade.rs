@@ -4,9 +4,9 @@
 //! log. That raises the cluster version, allows its new methods and timers, and ends the timers that
 //! it has retired.
 //!
-//! Our own [rules](crate::header::RULES) change in the same way, with a step that comes first. Until then, the log
-//! and the snapshots have nothing that the previous release of Little Raft cannot read, so each node
-//! can be rolled back.
+//! Little Raft's own [rules](crate::header::RULES) are upgraded in the same way, by a `RaiseRules`
+//! step that comes first. Until that step, the previous release of Little Raft can read the whole
+//! log and all snapshots, so each node can be rolled back.
 //!
 //! If the new program needs a migration, we cannot simply log `Enable`. The migration may not fit
 //! the data, and then no release could get past that entry: the new release fails at it, and the
@@ -46,7 +46,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) trial_result: Option<MigrationResult>,
     /// What `Handle::have_upgraded` says about the [`awaited`] members.
     pub(crate) all_have_our_program: bool,
-    /// The newest rules that all of them can apply, unless these are in force already.
+    /// The newest version of the rules that all awaited members support, or `None` if it is already
+    /// in force.
     pub(crate) new_rules: Option<u32>,
     /// All members, including us.
     pub(crate) members: Vec<Member>,

@@ -119,7 +119,8 @@ struct Replica {
     /// `Some(false)` for a candidate, and `None` if it had already given up.
     pre_vote: Option<bool>,
     has_lost_data: bool,
-    /// The disks that it has lost. A leader may still count what it acknowledged with them.
+    /// The disks that this replica has lost. A leader may still count the entries on them as
+    /// acknowledged.
     lost_disks: Vec<Durable>,
     /// Whether it was recovering at its latest start. It persists no term until that is over.
     has_started_empty: bool,

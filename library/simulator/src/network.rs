@@ -103,7 +103,7 @@ impl<T: Clone, D: Clone> Network<T, D> {
         self.packets.iter().flatten().map(|packet| &packet.message)
     }
 
-    /// Loses the messages in flight that fail a test.
+    /// Drops the messages in flight for which `keeps` returns false.
     pub(crate) fn retain(&mut self, keeps: impl Fn(&Message<T, D>) -> bool) {
         for slot in &mut self.packets {
             slot.take_if(|packet| !keeps(&packet.message));

@@ -21,7 +21,8 @@ impl<S: Subject> Simulation<S> {
         note!(self, "{id} has lost its disk");
         self.counters.wipes += 1;
         self.invariants.loses_disk(id);
-        // A request for a vote and its answer must not outlive the disks of both their replicas.
+        // `Cluster::send_message` forbids delivering a `RequestVote` or a `Vote` after both its
+        // sender and its receiver have lost their disks, so we drop such messages.
         let invariants = &self.invariants;
         let may_arrive = |message: &Message<_, _>| {
             let ends = [message.from_id, message.to_id];
@@ -36,13 +37,14 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    /// Whether a replica would take part at once after a restart. Otherwise, it counts as down.
+    /// Whether a replica would take part at once after a restart, without having to recover first.
+    /// If not, we count it as down.
     pub(crate) fn is_whole(&self, id: ReplicaID) -> bool {
         self.invariants.disk(id).term > 0
     }
 
-    /// Whether a request would leave voters of which no majority has its data. A leader cannot
-    /// refuse that before it has heard of the loss.
+    /// Whether a membership change would result in voters of which no majority has its data. A
+    /// leader cannot refuse such a request if it has not heard of the lost disks yet.
     pub(crate) fn needs_lost_disks(&self, request: &Request) -> bool {
         let Request::ChangeMembers { voters, .. } = request else { return false };
         let is_lost = |id: &ReplicaID| self.invariants.has_lost_data(*id) && !self.is_whole(*id);
@@ -58,7 +60,8 @@ impl<S: Subject> Simulation<S> {
         let mut running = self.nodes.iter().filter_map(|node| node.replica.as_ref());
         let is_changing =
             running.any(|it| !it.requests.is_empty() || !it.hosted.requests.is_empty());
-        // If all initial voters are empty, they found a second cluster.
+        // If all initial voters were empty, they would found a second cluster, so one must keep its
+        // log.
         let has_log = |other| other != id && self.invariants.disk(other).last().term > 0;
         let is_new = self.invariants.committed().next().is_none() && self.faults.voters > 1;
         let keeps_founder = is_new || (0..self.faults.voters).any(has_log);

@@ -1,8 +1,9 @@
 //! A feed of events, in a table of its own.
 //!
-//! It is an ordinary table, so the nodes compare it, triggers can append to it, and `unpack` keeps it.
-//! The rows are numbered from 1, so each has the number of the cursor that follows it.
-//! `numbering.rs` keeps these numbers consecutive, and gives each row a mark.
+//! It is an ordinary table, so the nodes compare it, triggers can append to it, and `unpack` keeps
+//! it. Events are numbered from 0 but rows from 1, so a row has the number of the cursor that
+//! follows it. `numbering.rs` keeps these numbers consecutive, and gives each row a *mark*, by
+//! which we detect a cursor from another history.
 
 use crate::database::Database;
 use crate::error::{self, ErrorKind, Result};
@@ -15,9 +16,9 @@ use std::marker::PhantomData;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Like [`little_raft_methods::Feed`], but the events are in a table, which a migration creates with
-/// `PRAGMA little_raft_feed = NAME`. Each event is one SQL value. The [front page](crate#a-feed-of-events)
-/// has an example.
+/// Like [`little_raft_methods::Feed`], but the events are in a table, which a migration creates
+/// with `PRAGMA little_raft_feed = NAME`. Each event is one SQL value. The [front
+/// page](crate#a-feed-of-events) has an example.
 ///
 /// # Errors
 /// The methods fail if no migration has created the table. See also [`Database`].
@@ -29,13 +30,13 @@ pub struct Feed<E> {
 
 /// A struct with `#[replicated(sqlite = …)]`.
 pub trait HasDatabase {
-    /// Its field `db`.
+    /// Returns the struct's field `db`.
     fn database(&self) -> &Database;
 }
 
 #[allow(clippy::missing_errors_doc)]
 impl<E> Feed<E> {
-    /// The feed that has this name in its pragma.
+    /// Refers to the feed that a migration creates with `PRAGMA little_raft_feed = <table>`.
     pub const fn new(table: &'static str) -> Feed<E> {
         Feed { table, event: PhantomData }
     }
@@ -49,7 +50,8 @@ impl<E> Feed<E> {
         db.execute(&insert, [event]).map(drop)
     }
 
-    /// How many events have been pushed. Pass that to [`cursor_in`](Self::cursor_in) to only get new ones.
+    /// How many events have been pushed. Pass the result to [`cursor_in`](Self::cursor_in) to
+    /// follow only new events.
     pub fn end(&self, db: &Database) -> Result<u64> {
         let query =
             "SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = ? COLLATE NOCASE";
@@ -81,8 +83,9 @@ impl<E> Feed<E> {
         node.follow_with(read, cursor, max_events, timeout)
     }
 
-    /// The cursor in front of the event with this number, in the feed that `node` has now. To only
-    /// get new events, pass the [`end`](Self::end) that you have just read at that node.
+    /// Returns the cursor just before the event with this number, in `node`'s current copy of the
+    /// feed. To follow only new events, pass the [`end`](Self::end) that you have just read at that
+    /// node.
     pub fn cursor_in<S: Service + HasDatabase>(
         &self, node: &Replicated<S>, number: u64,
     ) -> Result<Cursor, CallError> {
@@ -133,7 +136,8 @@ impl<E> Feed<E> {
         })
     }
 
-    /// Each reader needs its own copy of the events, so that is all that it has to query.
+    /// Answers a reader's lookup. The bounds and the marks come from a cache that all readers
+    /// share, so each reader only has to query the events themselves.
     fn excerpt(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<E>>
     where
         E: FromSql,
@@ -163,7 +167,7 @@ impl<E> Feed<E> {
     }
 
     /// An excerpt with the marks of the events, but not their values. A method can delete any rows,
-    /// so it ends at the first gap.
+    /// so the excerpt ends at the first gap in the numbers.
     fn page(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<()>> {
         let Lookup { from, max_events, other_group, .. } = lookup;
         let outline = self.outline(db, lookup)?;
@@ -189,7 +193,8 @@ impl<E> Feed<E> {
         db.query_row(&query, [saturate(from)], |row| row.get(0))
     }
 
-    /// The marks of these rows. There are none under the rules of 0.4.
+    /// The marks of these rows. The result is empty before version 3 of the rules, which added
+    /// marks.
     fn marks(&self, db: &Database, rows: RangeInclusive<u64>) -> Result<Vec<Mark>> {
         let numbering = db.sandbox.numbering.borrow();
         let Some(marks) = numbering.marks(self.table) else { return Ok(Vec::new()) };
@@ -197,7 +202,8 @@ impl<E> Feed<E> {
     }
 }
 
-/// The table may be missing because a migration has yet to create it.
+/// Converts an error for a reader of the feed. While a migration is pending, the table may not
+/// exist yet, so we return `NotCurrent`, which makes the reader wait.
 fn for_reader<S: Service, T>(result: Result<T>) -> Result<T, Error> {
     result.map_err(|error| match version() < S::VERSION {
         true => Error::NotCurrent,

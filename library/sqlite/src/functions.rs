@@ -23,7 +23,7 @@ pub(crate) struct Inputs {
     pub(crate) draws: u64,
     /// Entries that follow the rules of 0.3 have no seed.
     pub(crate) seed: Option<Seed>,
-    /// For the marks of the events that the statement pushes.
+    /// The call's position in the log, which goes into the marks of the events that it pushes.
     pub(crate) origin: Origin,
 }
 
@@ -155,7 +155,7 @@ fn real(context: &Context<'_>, position: usize) -> Option<f64> {
 mod tests {
     use super::*;
 
-    /// Nodes of different releases must draw the same numbers, so these are a format.
+    /// Nodes of different releases must draw the same numbers, so these values must never change.
     #[test]
     fn a_seed_gives_the_key_stream_of_rfc_8439() {
         let seed = Seed { key: [0; 32], calls: 0 };

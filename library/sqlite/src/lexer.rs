@@ -68,11 +68,13 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token> {
     tokens_and_comments(sql).into_iter().filter(|token| token.kind != Kind::Comment).collect()
 }
 
-/// Turns the `LIMIT ?` of the outermost query into `LIMIT +?`, which means the same. SQLite plans with
-/// a bare parameter's value, and so compiles the statement again each time that it is bound.
+/// Turns the `LIMIT ?` of the outermost query into `LIMIT +?`, which means the same. SQLite's
+/// planner uses the value of a bare parameter, and so recompiles the statement each time that it is
+/// bound.
 ///
-/// This runs for each read, so we only look at the last few words. If they close no quote and no
-/// parenthesis, they are not within any. A plus sign in a comment does no harm.
+/// This runs for each read, so we only scan the last few words. If they contain no quote and no
+/// parenthesis, the `LIMIT` cannot be in a string or a subquery. It may be in a comment, where a
+/// plus sign does no harm.
 pub(crate) fn hide_bound_limit(sql: &str) -> Option<String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"?:@$_,;".contains(&byte);
     let mut rest = sql.trim_ascii_end();

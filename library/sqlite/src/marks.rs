@@ -1,4 +1,5 @@
-//! Keeps the marks of a feed's events, which tie a cursor to the history that it came from.
+//! Stores the *mark* of each event in a feed. A cursor carries the mark of the event before it, so
+//! that we can reject a cursor from another history, such as one from before a restore.
 //!
 //! A mark depends on the log position of the call that pushed the event, and `recover` replays calls
 //! without their positions. So the marks are in a table of our own, which the digest leaves out.
@@ -12,14 +13,16 @@ use little_raft_methods::macros::Mark;
 use rusqlite::{Connection, OptionalExtension, Result, Row, ffi};
 use std::ops::RangeInclusive;
 
-/// A row has the marks of consecutive events from one group, the last of which has the `number`.
+/// Each row has the marks of consecutive events from one Raft group. `number` is that of the last
+/// one.
 pub(crate) const CREATE_TABLE: &str = "
     CREATE TABLE little_raft_marks (
         feed TEXT NOT NULL, number INTEGER NOT NULL, group_tag INTEGER NOT NULL,
         marks BLOB NOT NULL, PRIMARY KEY (feed, number));
     CREATE INDEX little_raft_marks_by_group ON little_raft_marks (feed, group_tag, number);";
 
-/// The most marks in a row. Three such rows fit into a page, and a reader decodes a whole one.
+/// The maximum number of marks per row. Three full rows fit into a page. A reader always loads a
+/// whole row, so rows should not be larger.
 const CHUNK: usize = 64;
 
 /// The marks of one feed, by the numbers of its rows.
@@ -89,7 +92,8 @@ impl Marks {
         Ok(())
     }
 
-    /// Drops the rows that no reader of the feed's `table` can need. All marks must be saved.
+    /// Deletes the marks of events that were trimmed from `table`, but keeps the last such mark,
+    /// which a cursor at the start of the feed needs. All marks must be saved.
     pub(crate) fn trim(&self, connection: &Connection, table: &str) -> Result<()> {
         debug_assert!(self.unsaved.is_empty());
         let trim = format!(
@@ -128,7 +132,7 @@ impl Marks {
         Ok(marks)
     }
 
-    /// The number of the last event that was pushed in a group.
+    /// The number of the last event that was pushed by the Raft group with this tag.
     pub(crate) fn end_of_group(&self, connection: &Connection, tag: u32) -> Result<Option<u64>> {
         if let Some(position) = self.unsaved.iter().rposition(|it| group_tag(*it) == u64::from(tag))
         {
@@ -155,7 +159,8 @@ fn insert(connection: &Connection, feed: &str, number: u64, marks: &[Mark]) -> R
     connection.execute_own("INSERT INTO little_raft_marks VALUES (?, ?, ?, ?)", row)
 }
 
-/// The mark that has `later` marks after it in its row, or else the row's first.
+/// Decodes the mark that is `later` positions before the last one in `row`. If the row is too
+/// short, returns its first mark.
 fn decode(row: &Row<'_>, later: u64) -> Result<Mark> {
     let corrupt = || rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None);
     let (marks, _) = row.get_ref("marks")?.as_blob().map_err(|_| corrupt())?.as_chunks();

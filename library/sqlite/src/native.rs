@@ -151,8 +151,8 @@ fn install() {
 /// Stands in for the C library's `open`, and waits if the process has run out of file descriptors.
 /// Otherwise a burst of clients would stop the node at the next call that needs a temporary file.
 ///
-/// Replacing our VFS's `xOpen` would not be enough. SQLite bypasses that for the index of its log,
-/// and for directories, whose fsync it silently skips if it cannot open them. The price is that this
+/// Replacing our VFS's `xOpen` would not be enough. SQLite bypasses `xOpen` for the WAL index, and
+/// for directories, whose fsync it silently skips if it cannot open them. The price is that this
 /// hook applies to the whole process, so the application's other databases wait too.
 #[cfg(unix)]
 unsafe extern "C" fn open_file(path: *const c_char, flags: c_int, mode: c_int) -> c_int {
@@ -175,7 +175,7 @@ unsafe extern "C" fn open_file(path: *const c_char, flags: c_int, mode: c_int) -
         return open().unwrap_or(-1);
     }
     little_raft_methods::macros::open_patiently(open).unwrap_or_else(|error| {
-        // SQLite only says "unable to open database file".
+        // SQLite only says "unable to open database file", so we log the real cause.
         if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) {
             log::error!("SQLite has given up waiting for a file descriptor: {error}");
             if flags & libc::O_ACCMODE == libc::O_RDWR {

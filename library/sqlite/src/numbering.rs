@@ -1,17 +1,19 @@
 //! Numbers the events of the feeds without gaps or repeats, and gives each one a mark.
 //!
 //! A feed's table has `AUTOINCREMENT`, but that promises too little. A row that `OR IGNORE` skips
-//! uses up a number. A statement that `OR FAIL` stops keeps its rows, but not its count. And any
-//! statement may edit that count in `sqlite_sequence`. A trigger of ours could not repair this,
-//! because the user's triggers run first, and can end the statement with `raise()`.
+//! uses up a number. A statement that `OR FAIL` stops keeps its rows, but does not update the
+//! counter in `sqlite_sequence`. And any statement may edit that counter. A trigger of ours could
+//! not repair this, because the user's triggers run first, and can end the statement with
+//! `raise()`.
 //!
 //! So we count for ourselves. SQLite's update hook tells us which rows a statement has inserted,
 //! and [`settle`](Numbering::settle) compares them with our count. Nearly always, SQLite has chosen
-//! the right numbers, and we run no SQL. Otherwise we move the rows, and correct `sqlite_sequence`.
-//! Between any two statements, it therefore has each feed's end, which `Feed::end` and `pack` use.
+//! the right numbers, and we run no SQL. Otherwise we renumber the rows, and correct
+//! `sqlite_sequence`. So between statements, that table always has each feed's last number, which
+//! `Feed::end` and `pack` rely on.
 //!
-//! All this begins under rules 3, when [`begin`](Numbering::begin) creates the table of the marks.
-//! Until then we know of no feeds, and the numbers are SQLite's, as in release 0.4.
+//! All this starts with version 3 of the rules, when [`begin`](Numbering::begin) creates the table
+//! of marks. Until then we track no feeds, and SQLite chooses the numbers, as in release 0.4.
 
 use crate::digest::hash_row;
 use crate::lexer::quote;
@@ -24,8 +26,8 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension, Result};
 use std::mem::take;
 
-/// The feeds of one connection. It mirrors the open transaction, so whoever rolls that back must
-/// [`reload`](Self::reload) it.
+/// The feeds of one connection. This caches data from the open transaction, so call
+/// [`reload`](Self::reload) after a rollback.
 #[derive(Debug, Default)]
 pub(crate) struct Numbering {
     feeds: Vec<NumberedFeed>,
@@ -49,7 +51,7 @@ pub(crate) struct Ended {
 }
 
 impl Numbering {
-    /// Takes over the numbering. A reload must follow.
+    /// Switches the database to our own numbering. Call [`reload`](Self::reload) afterwards.
     pub(crate) fn begin(connection: &Connection) -> Result<()> {
         connection.execute_batch(marks::CREATE_TABLE)?;
         connection.execute_own("UPDATE little_raft_state SET format = 2", [])
@@ -125,7 +127,7 @@ impl Numbering {
     }
 }
 
-/// Whether the database follows rules 3.
+/// Whether [`Numbering::begin`] has run, which means that version 3 of the rules is in force.
 pub(crate) fn has_begun(connection: &Connection) -> Result<bool> {
     connection
         .prepare_own("SELECT 1 FROM sqlite_schema WHERE name = 'little_raft_marks'")?
@@ -136,7 +138,8 @@ impl NumberedFeed {
     fn open(connection: &Connection, table: FeedTable) -> Result<NumberedFeed> {
         let FeedTable { name: table, id, may_lose_count } = table;
         let create = || {
-            // Under earlier rules, `OR FAIL` may have left the count behind the rows.
+            // Under earlier rules, `OR FAIL` may have left `sqlite_sequence` below the highest row
+            // number, so we take the maximum of both.
             let query = format!(
                 "SELECT max(0, coalesce(max(CAST(seq AS INTEGER)), 0),
                     coalesce((SELECT max(number) FROM main.{}), 0))
@@ -145,7 +148,8 @@ impl NumberedFeed {
             );
             let end = connection.query_row(&query, [&table], |row| row.get(0))?;
             correct_sequence(connection, &table, end)?;
-            // The name tells apart the feeds that one command creates.
+            // We hash the feed's ID, so that two feeds that one command creates get different
+            // marks.
             let mark = Mark::next(None, 0, mix_bytes(id.as_bytes()));
             Marks::create(connection, &id, end, mark)
         };
@@ -158,7 +162,8 @@ impl NumberedFeed {
 
     /// `rowids` are those that SQLite has given to the statement's events, in their order.
     fn settle(&mut self, connection: &Connection, rowids: &[i64], statement: Ended) -> Result<()> {
-        // The hook also reports rows that an error has taken back. It takes back all or none.
+        // The update hook also reports rows that were rolled back when the statement failed. SQLite
+        // rolls back either all of them or none, so we check whether any still exists.
         let is_undone = statement.has_failed && !self.has_any(connection, rowids)?;
         let rowids = if is_undone { &[] } else { rowids };
         let first = self.marks.end().cast_signed().wrapping_add(1);
@@ -186,13 +191,14 @@ impl NumberedFeed {
         Ok(false)
     }
 
-    /// Gives the rows consecutive numbers. One that the statement has deleted again keeps its
-    /// place, so that a reader is told about it.
+    /// Gives the rows consecutive numbers from `first` on. A row that the statement has inserted
+    /// and then deleted still uses up a number, so that readers see a gap.
     fn renumber(&self, connection: &Connection, rowids: &[i64], first: i64) -> Result<()> {
         let sql = format!("UPDATE main.{} SET number = ? WHERE number = ?", quote(&self.table));
         let move_rows = || {
             let mut update = connection.prepare(&sql)?;
-            // Each row first steps aside, because its new number may still belong to another.
+            // We first move all rows to temporary negative numbers, because a row's new number may
+            // still belong to another row.
             for (rowid, position) in rowids.iter().zip(0..) {
                 update.execute([i64::MIN + position, *rowid])?;
             }
@@ -210,7 +216,8 @@ impl NumberedFeed {
 
     fn mark_next(&mut self, connection: &Connection) -> Result<()> {
         let number = self.marks.end();
-        // Reading each event back would make a push noticeably slower.
+        // Only the marks of rows 1, 2, 4, 8 and so on cover the event's content, because reading
+        // every event back would make a push noticeably slower.
         let is_sampled = (number + 1).is_power_of_two();
         let content = if is_sampled { self.hash_event(connection, number + 1)? } else { 0 };
         self.marks.push(Mark::next(Some(self.marks.last()), number, content));
@@ -224,7 +231,7 @@ impl NumberedFeed {
     }
 }
 
-/// Makes `AUTOINCREMENT` go on after `end`.
+/// Sets the table's counter in `sqlite_sequence` to `end`, so that the next row gets `end + 1`.
 fn correct_sequence(connection: &Connection, table: &str, end: u64) -> Result<()> {
     let query =
         "SELECT name = ?1 AND seq IS ?2 FROM main.sqlite_sequence WHERE name = ?1 COLLATE NOCASE";

@@ -3,7 +3,8 @@
 use crate::native;
 use rusqlite::{CachedStatement, Connection, Params};
 
-/// Keeps our statements apart from those of the user in the cache, whose key is the text.
+/// The statement cache is keyed by the SQL text, so this prefix keeps our entries apart from the
+/// user's.
 pub(crate) const OWN_MARK: &str = "/* little_raft */";
 
 pub(crate) trait Own {
@@ -14,8 +15,8 @@ pub(crate) trait Own {
         self.prepare_own(sql)?.execute(params).map(drop)
     }
 
-    /// Runs writes of our own between two of the user's statements, the second of which may ask
-    /// for `changes()` or `last_insert_rowid()`.
+    /// Runs `write`, and then restores `changes()` and `last_insert_rowid()`, because the user's
+    /// next statement may ask for them.
     fn keeping_counters<R>(
         &self, write: impl FnOnce() -> rusqlite::Result<R>,
     ) -> rusqlite::Result<R>;

@@ -1,4 +1,5 @@
-//! Lets the readers of a feed share a page. Those that keep up have the same cursor, and all wake at once.
+//! A cache of feed pages. Readers that have caught up all have the same cursor and wake up
+//! together, so we only look their page up once.
 
 use crate::error::Result;
 use little_raft_methods::macros::{Excerpt, Lookup};
@@ -15,7 +16,8 @@ pub(crate) struct Pages {
 struct SharedPage {
     table: &'static str,
     lookup: Lookup,
-    /// The index in `lookup` may lag behind the database, and this count does not.
+    /// SQLite's `total_changes()` when we read the page. We detect a stale page by this count,
+    /// because the applied index in `lookup` may lag behind the database.
     total_changes: u64,
     page: Arc<Excerpt<()>>,
 }

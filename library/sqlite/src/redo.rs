@@ -37,7 +37,7 @@ pub(crate) enum Step {
     End { keeps_changes: bool },
     /// A statement of a call. A failed statement counts too, because `OR FAIL` keeps earlier rows.
     Write { write: Written, has_failed: bool },
-    /// The database follows rules 3 from now on.
+    /// Switches the database to version 3 of the rules.
     RaiseRules { inputs: Inputs },
     Migrate {
         version: u32,
@@ -99,7 +99,8 @@ impl Step {
                 sandbox.set_inputs(*inputs);
                 migration::run(sandbox, sql, rust_steps)?;
                 acceptance::certify(sandbox, *is_final)?;
-                // The first migration is in no log. The others have a seed from rules 2 on.
+                // Use the check of the rules in force. The first migration is never replayed from a
+                // log, so it always gets the newest check. A seed means at least version 2.
                 if *is_final && (*version == 1 || numbering::has_begun(&sandbox.connection)?) {
                     json_indexes::check(&sandbox.connection)?;
                 } else if *is_final && inputs.seed.is_some() {

@@ -1,10 +1,11 @@
 //! Refuses an `UPDATE` that SQLite 3.55 gets wrong, as
 //! `testing/findings/sqlite-replace-own-parent.sh` shows.
 //!
-//! Under the conflict rule `REPLACE`, an `UPDATE` reads its row, deletes the rows that are in the
-//! way, and then writes its row. The deletion runs the `ON DELETE` actions of foreign keys, and
-//! their triggers. If those change the same row, SQLite still goes by what it read before, and
-//! leaves the indexes corrupt. An `INSERT` has no such row, so it is safe, and so is an upsert.
+//! Under the conflict rule `REPLACE`, an `UPDATE` reads its row, deletes the conflicting rows, and
+//! then writes its row. The deletion runs the `ON DELETE` actions of foreign keys, and their
+//! triggers. If those change the row that is being updated, SQLite still uses the values that it
+//! read before, and corrupts the indexes. An `INSERT` reads no existing row, so it is safe, and so
+//! is an upsert.
 //!
 //! The text of a statement does not say which rule applies. It may come from a table's definition,
 //! or from the `INSERT OR REPLACE` whose trigger has the `UPDATE`. So we ask SQLite two questions:
@@ -13,7 +14,8 @@
 //! 2. Can deleting a row there lead back to the same table? The authorizer sees all tables that a
 //!    statement may write, through any chain of actions and triggers.
 //!
-//! The answers only depend on the statement and the schema, so all nodes refuse the same.
+//! The answers only depend on the statement and the schema, so all nodes refuse the same
+//! statements.
 
 use crate::error::Error;
 use crate::lexer::{self, quote};
@@ -31,15 +33,16 @@ pub(crate) struct Compiler<'a> {
     pub(crate) compile: &'a dyn Fn(&str) -> Compiled<'a>,
 }
 
-/// We forget all verdicts once we have this many. It is a few times the number of cached statements.
+/// We clear the cache of verdicts at this size, which is a few times that of the statement cache.
 const MAX_VERDICTS: usize = 1024;
 /// SQLite's `OPFLAG_ISUPDATE`, in the fifth operand of `Insert`.
 const IS_UPDATE: i64 = 0x04;
 
-/// Judges the statements for one schema, and must be replaced when that changes.
+/// Checks statements for the bug, and caches its verdicts. Make a new one when the schema changes.
 #[derive(Debug)]
 pub(crate) struct ReplaceGuard {
-    /// These two spare nearly all statements the `EXPLAIN`.
+    /// Whether the schema may have `ON DELETE` actions, and whether it mentions `REPLACE`. These
+    /// two flags let us skip the `EXPLAIN` for nearly all statements.
     may_have_actions: bool,
     schema_says_replace: bool,
     verdicts: HashMap<String, Option<Error>>,
@@ -55,7 +58,8 @@ impl ReplaceGuard {
         Ok(ReplaceGuard { may_have_actions, schema_says_replace, verdicts: HashMap::new() })
     }
 
-    /// Why this statement must not run, if so. Foreign keys have to be on.
+    /// Returns the reason to refuse this statement, or `None` if it is safe. Foreign keys must be
+    /// on.
     pub(crate) fn refusal(&mut self, compiler: &Compiler<'_>, sql: &str) -> Result<Option<Error>> {
         if !self.may_have_actions || !(self.schema_says_replace || says_replace(sql)) {
             return Ok(None);
@@ -77,7 +81,7 @@ fn says_replace(sql: &str) -> bool {
 }
 
 fn judge(compiler: &Compiler<'_>, sql: &str) -> Result<Option<Error>> {
-    // SQLite skips empty statements, but not after `EXPLAIN`.
+    // Strip leading semicolons. SQLite usually skips them, but not after `EXPLAIN`.
     let first = lexer::tokens(sql).into_iter().find(|token| !token.is(";"));
     let explain = format!("EXPLAIN {}", &sql[first.map_or(0, |token| token.start)..]);
     let (mut program, writes) = (compiler.compile)(&explain)?;
@@ -122,7 +126,8 @@ fn tables_with_replacing_updates(program: &mut Statement<'_>) -> Result<BTreeSet
             }
             "Insert" | "IdxInsert" => {
                 let Some(replacement) = by_cursor.remove(&cursor) else { continue };
-                // A table `WITHOUT ROWID` gets no flag, but only an update looks for its row again.
+                // An update of a `WITHOUT ROWID` table has no `IS_UPDATE` flag. We recognize it
+                // because only an update seeks its row again (`NotFound`) after the deletion.
                 let is_update = match opcode.as_str() {
                     "Insert" => instruction.get::<_, i64>("p5")? & IS_UPDATE != 0,
                     _ => replacement.has_sought_again,

@@ -24,8 +24,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// How many compiled statements we keep. It is arbitrary, but more than most programs have.
 const CACHED_STATEMENTS: usize = 256;
-/// SQLite calls the progress handler after this many instructions of its virtual machine. That
-/// is a few rows, which a statement may still write after it has repeated a blob too often.
+/// SQLite calls the progress handler after this many instructions of its virtual machine. We keep
+/// it down to a few rows' worth, because a statement that has exceeded the limit on repeated blobs
+/// keeps writing until the next call.
 const INSTRUCTIONS_PER_TICK: i32 = 100;
 /// A read that takes more ticks than this makes way for the writes. That is enough for thousands of
 /// rows, and takes about as long as the checkpoint that it costs to move the read to a view.
@@ -38,8 +39,9 @@ struct Hooks {
     /// Why the authorizer refused the latest statement. SQLite only says "not authorized".
     refusal: Option<&'static str>,
     has_written_greatest_rowid: bool,
-    /// See [`sizes::admit_row`]. The next tick comes at different rows on different nodes, but
-    /// [`Sandbox::check_writes`] fails on all of them.
+    /// Set when [`sizes::admit_row`] refuses a row. The progress handler then interrupts the
+    /// statement, at a row that may differ between nodes. That is safe, because
+    /// [`Sandbox::check_writes`] fails the statement on all of them.
     has_repeated_a_blob: bool,
     /// The table of each feed, with the rowids that the latest statement has inserted there.
     inserts: Vec<(String, Vec<i64>)>,
@@ -66,10 +68,10 @@ pub(crate) struct Sandbox {
     hooks: Arc<Mutex<Hooks>>,
     functions: Functions,
     pub(crate) numbering: RefCell<Numbering>,
-    /// This and `max_length` are `None` before rules 3.
+    /// `replace_guard` and `max_length` are `None` before version 3 of the rules.
     replace_guard: RefCell<Option<ReplaceGuard>>,
     max_length: Cell<Option<i32>>,
-    /// The `max_length` that the latest statement of the user's ran with. A read has none.
+    /// The `max_length` that applied to the user's latest statement, or `None` if that was a read.
     latest_max_length: Cell<Option<i32>>,
     /// Whether the schema has a virtual table of an extension.
     has_extension_tables: Cell<bool>,
@@ -210,7 +212,8 @@ impl Sandbox {
         run(&self.connection)
     }
 
-    /// Must follow each statement of the user's that writes. If this fails, the transaction is gone.
+    /// Numbers the events that a statement has pushed. Call this after each write of the user's. If
+    /// it fails, the whole transaction is rolled back.
     pub(crate) fn settle_feeds(&self, statement: Ended) -> rusqlite::Result<()> {
         let connection = &self.connection;
         if connection.is_autocommit() {
@@ -401,7 +404,8 @@ impl Sandbox {
         while let Some(rest) = sql.strip_prefix(OWN_MARK) {
             sql = rest.trim_start();
         }
-        // In a write, another plan could pick other rows than the log's earlier runs did.
+        // We only rewrite the `LIMIT` of a read. In a write, a different query plan could pick
+        // different rows than an older release did for the same log entry.
         let hidden = if author == Author::Query { hide_bound_limit(sql) } else { None };
         let sql = hidden.as_deref().unwrap_or(sql);
         let statement = self.run_as(Author::Method, |_| self.connection.prepare_cached(sql));
@@ -415,7 +419,7 @@ impl Sandbox {
     }
 }
 
-/// Holds one statement to the limits of `sizes.rs`, until this is dropped.
+/// Applies the limits of `sizes.rs` to one statement, and restores the previous ones when dropped.
 struct Limits<'a> {
     connection: &'a Connection,
     previous_length: i32,

@@ -1,4 +1,4 @@
-//! Questions about the schema and the rows as a whole, and the part of a schema that we write.
+//! Inspects the schema and the data as a whole, and generates the SQL that creates a feed's table.
 
 use crate::error::Error;
 use crate::lexer;
@@ -194,10 +194,11 @@ pub(crate) fn first_missing(
 /// A table that [`of_feed`] has created.
 pub(crate) struct FeedTable {
     pub(crate) name: String,
-    /// The name of its first trigger, which stays the same if the table is renamed.
+    /// The name of the table's first trigger. It identifies the feed even if the table is renamed.
     pub(crate) id: String,
-    /// Whether any statement may leave a wrong count in `sqlite_sequence`, because the user has
-    /// added a constraint that can skip a row, or has a trigger that may write to that table.
+    /// Whether even a successful statement may leave a wrong count in `sqlite_sequence`, because
+    /// the user has added a constraint that can skip a row, or a trigger that may write to
+    /// `sqlite_sequence`.
     pub(crate) may_lose_count: bool,
 }
 
@@ -220,8 +221,8 @@ pub(crate) fn feeds(connection: &Connection) -> rusqlite::Result<Vec<FeedTable>>
 
 /// The statements that create a feed's table. Nodes compare their text, so **it must never change.**
 ///
-/// `AUTOINCREMENT` only proposes the numbers, as `numbering.rs` explains. The first trigger tells a
-/// user who tries to choose one, and is how [`feeds`] knows the table.
+/// `numbering.rs` may correct the numbers that `AUTOINCREMENT` chooses. The first trigger raises an
+/// error if a user tries to choose a number, and [`feeds`] recognizes the table by that trigger.
 pub(crate) fn of_feed(name: &str) -> [String; 3] {
     let [table, on_insert, on_update] =
         ["", "_on_insert", "_on_update"].map(|suffix| lexer::quote(&format!("{name}{suffix}")));

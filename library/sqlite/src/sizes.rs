@@ -1,9 +1,10 @@
-//! Keeps a short statement from taking a gigabyte on every node. Both limits begin with rules 3.
+//! Keeps a short statement from allocating a gigabyte on every node. There are two limits, which
+//! both apply from version 3 of the rules on:
 //!
 //! * SQLite's own limit on the length of a value or a row covers all functions and operators. But
-//!   it also applies to the rows that a statement reads. So when the rules begin, we look for the
-//!   largest row, and give its database a limit that leaves room for it. No later row can exceed
-//!   that limit, so we never have to look again.
+//!   it also applies to the rows that a statement reads. So when a database switches to these
+//!   rules, we find its largest row, and choose a limit that leaves room for that row. No later row
+//!   can exceed the limit, so we never have to scan again.
 //! * A [`Meter`] adds up the sizes that a statement passes to `zeroblob` and `randomblob`, so that
 //!   it cannot fill the disk with many rows instead.
 //!
@@ -15,7 +16,8 @@ use crate::schema::{self, Table};
 use rusqlite::{Connection, Result};
 use std::cell::RefCell;
 
-/// The most bytes in a value or a row of a read. This is SQLite's default, which a build may change.
+/// The maximum size of a value or a row in a read. We set SQLite's default explicitly, because a
+/// build may change it.
 pub(crate) const MAX_LENGTH: i32 = 1_000_000_000;
 
 /// Twice the default limit on a command, so that any argument of a method fits into a row.
@@ -41,7 +43,7 @@ pub(crate) fn make_room_for_existing_rows(connection: &Connection) -> Result<()>
     Ok(())
 }
 
-/// The sum of the longest values in a table's columns, which none of its rows exceeds.
+/// An upper bound on the size of a table's rows: the sum of the longest value in each column.
 fn row_bytes(connection: &Connection, table: &Table) -> Result<u64> {
     let mut columns = connection.prepare("SELECT name FROM pragma_table_info(?)")?;
     let longest = |row: &rusqlite::Row<'_>| {
@@ -54,7 +56,7 @@ fn row_bytes(connection: &Connection, table: &Table) -> Result<u64> {
     })
 }
 
-/// The most bytes in a value or a row of a statement that all nodes run.
+/// The maximum size of a value or a row in a write or a migration.
 pub(crate) fn max_length(connection: &Connection) -> Result<i32> {
     let query = "SELECT 1 FROM sqlite_schema WHERE name = 'little_raft_limits'";
     if !connection.prepare(query)?.exists([])? {
@@ -63,7 +65,7 @@ pub(crate) fn max_length(connection: &Connection) -> Result<i32> {
     connection.query_row("SELECT max_length FROM little_raft_limits", [], |row| row.get(0))
 }
 
-/// SQLite only says "string or blob too big".
+/// Our replacement for SQLite's error, which only says "string or blob too big".
 pub(crate) fn too_big(max_length: i32) -> Error {
     let message = format!(
         "in a write, a value or a row may have {} MiB, and one statement may make {} MiB with \
@@ -90,7 +92,8 @@ pub(crate) struct Meter {
     blobs: u64,
     bytes: u64,
     largest: u64,
-    /// The first table that was written after a blob. Any other is written by a trigger.
+    /// The first table that the statement wrote to after it made a blob. We only count the rows of
+    /// this table, because any other is written by a trigger.
     table: Option<String>,
     rows: u64,
 }

@@ -53,11 +53,10 @@ const SETTINGS: &str = "
 /// version 2 adds the marks of the feeds, and a limit for large rows.
 const FORMAT: u32 = 2;
 
-/// The version of the rules from which we number the events of the feeds, limit sizes, and refuse
-/// what `replace.rs` describes.
+/// The version of the rules that adds `numbering.rs`, `sizes.rs` and the check in `replace.rs`.
 const RULES: u32 = 3;
 
-/// `little_raft_scratch` only serves to set `changes()`.
+/// `little_raft_scratch` is always empty. `keeping_counters` uses it to restore `changes()`.
 ///
 /// `little_raft_keys` must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to
 /// compare its name, so one key with a large result would slow down all others.
@@ -176,8 +175,9 @@ impl Database {
                     .into(),
             );
         }
-        // Migration 1 can never be edited once a cluster has run it, so later rules do not apply to
-        // its statements. But we can refuse real damage, unless another migration may repair it.
+        // Migration 1 can never be edited once a cluster has run it, so we cannot refuse its
+        // statements under newer rules. But we can refuse a database that it has actually
+        // corrupted, unless a later migration may repair that.
         if self.program.migrations.len() == 1 {
             find_damage(&self.sandbox.connection).map_err(|error| {
                 format!(
@@ -201,7 +201,8 @@ impl Database {
             connection.query_row(query, [], |row| row.try_into())?;
         self.draws = draws;
         acceptance::check_still_usable(&self.sandbox)?;
-        // An earlier release may have let such an index through, and the node has to start.
+        // We only warn about a faulty JSON index here. An earlier release may have accepted it, and
+        // the node must still be able to start.
         if let Err(error) = json_indexes::check(connection) {
             log::warn!("{error}");
         }
@@ -301,7 +302,8 @@ impl Database {
                 "a file of the database was deleted: run `wait`, and then restart this node".into(),
             );
         }
-        // The node can do without a view, whereas waiting for one would hold up its writes.
+        // If file descriptors run out, we fail at once. The node can do without a view, whereas
+        // waiting for a descriptor would hold up its writes.
         let sandbox = native::without_waiting_for_descriptors(|| -> StoreResult<_> {
             let mut sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
             sandbox.file.clone_from(&self.sandbox.file);
@@ -358,8 +360,8 @@ fn copy_pages(
     }
 }
 
-/// Like [`open_with`], for a database that belongs to no cluster. There is no gate to wait for, so it
-/// follows the newest rules.
+/// Like [`open_with`], for a database that belongs to no cluster. It need not wait for other
+/// members to upgrade, so it follows the newest rules.
 pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
     let mut database = open_with(dir, migrations, |_| Ok(()))?;
     raise_rules(&mut database, RULES)?;

@@ -35,8 +35,9 @@ pub(crate) fn rewrite(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes the database's file durable, in case an operator has just moved it to this disk. A commit only
-/// syncs the log. Call this before SQLite opens the file, because closing it drops the process's locks.
+/// Fsyncs the database file, in case an operator has just moved it to this disk. A commit only
+/// syncs the WAL. Call this before SQLite opens the file, because closing our descriptor would
+/// release SQLite's POSIX locks too.
 pub(crate) fn sync(path: &Path) -> io::Result<()> {
     open_if_present(path)?.map_or(Ok(()), |file| file.sync_data())
 }

@@ -34,7 +34,8 @@ pub fn random() -> u64 {
     simulator().map_or_else(rand::random, |simulator| simulator.random())
 }
 
-/// Makes a key. Outside the simulator, the bytes come from the cryptographic generator of `rand`.
+/// Fills `key` with random bytes. Outside the simulator, they come from the cryptographic generator
+/// of `rand`.
 pub fn fill_randomly(key: &mut [u8]) {
     for part in key.chunks_mut(size_of::<u64>()) {
         part.copy_from_slice(&random().to_le_bytes()[..part.len()]);

@@ -14,20 +14,20 @@ fn paths() -> MutexGuard<'static, Vec<PathBuf>> {
     PATHS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Keeps a path on the list of [`delete_all`], until this is dropped.
+/// A guard that registers a path for [`delete_all`] until it is dropped.
 #[derive(Debug)]
 pub struct Listed {
     path: PathBuf,
 }
 
 impl Listed {
-    /// Lists a file or a directory, by its absolute path.
+    /// Registers a file or a directory. `path` must be absolute.
     pub fn new(path: PathBuf) -> Listed {
         paths().push(path.clone());
         Listed { path }
     }
 
-    /// The path that is listed.
+    /// The registered path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -79,16 +79,18 @@ impl Drop for ScratchDir {
     }
 }
 
-/// Deletes all that is listed, and then calls `exit`, which should end the process. Until then, a
+/// Deletes all registered paths, and then calls `exit`, which should end the process. Until then, a
 /// thread that wants to create or drop a copy has to wait.
 pub fn delete_all(exit: impl FnOnce()) {
     let paths = paths();
-    // Files come first, so that no backup is finished from a directory that is half gone.
+    // We delete the files first. Otherwise another thread could still complete a backup file from a
+    // directory that we have half deleted.
     for file in paths.iter() {
         let _ = fs::remove_file(file);
     }
     for dir in paths.iter() {
-        // Other threads are still at work, and would put new files where we have deleted the old.
+        // Other threads may still create files in the directory while we delete it, so we first
+        // rename it.
         let moved = dir.with_added_extension("deleted");
         let _ = fs::rename(dir, &moved);
         let _ = fs::remove_dir_all(moved);

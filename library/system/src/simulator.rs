@@ -96,7 +96,7 @@ pub enum Action<'a> {
     /// The replica begins or ceases to hide its state from callers because of the consistency
     /// check.
     Shows { is_trusted: bool },
-    /// The leader holds an append back from a spare follower.
+    /// The leader delays an append to a follower that it does not need for a quorum.
     HoldsBack,
     /// The replica is asked for a read index or a change.
     ReceivesRequest(RequestID),

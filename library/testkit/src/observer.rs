@@ -68,7 +68,7 @@ pub(crate) fn last_committed() -> Index {
     SEEN.with_borrow(|seen| seen.committed)
 }
 
-/// A restored group has another log.
+/// Forgets what we have observed, because a group that is restored from a backup starts a new log.
 pub(crate) fn forget_group() {
     SEEN.take();
 }

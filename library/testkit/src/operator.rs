@@ -145,7 +145,7 @@ fn back_up(machine: MachineID) {
     });
 }
 
-/// Replaces the group with a new one, which lacks the latest writes.
+/// Restores the group from a backup, which lacks the latest writes.
 fn restore() {
     let keeper = dice::within(1..=plan().last_voter());
     back_up(keeper);
@@ -311,8 +311,9 @@ fn differs(machine: MachineID) -> bool {
     last_check_of(machine).is_some_and(|check| check.differs)
 }
 
-/// The machine whose data we keep in a dispute. That is the leader, unless it has diverged. If a
-/// healthy leader sees no difference, the dispute may be over, and a member's report of it just stale.
+/// The machine whose data we keep when the replicas' states differ: the leader, unless it has
+/// diverged. Returns `None` if a healthy leader sees no difference, because a member that still
+/// reports one may just be out of date.
 fn keeper() -> Option<MachineID> {
     let leader = observer::leader()?;
     all_machines().find(|it| (*it == leader || has_diverged(leader)) && differs(*it))

@@ -94,8 +94,9 @@ pub fn crash_now_and_then() {
     }
 }
 
-/// The leader has just submitted a write. If that was a task's decision, this is the worst moment for a
-/// pause: the decision is out of date by the time it leaves. Random pauses hardly ever hit this moment.
+/// Sometimes pauses the leader just after one of its tasks has submitted a write. That is the worst
+/// moment for a pause, because the task's decision is stale by the time it is replicated. Random
+/// pauses hardly ever hit this moment.
 pub(crate) fn pause_task_now_and_then() {
     let now = scheduler::now();
     let is_due = is_stormy() && now >= NEXT_PAUSE.get() && scheduler::thread_name() == TASK;
@@ -131,7 +132,7 @@ pub(crate) fn supervise(id: MachineID, config: &Config, think_time: Duration) {
 }
 
 fn serve(release: ReleaseID, config: Config, think_time: Duration) -> io::Result<()> {
-    // A cipher would be slow in the user's unoptimized tests.
+    // The secret "none" turns encryption off, which would be slow in the user's unoptimized tests.
     let transport = Transport::tcp().with_secret("none")?;
     let host = Host::open_with("/srv/data", "simulated", &name_of(machine()), transport)?;
     let config = if IS_BOOTSTRAPPED.get() { config } else { config.bootstrapping() };

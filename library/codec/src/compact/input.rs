@@ -1,4 +1,4 @@
-//! Takes the numbers, names and strings of the compact format from bytes that may be damaged.
+//! Reads the numbers, names and strings of the compact format from bytes that may be damaged.
 
 use super::{MAX_NAME_BYTES, Mismatch, require};
 
@@ -65,7 +65,9 @@ impl<'a> Input<'a> {
         Ok(!i64::try_from(self.varint()?).map_err(|_| Mismatch)?)
     }
 
-    /// Each entry takes at least a byte, so nobody allocates for entries that are not there.
+    /// Reads the length of a string or a collection. Each entry takes at least a byte, so we reject
+    /// a length beyond the remaining input. Otherwise a damaged length could cause a huge
+    /// allocation.
     #[inline]
     pub(super) fn length(&mut self) -> Result<usize, Mismatch> {
         let length = self.varint()?;

@@ -4,18 +4,19 @@
 //! 3 | value, with a `tag` before each part | hash of the types: u64 | digest: u64, or nothing
 //! ```
 //!
-//! Nearly always, the reader has the writer's types, and all it needs is a cheap proof of that. So
-//! it reads the value, serializes it again, and compares the result with the bytes as it goes. If
-//! they are equal, it has lost nothing. The writer puts its own read-back to the same test.
+//! The reader nearly always has the same types as the writer, and only needs a cheap way to confirm
+//! that. So it decodes the value, serializes it again, and compares the output with the input. If
+//! they are equal, decoding has lost nothing. The writer runs the same test on what it has written.
 //!
-//! A `HashMap` comes back in another order, so its bytes prove nothing. If a value may have such a
-//! collection, the writer appends the digest, and we compare that instead.
+//! A decoded `HashMap` iterates in a different order, so comparing the bytes would fail. If a value
+//! may contain such a collection, the writer appends a digest that ignores order, and the reader
+//! compares digests instead.
 //!
-//! This format has no rules of its own for types that change. On any [`Mismatch`], a reader
-//! [translates](translate) the command into MessagePack and an inventory, and the rules of
-//! [`named`](crate::named) decide. A writer that runs into a `Mismatch` uses the named format in the
-//! first place. That also happens if the translation could not restore the inventory, as for a
-//! recursive type, `flatten` or `tag`.
+//! This format has no rules of its own for schema changes. On any [`Mismatch`], the reader
+//! [translates](translate) the command into MessagePack and an inventory of its fields, and then
+//! applies the rules of [`named`](crate::named). A writer that runs into a `Mismatch` falls back to
+//! the named format. It also does so if a translation could not reconstruct the inventory, as for a
+//! recursive type, `#[serde(flatten)]` or `#[serde(tag)]`.
 
 mod input;
 mod output;
@@ -32,18 +33,19 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt;
 
-/// The first byte, which follows those of [`Format`](crate::values::Format).
+/// The first byte of a compact command. [`Format`](crate::values::Format) uses the lower numbers.
 pub(crate) const FORMAT: u8 = 3;
 
-/// How deeply a value may be nested. Only recursive types come near this, and it is so far below
-/// the limits of the named format that they need no second look.
+/// How deeply a value may be nested. Only recursive types come near this. It is far below the named
+/// format's limits, so we need not check the depth of a translated value again.
 const MAX_LEVELS: usize = 32;
 
-/// A translation repeats each name for each value, so this limits how much larger it can get.
+/// The maximum length of a field's or a variant's name. A translation repeats the name for every
+/// value, so this bounds how much a command can grow when it is translated.
 const MAX_NAME_BYTES: usize = 64;
 
-/// The first byte of each part of a value. Lengths and numbers are varints, and a name has a byte
-/// for its length. `Some` and newtypes leave no trace, as in MessagePack.
+/// The first byte of each part of a value. Lengths and numbers are varints, and a name is prefixed
+/// with a one-byte length. As in MessagePack, `Some` and newtypes are written as their inner value.
 mod tag {
     /// A number up to this one is its own tag.
     pub(super) const MAX_SMALL: u8 = 0x7f;
@@ -65,27 +67,31 @@ mod tag {
     pub(super) const UNIT_VARIANT: u8 = 0x8c;
     /// A name and a value follow.
     pub(super) const VARIANT: u8 = 0x8d;
-    /// Names and values alternate up to `END`, where this list of names gets the next number.
+    /// The first occurrence of a struct: field names and values alternate up to `END`. The struct
+    /// then gets the next free number, by which `STRUCT` refers to it.
     pub(super) const NEW_STRUCT: u8 = 0x8e;
-    /// A byte follows with the number of a list of names, and then a value for each name.
+    /// A later occurrence of a struct: one byte with its number, and then a value for each field.
     pub(super) const STRUCT: u8 = 0x8f;
     /// Stands for the value of a field that `skip_serializing_if` has left out.
     pub(super) const SKIPPED: u8 = 0x90;
     pub(super) const END: u8 = 0xff;
 }
 
-/// The quick way has failed. We keep no reason, because the named format then finds it again.
+/// The value or the bytes don't fit the compact format. This error has no details, because the
+/// caller falls back to the named format, which reports any real problem.
 #[derive(Debug)]
 pub(crate) struct Mismatch;
 
-/// Encodes a value, if it comes back unchanged.
+/// Encodes a value, and fails unless it decodes to the same value.
 pub(crate) fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Mismatch> {
     let mut bytes = Vec::with_capacity(USUAL_SIZE);
     bytes.push(FORMAT);
     let written = storing(|| writer::write(value, bytes))?;
     let mut bytes = written.output;
     if written.may_change_order {
-        // No inventory may have the fields that a type only adds while `is_storing` holds.
+        // `decode` will only compare digests, which miss the fields that a type adds while
+        // `is_storing` is true. Such fields must not end up in a translation's inventory, so we
+        // check that the value serializes to the same bytes outside of `storing`.
         compare(value, &bytes[1..])?;
         bytes.extend(digest_of(value).map_err(|_| Mismatch)?.to_le_bytes());
     }
@@ -93,7 +99,7 @@ pub(crate) fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u
     Ok(bytes)
 }
 
-/// Decodes what follows the first byte, if that results in the writer's value.
+/// Decodes what follows the format byte, and fails unless the result is the value that was written.
 pub(crate) fn decode<V: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<V, Mismatch> {
     let (value, rest) = storing(|| reader::read::<V>(Input::new(bytes)))?;
     match rest.into_digest()? {

@@ -8,14 +8,16 @@ pub(super) trait Output {
 
     fn put_byte(&mut self, byte: u8) -> Result<(), Mismatch>;
 
-    /// Fails unless there are `length` bytes. For a slice's iterator, the loop is vectorized.
+    /// Writes `bytes`, and fails unless the iterator yields `length` of them. The compiler
+    /// vectorizes the loop for a slice's iterator.
     fn put_all(&mut self, bytes: impl Iterator<Item = u8>, length: usize) -> Result<(), Mismatch>;
 
-    /// A number that changes with each byte.
+    /// Identifies the current position in the output. Only compare positions for equality.
     fn position(&self) -> usize;
 }
 
-/// Leaves room after a large string, or the next few bytes would have it copied again.
+/// Reserves `length` bytes and some extra. Without the extra, a large string would fill the buffer
+/// exactly, and the next few bytes would cause a reallocation that copies it again.
 #[inline]
 fn make_room(buffer: &mut Vec<u8>, length: usize) {
     if length > buffer.capacity() - buffer.len() {
@@ -51,7 +53,7 @@ impl Output for Vec<u8> {
     }
 }
 
-/// Fails at the first byte that differs from the expected one.
+/// An output that stores nothing, and fails at the first byte that differs from `expected`.
 pub(super) struct Comparison<'a> {
     expected: &'a [u8],
 }

@@ -1,8 +1,8 @@
-//! Deserializes the compact format, for a type that asks for just what the writer has written.
+//! Deserializes the compact format, provided that the reader's type matches the writer's.
 //!
-//! A type gets to see what it would see in MessagePack, so it builds the same value. In particular,
-//! we present a struct as a map, because only then does serde fill in a skipped field. We convert
-//! nothing and skip nothing, and leave those cases to a translation.
+//! A visitor gets the same calls as it would from MessagePack, so it builds the same value. In
+//! particular, we present a struct as a map, because only then does serde fill in a skipped field.
+//! If a value would have to be converted or ignored, we fail, and the caller uses a translation.
 
 use super::input::Input;
 use super::{MAX_LEVELS, Mismatch, require, tag};
@@ -24,13 +24,13 @@ pub(super) fn read<'de, V: Deserialize<'de>>(
 
 struct Reader<'de> {
     input: Input<'de>,
-    /// The names of the fields of each struct, by its number.
+    /// The field names of each struct that we have seen so far, indexed by the struct's number.
     structs: Vec<Vec<&'static str>>,
     depth: usize,
 }
 
 impl<'de> Reader<'de> {
-    /// Serde would fill a `Vec<u8>` byte by byte, so we step in wherever it tells us the type.
+    /// Reads a `V`. Serde would fill a `Vec<u8>` byte by byte, so we copy it in one piece instead.
     #[inline(always)]
     fn value<V: Deserialize<'de>>(&mut self) -> Result<V, Mismatch> {
         if is_byte_list::<V>() && self.input.skip(tag::BYTES) {
@@ -50,7 +50,7 @@ impl<'de> Reader<'de> {
         value
     }
 
-    /// Has `visit` read exactly this many entries.
+    /// Runs `visit`, and fails unless it reads exactly `length` entries.
     #[inline(always)]
     fn entries<V>(
         &mut self, length: usize, visit: impl FnOnce(&mut Entries<'_, 'de>) -> Result<V, Mismatch>,
@@ -63,7 +63,7 @@ impl<'de> Reader<'de> {
         })
     }
 
-    /// Finds the next name among the type's own, which is quicker than checking that it is UTF-8.
+    /// Reads a name and looks it up in `known`, which is quicker than validating it as UTF-8.
     #[inline]
     fn name(&mut self, known: Names, likely_at: usize) -> Result<&'static str, Mismatch> {
         let name = self.input.name()?;
@@ -79,7 +79,7 @@ impl<'de> Reader<'de> {
     }
 }
 
-/// Implements some requests by one that has the same answer.
+/// Implements several `deserialize_*` methods by forwarding them to `$target`.
 macro_rules! forward {
     ($target:ident: $($method:ident($($type:ty),*))*) => {$(
         #[inline]
@@ -101,7 +101,8 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     forward!(deserialize_seq: deserialize_tuple(usize));
     forward!(deserialize_seq: deserialize_tuple_struct(&'static str, usize));
 
-    /// Only serves strings and scalars. A type that asks for anything else hides its names from us.
+    /// Only supports strings and scalars. For a struct or an enum, we need the list of names that
+    /// serde passes to `deserialize_struct` or `deserialize_enum`.
     #[inline]
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
         if self.input.skip(tag::TEXT) {
@@ -161,7 +162,8 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         self, _: &'static str, visitor: V,
     ) -> Result<V::Value, Mismatch> {
         if self.input.is_next(tag::BYTES) {
-            // A derived newtype also takes a list of one entry, and then tells us that entry's type.
+            // The newtype may wrap a `Vec<u8>`. A derived visitor also accepts a list of one entry,
+            // and that way we learn the inner type, so `value` can use its fast path.
             return self.entries(1, |entries| visitor.visit_seq(entries));
         }
         self.nested(|reader| visitor.visit_newtype_struct(reader))
@@ -203,7 +205,8 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
             }
             tag::STRUCT => {
                 let number = usize::from(reader.input.byte()?);
-                // We take the names out meanwhile, which is fine because no struct is within itself.
+                // We move the names out while we read the fields. No nested value can need them,
+                // because the writer refuses recursive types.
                 let names = std::mem::take(reader.structs.get_mut(number).ok_or(Mismatch)?);
                 let mut fields = KnownFields { reader, names: names.iter() };
                 let value = visitor.visit_map(&mut fields)?;
@@ -333,7 +336,7 @@ impl<'de> MapAccess<'de> for NewFields<'_, 'de> {
     }
 }
 
-/// The fields of a struct whose names we have had before.
+/// The fields of a struct that has occurred before, so the input only has their values.
 struct KnownFields<'a, 'de> {
     reader: &'a mut Reader<'de>,
     names: std::slice::Iter<'a, &'static str>,

@@ -38,7 +38,7 @@ pub(crate) fn translate(bytes: &[u8]) -> Result<Translation, Mismatch> {
 struct Translator<'a> {
     input: Input<'a>,
     output: ByteBuf,
-    /// The names of the fields of each struct, by its number.
+    /// The field names of each struct that we have seen so far, indexed by the struct's number.
     structs: Vec<Rc<[&'a str]>>,
     field_paths: Tally<1>,
 }
@@ -115,7 +115,8 @@ impl<'a> Translator<'a> {
     }
 
     fn fields(&mut self, at: Cursor, depth: usize, known: Option<Rc<[&'a str]>>) -> Done {
-        // We fill the header in once we know how many fields were skipped. It usually takes a byte.
+        // The map's header holds the number of fields, which we only know once we have seen which
+        // ones were skipped. We reserve one byte, which is usually enough, and fill it in later.
         let header_at = self.output.as_slice().len();
         self.output.as_mut_vec().push(0);
         let mut length = 0;

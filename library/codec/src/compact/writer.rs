@@ -1,4 +1,5 @@
-//! Serializes a value in the compact format, and refuses what a translation could not restore.
+//! Serializes a value in the compact format. It refuses any value that `translation` could not
+//! convert to the named format.
 //!
 //! We tell names apart by their hashes, which the compiler computes once these methods are inlined.
 
@@ -40,7 +41,7 @@ struct Writer<O> {
     /// A hash of what the bytes don't show: the names of types, the widths of numbers, and each
     /// `Some`. That may be all that tells two variants of an `untagged` enum apart.
     types: u64,
-    /// The structs whose fields we have named. Their positions are their numbers.
+    /// The structs whose field names we have already written. A struct's number is its index here.
     structs: Vec<KnownStruct>,
     /// For each of the first `depth` levels, the hash of its type's name, or 0 if it has none.
     enclosing: [u32; MAX_LEVELS],
@@ -62,8 +63,9 @@ fn hash(name: &str) -> u64 {
     mix_bytes(name.as_bytes())
 }
 
-/// Whether a collection is a slice, a `Vec`, a `BTreeMap` or the like. This only selects one of two
-/// checks, and neither lets a changed value pass.
+/// Whether a collection keeps its order when it is decoded, as a slice, a `Vec` or a `BTreeMap`
+/// does. Guessing from the type's name is safe: the answer only decides whether we compare bytes or
+/// digests, and both catch a changed value.
 #[inline(always)]
 fn has_stable_order<C>() -> bool {
     type_name::<C>().starts_with("&alloc::") || type_name::<C>().starts_with("&[")
@@ -130,8 +132,8 @@ impl<O: Output> Writer<O> {
         self.output.put_byte(tag::NIL)
     }
 
-    /// Descends one level. An inventory treats a type within itself specially, and the bytes would
-    /// not tell a translation where to do that.
+    /// Descends one level, and refuses a recursive type. An inventory folds the levels of such a
+    /// type into one, and a translation could not do that, because the bytes have no type names.
     #[inline(always)]
     fn enter(&mut self, name: Option<&str>) -> Done {
         require(self.depth < MAX_LEVELS)?;
@@ -160,7 +162,7 @@ impl<O: Output> Writer<O> {
         self.name(variant)
     }
 
-    /// Begins a list, a tuple or a map. Its end takes us back to `outer_depth`.
+    /// Begins a list, a tuple or a map. Finishing it resets `depth` to `outer_depth`.
     #[inline(always)]
     fn entries(
         &mut self, tag: u8, length: usize, outer_depth: usize,
@@ -171,7 +173,7 @@ impl<O: Output> Writer<O> {
         Ok(Entries { writer: self, length, count: 0, outer_depth })
     }
 
-    /// Begins the fields of a struct or a variant, whose level we have entered.
+    /// Begins the fields of a struct or a variant. The caller must have called `enter`.
     #[inline(always)]
     fn fields(
         &mut self, name: u64, length: usize, outer_depth: usize,
@@ -301,7 +303,8 @@ impl<'a, O: Output> Serializer for &'a mut Writer<O> {
         let list = list.into_iter();
         let length = exact_length(&list)?;
         self.may_change_order |= length > 1 && !has_stable_order::<I>();
-        // These are the lists that `rmp_serde` writes as a string of bytes, which excludes sets.
+        // We use the same condition as `rmp_serde` for writing a list as a byte string. The size of
+        // the iterator tells a slice from a set.
         if is_byte::<I::Item>() && size_of::<I::IntoIter>() <= size_of::<&[u8]>() && length > 0 {
             self.note_type("[]");
             self.tagged(tag::BYTES, length as u64)?;
@@ -383,7 +386,7 @@ impl<'a, O: Output> Serializer for &'a mut Writer<O> {
 /// Writes the parts of a compound value.
 struct Entries<'a, O> {
     writer: &'a mut Writer<O>,
-    /// How many parts the value has announced, and how many it has had.
+    /// The number of parts that the value has declared, and the number written so far.
     length: usize,
     count: usize,
     outer_depth: usize,
@@ -440,7 +443,7 @@ unnamed_parts! {
 /// Writes the fields of a struct or a variant.
 struct Fields<'a, O> {
     entries: Entries<'a, O>,
-    /// The number of this struct, or `None` if it is new, and we name its fields.
+    /// The index of this struct in `structs`, or `None` if it is new and we must write its names.
     number: Option<usize>,
     own: KnownStruct,
 }
@@ -456,7 +459,7 @@ impl<O: Output> Fields<'_, O> {
     fn finish(self) -> Done {
         let writer = &mut *self.entries.writer;
         if let Some(number) = self.number {
-            // Two types may have the same name.
+            // We found the struct by its name, but two types with different fields may share one.
             require(writer.structs[number].fields == self.own.fields)?;
         } else {
             require(writer.structs.len() <= u8::MAX.into())?;

@@ -436,7 +436,7 @@ fn check_bootstrap<S: Service>(
     dir: &Path, shared: &Shared, backup: Option<&Path>,
 ) -> StoreResult<()> {
     if let Some(backup) = backup {
-        // If the node stops meanwhile, its next start deletes what we leave beside the state.
+        // If the node crashes during this trial, its next start deletes the scratch directory.
         let parent = if S::Kind::IS_DURABLE { state_dir(dir, GROUP) } else { dir.into() };
         try_migration_in::<S>(ScratchDir::new(parent, SCRATCH_PREFIX)?.path(), backup).map_err(
             |error| format!("this program cannot use the backup {}: {error}", backup.display()),

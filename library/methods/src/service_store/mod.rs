@@ -9,9 +9,9 @@
 //!    result.
 //! 3. The call's method must be enabled, which means that every member has had it.
 //!
-//! A panic counts as a result, because it happens on every node, and its changes are taken back. An error that only concerns this
-//! node, such as a full disk or a release that is too old, must not become a result, so we give it
-//! to the library instead.
+//! A panic counts as a result, because it happens on every node, and its changes are rolled back.
+//! An error that only concerns this node, such as a full disk or a release that is too old, must
+//! not become a result, so we give it to the library instead.
 
 #[cfg(test)]
 mod tests;
@@ -116,7 +116,7 @@ impl<S: Service> ServiceStore<S> {
         ServiceStore { wall_clock, ..self }
     }
 
-    /// Replaces the value of a new store in memory.
+    /// Sets the initial state of a new in-memory store.
     #[cfg(feature = "check")]
     pub(crate) fn with_state(mut self, state: S) -> ServiceStore<S> {
         self.inner.get_mut().state = state;
@@ -319,7 +319,7 @@ impl<S: Service> Store for ServiceStore<S> {
         match Own::find(&mut from)? {
             Ok(own) => inner.restore(own, &mut from)?,
             Err(_) if S::Kind::IS_DURABLE => return Err(NOT_OURS.into()),
-            // The backup of a `State` has nothing but the struct.
+            // This is the backup of a plain `State`, which has the struct without our records.
             Err(mut bytes) => {
                 from.read_to_end(&mut bytes)?;
                 inner.restore(Own::new(), &mut without_loss_mark(&bytes))?;
@@ -427,7 +427,8 @@ impl<S: Service> Inner<S> {
     fn apply(&mut self, action: Action<'_>, term: Term) -> StoreResult<Outcome> {
         let header = &mut self.own.header;
         header.term = term;
-        // A migration must draw the same numbers as its trial.
+        // We keep the seed during the trial of a migration, so that the real migration draws the
+        // same random numbers as the trial did.
         if let Action::SeededStamp(_, seed) = action
             && header.trial.is_none()
         {

@@ -526,8 +526,8 @@ fn a_timer_with_a_backlog_goes_on_at_the_next_command() {
     }
 }
 
-/// Plays a leader whose entries each take `latency`, until it would pause. Returns the number of
-/// ticks in each entry, and the backlog that is left.
+/// Simulates a leader that sends bursts of ticks until `Pace` tells it to pause. Each entry takes
+/// `latency` to commit. Returns the number of ticks in each entry, and the remaining backlog.
 fn hurry(mode: &str, backlog: u64, latency: Duration) -> (Vec<usize>, u64) {
     let mut log = Log::<Clocks>::new();
     log.call("set_mode", String::from(mode)).unwrap();
@@ -549,7 +549,8 @@ fn hurry(mode: &str, backlog: u64, latency: Duration) -> (Vec<usize>, u64) {
 
 #[test]
 fn a_backlog_of_timers_drains_in_few_entries_and_without_a_pause() {
-    // The first needs more than `MAX_BLIND_TICKS`.
+    // The first backlog needs more than `MAX_BLIND_TICKS` ticks, so it only drains if we notice
+    // that the timer makes progress.
     for (mode, backlog) in [("works", 1_100_000), ("all at once", 100_000)] {
         let (bursts, left) = hurry(mode, backlog, TICK / 50);
         assert_eq!(left, 0, "{mode}");

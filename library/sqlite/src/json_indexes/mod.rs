@@ -30,8 +30,8 @@ const TRANSPARENT: [&str; 11] = [
     "unlikely",
 ];
 
-/// Fails if an index depends on such a call, in its key or in its condition, through any number of
-/// virtual columns.
+/// Fails if an index's key or `WHERE` clause passes a column to such a JSON function, directly or
+/// through any number of virtual columns.
 pub(crate) fn check(connection: &Connection) -> StoreResult<()> {
     let objects = schema::objects(connection)?;
     for table in objects.iter().filter(|it| it.sql.starts_with("CREATE TABLE")) {
@@ -41,7 +41,8 @@ pub(crate) fn check(connection: &Connection) -> StoreResult<()> {
             let keys = lexer::tokens(&index.sql).into_iter().find(|token| token.is("("));
             expressions.push((index, keys.map_or(0, |token| token.start)..index.sql.len()));
         }
-        // Each indexed expression adds those of the virtual columns that it mentions.
+        // `expressions` is a worklist. Whenever one mentions a virtual column, we add the
+        // expression that computes that column.
         let (keys, mut others): (Vec<_>, Vec<_>) = columns.iter().partition(|it| it.is_key);
         let definition = |column: &Column| Some((table, column.expression.clone()?));
         expressions.extend(keys.into_iter().filter_map(definition));
@@ -61,11 +62,11 @@ pub(crate) fn check(connection: &Connection) -> StoreResult<()> {
 }
 
 struct Column {
-    /// In lower case, like a token.
+    /// In lower case, because the lexer lowercases its tokens.
     name: String,
     /// Whether it is a key of an index, which may be that of a `UNIQUE` constraint.
     is_key: bool,
-    /// Where the table's definition computes it, if it is generated.
+    /// For a generated column, the range of its expression in the `CREATE TABLE` statement.
     expression: Option<Range<usize>>,
 }
 
@@ -92,17 +93,17 @@ fn columns(connection: &Connection, table: &Object) -> rusqlite::Result<Vec<Colu
 fn mentions(tokens: &[Token], column: &str) -> bool {
     let is_name = |at: usize| {
         let is_function = tokens.get(at + 1).is_some_and(|next| next.is("("));
-        // After a table's name, SQLite takes a string for a column.
+        // In `t.'a'`, SQLite treats the string as the name of a column.
         let is_qualified = at > 0 && tokens[at - 1].is(".");
         !is_function && (tokens[at].kind != Kind::String || is_qualified)
     };
-    // The lexer splits a name at a quote, so we have to assume the worst of such a name.
+    // The lexer splits a name that contains a quote, so we assume that such a column is used.
     column.contains(['"', '\'', '`'])
         || (0..tokens.len()).any(|at| tokens[at].text == column && is_name(at))
 }
 
 fn embeds_a_column(call: &Group, columns: &[Column]) -> bool {
-    // `subtype` tells outright whether its argument has come from a JSON function.
+    // `subtype` reveals whether its argument came from a JSON function, so it has the same problem.
     let values = match call.name.as_str() {
         "subtype" => call.arguments.iter().collect(),
         _ => embedded_values(call),
@@ -145,7 +146,7 @@ fn embedded_values(call: &Group) -> Vec<&Vec<Token>> {
     call.arguments.iter().skip(first).step_by(step).collect()
 }
 
-/// Whether an expression may give the value of a column as it is.
+/// Whether an expression may evaluate to a column's value, unchanged.
 fn may_be_a_column(tokens: &[Token]) -> bool {
     let is_literal = |token: &Token| {
         let is_number = token.kind == Kind::Bare && token.text.starts_with(char::is_numeric);

@@ -1,5 +1,6 @@
-//! The check of release 0.4, which only follows one virtual column. A migration that was logged
-//! under rules 2 has to end as it did then, so **what this refuses must never change.**
+//! The check as it was in release 0.4, which only looks through one level of virtual columns.
+//! Replaying a migration that was logged under version 2 of the rules must give the same result as
+//! it did then, so **what this refuses must never change.**
 
 use super::{embedded_values, may_be_a_column, refusal};
 use crate::lexer::{self, Group, Token};

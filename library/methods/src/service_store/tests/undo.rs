@@ -1,4 +1,5 @@
-//! Undoes panics and trials in states whose clones share data, or that serde does not do justice to.
+//! Tests the rollback of panics and of trial migrations, for states whose clones share data or that
+//! don't survive a round trip through serde.
 
 use super::*;
 use serde::Serializer;
@@ -142,7 +143,7 @@ impl<S: Service> Log<S> {
         log
     }
 
-    /// The next call takes a new copy.
+    /// Drops the copy for rollbacks, so that the next call takes a new one.
     fn forget_copy(&mut self) {
         self.store.inner.get_mut().undo.reset();
     }
@@ -195,7 +196,7 @@ fn a_state_that_can_no_longer_be_encoded_goes_back_to_its_last_copy_that_could()
     let (mut log, mut expected) = opened_bank();
     log.call("change", "founded".to_string()).unwrap();
     for _ in 0..3 {
-        // Arguments of this size make a new copy due.
+        // Such large arguments fill the redo list, which forces a new copy of the state.
         log.call("change", "x".repeat(4 << 20)).unwrap();
         log.call("change", "transparent".to_string()).unwrap();
         expected.change("transparent");
@@ -231,7 +232,7 @@ fn a_view_does_not_change_with_the_state() {
     assert_eq!(view.contents(), expected.contents());
 }
 
-/// It cannot read what it writes.
+/// A state that serializes, but does not deserialize.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Unloadable {
     #[serde(skip_serializing)]
