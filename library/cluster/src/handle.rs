@@ -102,8 +102,8 @@ struct StopOnDrop(Arc<Shared>);
 pub struct Stopped {
     /// Whether the next start begins with the state that the replica had. If not, that start
     /// applies the latest commands again, so restart with the same build. A replica deliberately
-    /// saves nothing if it has diverged, is in a dispute, is still verifying its state, or has not caught up. The log
-    /// says which.
+    /// saves nothing if it has diverged, is in a dispute, is still verifying its state, or has not
+    /// caught up. The log says which.
     pub has_saved: bool,
 }
 
@@ -601,8 +601,9 @@ impl<S: Store> Handle<S> {
         self.shared.is_gate_open.load(Relaxed)
     }
 
-    /// Like [`subscribe`](Self::subscribe), for a subscriber that only cares about the leader, and about
-    /// whether there is a state. A follower with such a subscriber still counts as idle.
+    /// Like [`subscribe`](Self::subscribe), for a subscriber that only cares about who leads, and
+    /// whether the replica has a state yet. A follower with only such subscribers still counts as
+    /// idle, so it may get its entries a few milliseconds late.
     pub fn subscribe_idly(&self) -> Subscription {
         Subscription::new(self.shared.status.watcher(false))
     }
@@ -704,7 +705,8 @@ impl<S: Store> Handle<S> {
         Encoder::try_both(|encoder| {
             let file = file.try_clone()?;
             let meters = self.shared.mailbox.meters.clone();
-            // A replica that is still joining only knows its group once we have the view.
+            // Look the group up lazily. A replica that is still joining only knows its group by the
+            // time that we get a view of its state.
             let shared = self.shared.clone();
             let origin = move || shared.origin_of_backups();
             let Some(turns) = &self.shared.copy_turns else {

@@ -83,8 +83,8 @@ impl Address {
     }
 }
 
-/// Not part of the public API. Whether `host:port`, or a host alone, says by itself that it stays on
-/// this machine.
+/// Not part of the public API. Whether `address` (`host:port`, or only a host) is a loopback
+/// address, judging by its text alone, without a DNS lookup.
 #[doc(hidden)]
 pub fn is_loopback(address: &str) -> bool {
     let host = match address.rsplit_once(':') {

@@ -29,7 +29,8 @@ pub trait Encode: Sized {
     /// and the caller gets it as [`Error::Invalid`](crate::Error::Invalid).
     fn encode(self) -> Result<Bytes, CodecError>;
 
-    /// Not part of the public API. Like [`encode`](Self::encode), once all members run 0.5.
+    /// Not part of the public API. Like [`encode`](Self::encode), but may use the compact format.
+    /// Release 0.4 cannot read that format, so we only call this once all members run 0.5.
     #[doc(hidden)]
     fn encode_compact(self) -> Result<Bytes, CodecError> {
         self.encode()

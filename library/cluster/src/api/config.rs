@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 /// The upper limit for timeouts, because `Duration::MAX` would overflow the clock.
 pub(crate) const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-/// A replica with 1 GiB of memory survives a command of this size.
+/// The default of `Config::max_command_bytes`. A replica needs up to ten times a command's size in
+/// memory, so one with 1 GiB survives a command of this size.
 pub(crate) const DEFAULT_MAX_COMMAND_BYTES: usize = 64 << 20;
 
-/// Each snapshot costs a few fsyncs. With 1 MiB, a small, busy state took a sixth more CPU time.
+/// The default of `Config::snapshot_bytes`. Each snapshot costs a few fsyncs, so a limit of 1 MiB
+/// cost a small, busy state a sixth more CPU time.
 const SNAPSHOT_BYTES: usize = 8 << 20;
 
 /// The settings of a replica. [`Replica::new`](little_raft::Replica::new) explains the timeouts.
@@ -37,11 +39,12 @@ pub struct Config {
     /// Whether an empty replica accepts a bootstrap that another initial member has started.
     /// Default: never.
     pub consent: Consent,
-    /// Empty replicas only bootstrap or restore a group together if they have the same token. Use
-    /// it if your clusters cannot have different names. It is not stored, and means nothing to a
-    /// group that exists. Default: empty.
+    /// Empty replicas only bootstrap or restore a group together if they have the same token. Use a
+    /// token to keep clusters apart that have to share a name. The token is not stored, and is
+    /// ignored once the group exists. Default: empty.
     pub cluster_token: String,
-    /// Whether a replica asks to be made a voter, and lets others in that ask. Default: never.
+    /// Whether this replica asks to be made a voter, and whether it admits other replicas that ask.
+    /// Default: never.
     pub joining: Joining,
     /// The number of your program's release, for
     /// [`Handle::wait_for_release`](crate::Handle::wait_for_release). Raise it when you add a command.
@@ -77,8 +80,8 @@ pub struct Config {
     /// Default: 5 s.
     pub consistency_check_interval: Option<Duration>,
     /// How long [`Handle::stop`](crate::Handle::stop) may take. At least half of that time is
-    /// left for saving the state. Keep it below the time after which your supervisor kills the process. Default: 8 s, because
-    /// `docker stop` waits for 10.
+    /// left for saving the state. Keep it below the time after which your supervisor kills the
+    /// process. Default: 8 s, because `docker stop` waits for 10.
     pub stop_timeout: Duration,
     /// How long a call may take, including any wait for an election. Default: 10 s.
     pub call_timeout: Duration,
@@ -92,7 +95,7 @@ pub struct Config {
     pub max_command_bytes: usize,
     /// Set by [`for_many_groups`](Self::for_many_groups).
     pub(crate) has_rare_heartbeats: bool,
-    /// Set by [`restoring_from`](Self::restoring_from).
+    /// The lineage of the backup that was passed to [`restoring_from`](Self::restoring_from).
     pub(crate) lineage: Option<u16>,
 }
 
@@ -126,8 +129,8 @@ pub enum Consent {
     ToAny,
 }
 
-/// Whether a replica asks its [seeds](Config::seeds) to make it a voter. A member only
-/// lets in a newcomer that asks if its own setting allows as much.
+/// Whether a replica asks its [seeds](Config::seeds) to make it a voter. A member only grants such
+/// a request if the member's own setting allows that kind of join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Joining {
@@ -169,8 +172,8 @@ impl Config {
     /// long as this replica is empty. That happens when somebody calls
     /// [`Handle::bootstrap`](crate::Handle::bootstrap) there, or runs the command `bootstrap`.
     ///
-    /// A start never creates a group with this setting, so you can leave it on. If all replicas
-    /// lose their disks, they wait for an operator.
+    /// With this setting, merely starting a replica never creates a group, so you can leave it on.
+    /// If all replicas lose their disks, they wait for an operator.
     #[must_use]
     pub fn consenting(self) -> Config {
         Config { consent: Consent::ToAny, ..self }
@@ -215,8 +218,8 @@ impl Config {
     }
 
     /// Like [`joining`](Self::joining()), but also takes the place of the member that had this
-    /// address or this directory, if the members have this setting too. Beware: a rollout that mounts the wrong volume then moves your
-    /// data onto temporary disks, one replica at a time.
+    /// address or this directory, if the members have this setting too. Beware: a rollout that
+    /// mounts the wrong volume then moves your data onto temporary disks, one replica at a time.
     ///
     /// If a directory was replaced like this at its own address, and then comes back, it takes its
     /// place again: with a new [ID](crate::Handle::id), and as a learner at first. A replica that

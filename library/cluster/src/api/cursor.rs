@@ -1,4 +1,4 @@
-//! A reader's place in a feed.
+//! A reader's position in a feed.
 
 use super::mark::Mark;
 use serde::{Deserialize, Serialize};
@@ -6,10 +6,10 @@ use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 use std::{fmt, io};
 
-/// The place between two events of a [`Feed`](crate::feed::Feed). It also says which events
-/// are in front of it, so it does not fit another feed, or one whose events have been undone. The default
-/// is the place before the very first event of any feed. Two cursors are equal if they have the same
-/// group and the same number.
+/// A position between two events of a [`Feed`](crate::feed::Feed). A cursor also has a fingerprint
+/// of the events before it, so we notice if it is used with another feed, or if those events have
+/// been undone. The default cursor points to the very first event of any feed. Two cursors are
+/// equal if they have the same group and the same event number.
 ///
 /// As text, a cursor fits into a file, a URL or a header. It has a checksum, because a damaged number
 /// would skip events:
@@ -27,11 +27,12 @@ pub struct Cursor {
     pub(crate) group: u64,
     pub(crate) number: u64,
     mark: Uncompared<Option<Mark>>,
-    /// Only in [`Error::Restored`](crate::Error::Restored), which programs match with its one field.
+    /// Only set in the `oldest` cursor of [`Error::Restored`](crate::Error::Restored). A second
+    /// field in that variant would break the programs that match on it.
     parting: Uncompared<Option<Parting>>,
 }
 
-/// Where the history that a reader has seen parts from that of the feed.
+/// The position at which the events that a reader has seen and the feed's events diverge.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Parting {
     pub(crate) is_other_group: bool,
@@ -39,7 +40,8 @@ pub(crate) struct Parting {
     pub(crate) mark: Option<Mark>,
 }
 
-/// A field that makes no difference to `==`. Some replicas have marks that others lack.
+/// Wraps a field so that `==` and `Hash` ignore it. One replica may have a mark for an event while
+/// another does not, and their cursors must still be equal.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Uncompared<T>(pub(crate) T);
 
@@ -59,11 +61,11 @@ impl<T> Hash for Uncompared<T> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Page<E> {
-    /// Oldest first. There are none if the wait has timed out.
+    /// The events, oldest first. Empty if the wait timed out.
     pub events: Vec<E>,
-    /// The place after those events, from which you get the next page.
+    /// The cursor after the last of `events`. Use it to get the next page.
     pub next: Cursor,
-    /// One for each event, unless the page has been deserialized.
+    /// The mark of each event. Empty if the page was deserialized.
     #[serde(skip)]
     pub(crate) marks: Uncompared<Vec<Option<Mark>>>,
 }
@@ -90,7 +92,8 @@ impl Cursor {
 }
 
 impl<E> Page<E> {
-    /// Each event with the place after it, for a reader that stores its cursor after every event.
+    /// Pairs each event with the cursor after it, for a reader that stores its cursor after every
+    /// event.
     pub fn with_cursors(self) -> impl Iterator<Item = (E, Cursor)> {
         let Page { events, next, marks: Uncompared(marks) } = self;
         let numbers = next.number.saturating_sub(events.len() as u64)..next.number;

@@ -158,8 +158,9 @@ impl dyn DynStore {
         }
     }
 
-    /// Hashes a `State` directly, on the calling thread. If that does not give the `expected`
-    /// digest, and the state has varying fields, the result leaves those out instead.
+    /// Hashes a `State` as it is, without a round trip, on the calling thread. If the digest is not
+    /// the `expected` one, and the state has varying fields (which differ between two loads of the
+    /// same bytes), returns a digest without those fields instead.
     pub(crate) fn hash_against(&self, expected: u64, order: Order) -> io::Result<Option<Scanned>> {
         let Some(scan) = self.scan_directly(order)? else { return Ok(None) };
         let scanned = scan.run_for_round(&|| false, order, &Fields::new())?;

@@ -1,4 +1,5 @@
-//! Decides whether a cursor continues the history of a feed, whatever kind of store has that feed.
+//! Checks that a reader's cursor belongs to the history of a feed, and builds the reader's next
+//! page. This works for any kind of store, which only has to answer a `Lookup` with an `Excerpt`.
 
 use super::cursor::{Cursor, Page, Parting, Uncompared};
 use super::error::Error;
@@ -10,47 +11,50 @@ use little_raft::Index;
 pub struct Lookup {
     /// The number of the first event that we want.
     pub from: u64,
-    /// How many we want at most.
+    /// The most events to return.
     pub max_events: usize,
-    /// If the cursor comes from another group: the first number in the marks of that group's events.
+    /// If the cursor comes from another group: that group's tag, which is the first of the numbers
+    /// in `Mark::to_numbers`.
     pub other_group: Option<u32>,
     /// The store has applied at least this entry. Readers with equal lookups may share an answer.
     pub applied: Index,
 }
 
-/// Not part of the public API. The place in front of an event.
+/// Not part of the public API. The position just before an event.
 #[derive(Clone, Copy, Debug)]
 pub struct Boundary {
-    /// The number of that event.
+    /// The number of the event after this position.
     pub number: u64,
-    /// The mark of the event before it, if we have that.
+    /// The mark of the event before this position, if we have one.
     pub mark: Option<Mark>,
 }
 
 /// Not part of the public API. A store's answer to a [`Lookup`].
 #[derive(Clone, Debug)]
 pub struct Excerpt<E> {
-    /// The place in front of the oldest event.
+    /// The position before the oldest event.
     pub start: Boundary,
     /// The number that the next event gets.
     pub end: u64,
-    /// The mark of the event in front of `from`, if we have that.
+    /// The mark of the event before `Lookup::from`, if we have one.
     pub mark: Option<Mark>,
-    /// The events from that number on, with their marks. They don't matter if that one is trimmed.
+    /// The events from `Lookup::from` on, with their marks. Ignored if event `from` was trimmed.
     pub events: Vec<(E, Option<Mark>)>,
-    /// If the event `from` is gone although older ones remain: the place in front of the next one.
+    /// If event `Lookup::from` is gone although older events remain, the position before the next
+    /// event that still exists.
     pub end_of_gap: Option<Boundary>,
-    /// The place after the last event that was pushed in the `other_group`, if we know it.
+    /// The position after the last event that `Lookup::other_group` pushed, if we know it.
     pub end_of_other_group: Option<Boundary>,
 }
 
-/// The replica at which a reader asks.
+/// What we need to know about the replica that serves a reader.
 #[derive(Clone, Copy)]
 pub(crate) struct Viewpoint {
     pub(crate) group: u64,
     /// The store had applied at least this entry when we read it.
     pub(crate) applied: Index,
-    /// Whether a member runs 0.4, which could not parse a cursor with a mark.
+    /// Whether a member still runs release 0.4. That release cannot parse a cursor with a mark, so
+    /// we hand out cursors without marks.
     pub(crate) is_mixed: bool,
 }
 
@@ -81,7 +85,8 @@ impl Viewpoint {
         }
     }
 
-    /// Returns `false` if this replica lags too far behind the reader to tell.
+    /// Checks that the events before `cursor` are the ones in our feed. Returns `false` if this
+    /// replica lags too far behind the reader to tell.
     ///
     /// # Errors
     /// [`Error::Restored`] if the cursor belongs to another history.
@@ -115,7 +120,8 @@ impl Viewpoint {
         Ok(true)
     }
 
-    /// The page after a cursor, which is empty while we lag.
+    /// Returns the page after `cursor`. The page is empty while this replica lags behind the
+    /// reader.
     pub(crate) fn page<E>(self, cursor: Cursor, excerpt: Excerpt<E>) -> Result<Page<E>, Error> {
         let unmoved = self.cursor(Boundary { number: cursor.number, mark: cursor.mark() });
         if !self.continues(cursor, &excerpt)? {
@@ -135,8 +141,10 @@ impl Viewpoint {
     }
 }
 
-/// Whether a cursor beyond the `end` of its group's events may be from the same feed. It is not if its
-/// last event is the older one, as when the feed was replaced after the reader had seen it.
+/// For a cursor from before a restore, which points beyond the `end` of the events that the backup
+/// kept. Returns whether the reader may have been following this feed. If the last event that the
+/// reader saw was pushed before the event at `end`, it has read another feed, such as one that this
+/// feed replaced.
 fn may_follow(cursor: Cursor, end: Boundary) -> bool {
     let marks = cursor.mark().zip(end.mark);
     marks.is_none_or(|(seen, last)| seen.group == last.group && seen.index >= last.index)

@@ -1,23 +1,26 @@
-//! A digest that leaves out varying fields says so in its own bits, because the log has no other
-//! room that 0.4 could read:
+//! A digest may leave out *varying* fields, which differ between two loads of the same bytes. The
+//! digest records that in its own bits, because release 0.4 could not read a log entry with an
+//! extra field:
 //!
 //! ```text
 //!  MARK: 20 bits | checksum of the exempt fields: 16 bits | the state's digest: 28 bits
 //! ```
 //!
-//! So a replica can tell a digest of another state from one that leaves out other fields, or none,
-//! as all digests of 0.4 do. A digest without exemptions keeps its 64 bits. One in a million of
-//! those begins with the mark by chance, and then a difference goes unnoticed for that one round.
+//! So when two digests differ, a replica can tell whether the states differ, or whether the digests
+//! merely leave out different fields. A digest that leaves nothing out, like every digest of
+//! release 0.4, keeps all its 64 bits. One in a million of those begins with `MARK` by chance, and
+//! then a difference goes unnoticed for that one round.
 
 use little_raft_codec::Fields;
 
 const STATE_BITS: u32 = 28;
 const CHECKSUM_BITS: u32 = 16;
 
-/// The value is arbitrary.
+/// The top 20 bits of a digest that leaves out fields. The value is arbitrary.
 const MARK: u64 = 0xE_8E37;
 
-/// No digest of a state can be compared with this one, because a checksum is never zero.
+/// A digest for which [`are_comparable`] is false against any real digest, because [`marked`] never
+/// writes a checksum of zero.
 pub(crate) const INCOMPARABLE: u64 = MARK << (CHECKSUM_BITS + STATE_BITS);
 
 /// Records in a digest that it leaves out the `exempt` fields.

@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::{fmt, iter};
 
-/// After a clone, the next change copies up to this many events at either end, and the list of the
-/// chunks. The value keeps both small, for large events and for a million of them.
+/// The number of events per chunk. Clones share their chunks, so the first change after a clone
+/// copies the list of chunks, and a chunk at either end. 64 keeps both copies cheap, whether the
+/// events are large or there are a million of them.
 const CHUNK: usize = 64;
 
 /// The events that a state has produced, for readers that [`follow`](crate::Handle::follow) them. Keep
@@ -53,7 +54,7 @@ const CHUNK: usize = 64;
 pub struct Feed<E> {
     start: u64,
     end: u64,
-    /// None is empty, and all but the first and the last have [`CHUNK`] events.
+    /// No chunk is empty, and all but the first and the last have [`CHUNK`] events.
     chunks: Arc<VecDeque<Arc<VecDeque<Event<E>>>>>,
     /// The mark of the last event that was trimmed.
     mark_at_start: Option<Mark>,
@@ -65,7 +66,8 @@ struct Event<E> {
     mark: Option<Mark>,
 }
 
-/// Each event is stored under its number, so that the replicas' digests notice another order.
+/// A feed as it is serialized. Digests ignore the order of a list, so we store each event under its
+/// number. That way, replicas notice if their events are in a different order.
 #[derive(Deserialize)]
 #[serde(rename = "Feed")]
 struct Stored<E> {
@@ -73,14 +75,15 @@ struct Stored<E> {
     events: BTreeMap<u64, E>,
 }
 
-/// A feed in one of our own formats. Any other may have no names, or be hashed byte by byte, so it
-/// gets no marks.
+/// A feed as our own codec stores it. Other serde formats get [`Stored`], without the marks,
+/// because they may not support an optional field, or the user may hash their bytes.
 #[derive(Deserialize)]
 #[serde(rename = "Feed")]
 struct StoredWithMarks<E> {
     start: u64,
     events: BTreeMap<u64, E>,
-    /// Four numbers for each of the latest events that has a mark, including one that was trimmed.
+    /// The marks of the latest events, as four numbers each (see `Mark::to_numbers`). The first one
+    /// may be `mark_at_start`.
     #[serde(default)]
     marks: Vec<u64>,
 }
@@ -107,7 +110,7 @@ impl<E> Feed<E> {
         self.iter_from(self.start).map(|event| &event.value)
     }
 
-    /// The place in front of the event with this number.
+    /// The position before the event with this number.
     pub(crate) fn boundary(&self, number: u64) -> Boundary {
         let mark = match number.checked_sub(1) {
             _ if number == self.start => self.mark_at_start,
@@ -116,13 +119,13 @@ impl<E> Feed<E> {
         Boundary { number, mark }
     }
 
-    /// The marks at the places from the start to the end.
+    /// The mark of the last trimmed event, followed by the mark of each remaining event.
     fn marks(&self) -> impl DoubleEndedIterator<Item = Option<Mark>> {
         let events = self.chunks.iter().flat_map(|chunk| chunk.iter());
         [self.mark_at_start].into_iter().chain(events.map(|event| event.mark))
     }
 
-    /// Returns nothing unless we have the event with this number.
+    /// The events from `number` on. Empty if that event was trimmed, or does not exist yet.
     fn iter_from(&self, number: u64) -> impl Iterator<Item = &Event<E>> {
         let (mut chunk, mut skipped) = (self.chunks.len(), 0);
         if (self.start..self.end).contains(&number) {
@@ -161,8 +164,8 @@ impl<E: Clone> Feed<E> {
         self.trim_before(self.end.saturating_sub(count));
     }
 
-    /// Drops the events with lower numbers. To drop what a reader has handled, send the
-    /// [`number_of`](crate::Handle::number_of) its cursor in a command.
+    /// Drops the events before `number`. To drop what a reader has handled, get the number from its
+    /// cursor with [`number_of`](crate::Handle::number_of), and send that number in a command.
     pub fn trim_before(&mut self, number: u64) {
         while self.start < number.min(self.end) {
             let chunks = Arc::make_mut(&mut self.chunks);

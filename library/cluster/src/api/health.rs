@@ -37,8 +37,9 @@ pub struct Health {
     /// Problems that don't stop the replica, such as a disk that is filling up or a peer that it
     /// has to ignore. The messages are for people, and may change in any release.
     pub warnings: Vec<String>,
-    /// Whether other machines can reach the replica's host, and it accepts `none` beside a
-    /// [secret](crate::transport::Transport::with_secret). That also appears in `warnings`.
+    /// Whether the host is reachable from other machines, and lets in peers without its
+    /// [secret](crate::transport::Transport::with_secret), because its list of secrets includes
+    /// `none`. This also appears in `warnings`.
     #[serde(default)]
     pub is_secret_optional: bool,
     /// Why the replica's latest snapshot failed, if it did. The error also appears in `warnings`.

@@ -66,9 +66,9 @@ impl Leadership {
     /// A number that is greater for each later leader. Send it along to an outside system, and let that
     /// system refuse any lower token than it has seen.
     ///
-    /// The token is the term. A restored group counts its terms from the time in milliseconds, so tokens
-    /// also grow across a restore, as long as the clocks are roughly right. On the two traits, a cluster
-    /// that starts without a backup counts from 1.
+    /// The token is the term. A restored group counts its terms from the time in milliseconds, so
+    /// tokens also grow across a restore, as long as the clocks are roughly right. If you implement
+    /// the core's two traits yourself, a cluster that starts without a backup counts from 1.
     pub fn fencing_token(&self) -> u64 {
         self.term as u64
     }
@@ -83,7 +83,7 @@ impl Leadership {
     /// Resolves when the replica steps down. There is no timeout.
     ///
     /// # Errors
-    /// [`Error::Stopped`] or [`Error::Fenced`] if the leadership has ended because the replica has.
+    /// [`Error::Stopped`] or [`Error::Fenced`] if the leadership ended because the replica stopped.
     pub fn ended(&self) -> Pending<()> {
         let mut end = self.end.lock();
         match end.result.clone() {
@@ -98,7 +98,8 @@ impl Leadership {
         end.result = Some(result);
     }
 
-    /// Two groups can be in the same term, so comparing terms would not do.
+    /// Whether both are clones of one `Leadership`. Comparing terms would not do, because two
+    /// groups can be in the same term.
     pub(crate) fn is_same_as(&self, other: &Leadership) -> bool {
         Arc::ptr_eq(&self.end, &other.end)
     }

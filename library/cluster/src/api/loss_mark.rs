@@ -2,7 +2,7 @@
 //! descends from a state that changed in this way. The module `consistency` explains why that
 //! matters.
 
-/// No encoded value begins with a zero.
+/// The prefix of a marked snapshot. It is unambiguous, because no encoded value begins with a zero.
 pub(crate) const LOSS_MARK: [u8; 2] = [0, 0];
 
 /// Returns the encoded state in a snapshot, without any mark.

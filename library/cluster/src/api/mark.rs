@@ -1,11 +1,12 @@
-//! Says which events a place in a feed stands for.
+//! Fingerprints the history of a feed, so that we notice a cursor that belongs to another history.
 //!
 //! Each event gets a *mark* from the command that pushed it, and from the mark of the event before it.
 //! So two feeds only have the same mark at the same number if the same commands have pushed to both.
 //! A cursor carries the mark of the last event that its reader has seen.
 //!
-//! Marks are not part of the replicated state. No digest covers them, and a replica has none for the
-//! events that it got from release 0.4. So the replicas need not agree on when they begin.
+//! Marks are not part of the replicated state. No digest covers them, and a replica has none for
+//! the events that it got from release 0.4. So the replicas need not agree on which event is the
+//! first to have a mark.
 
 use little_raft::Index;
 use little_raft_codec::structure::mix;
@@ -21,7 +22,7 @@ thread_local! {
 pub struct Origin {
     pub(crate) group: u64,
     pub(crate) index: Index,
-    /// How many commands its entry has in front of it.
+    /// The command's position within its log entry, counting from 0.
     pub(crate) command: usize,
 }
 
@@ -34,7 +35,7 @@ impl Origin {
         ORIGIN.get()
     }
 
-    /// Runs a function as a part of this command.
+    /// Calls `run` with `self` as this thread's [`current`](Self::current) command.
     pub fn enter<R>(self, run: impl FnOnce() -> R) -> R {
         struct Before {
             origin: Origin,
@@ -52,16 +53,16 @@ impl Origin {
 /// Not part of the public API. The mark of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The [`tag_of`] the group in which the event was pushed, and its entry there.
+    /// The group that pushed the event, as a [`tag_of`] its ID, and the index of the log entry.
     pub(crate) group: u32,
     pub(crate) index: u64,
-    /// The low bits of the number of the first event in `chain`.
+    /// The low 32 bits of the number of the first event that `chain` covers.
     since: u32,
-    /// A hash of the origins and contents of all events from that one up to this one.
+    /// A running hash of the origins and contents of all events from `since` up to this event.
     chain: NonZeroU32,
 }
 
-/// Stands for a group's ID in a mark.
+/// Shortens a group's ID to the 32 bits that a mark has room for.
 pub(crate) fn tag_of(group: u64) -> u32 {
     mix(group, 0) as u32
 }
@@ -70,9 +71,10 @@ impl Mark {
     /// The mark of the event with this number, which the current command is pushing. `previous` is the
     /// mark of the event before it.
     ///
-    /// A bad release may push the right number of wrong events, and commands may push to two feeds
-    /// alike. So we also take a hash of the event's `content`. It is only computed once, so a later
-    /// change of the event's type does not affect the mark.
+    /// The command's origin alone would not do: a buggy release may push the right number of wrong
+    /// events, and one command may push to two feeds. So the mark also covers `content`, a hash of
+    /// the event. A mark is only computed once, so changing the event's type later does not affect
+    /// it.
     pub fn next(previous: Option<Mark>, number: u64, content: u64) -> Mark {
         let Origin { group, index, command } = Origin::current();
         let since = previous.map_or(number as u32, |previous| previous.since);
@@ -83,8 +85,8 @@ impl Mark {
         Mark { group: tag_of(group), index: index as u64, since, chain }
     }
 
-    /// Whether two marks of the same number may stand for the same events. If their chains began at
-    /// different events, we can only compare the last one.
+    /// Whether two marks for the same event number may describe the same history. If their hash
+    /// chains began at different events, we can only compare where the last event was pushed.
     pub(crate) fn matches(self, other: Mark) -> bool {
         if self.since == other.since {
             return self == other;
@@ -92,7 +94,8 @@ impl Mark {
         self.group == other.group && self.index == other.index
     }
 
-    /// The numbers that we store, beginning with the tag of the group. The last is never 0.
+    /// The mark as four numbers, for storing it. The first is the group's tag, and the last is
+    /// never 0.
     pub fn to_numbers(self) -> [u64; 4] {
         [self.group.into(), self.index, self.since.into(), self.chain.get().into()]
     }

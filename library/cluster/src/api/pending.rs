@@ -86,7 +86,8 @@ impl Promise {
 
 impl Waiters {
     pub(crate) fn add<V>(&mut self) -> Pending<V> {
-        // A `select!` in a loop begins a call and drops it in each round, and these must not pile up.
+        // A `select!` in a loop begins a call and drops it on every pass. Remove the promises of
+        // dropped calls before the vector grows, or they would pile up.
         if self.promises.len() == self.promises.capacity() {
             self.promises.retain(|promise| Arc::strong_count(&promise.slot) > 1);
             self.promises.reserve(self.promises.len());
@@ -156,7 +157,7 @@ impl Pending<()> {
 }
 
 impl<V: Send + 'static> Pending<V> {
-    /// A call that had no need to wait.
+    /// A call that is already complete, with this result.
     pub(crate) fn done(result: Result<V, Error>) -> Pending<V> {
         let result = result.map(|value| Box::new(value) as AnyOutcome);
         let slot = Slot { result: Some(result), ..Slot::default() };
@@ -188,7 +189,8 @@ fn unbox<V: 'static>(outcome: AnyOutcome) -> V {
 }
 
 fn wait_for(slot: &Mutex<Slot>) -> Result<AnyOutcome, Error> {
-    // A caller with many calls in flight finds most of them done, and needs no waker for those.
+    // A caller with many calls in flight finds most of them done, so check before we create a
+    // waker.
     let result = slot.lock().take_result();
     result.unwrap_or_else(|| block_on(poll_fn(|context| poll_slot(slot, context))))
 }

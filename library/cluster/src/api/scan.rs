@@ -24,23 +24,26 @@ pub struct Scan {
     run: Box<Run>,
 }
 
-/// The fields are exempt because they vary at another member.
+/// The body of a scan. Its arguments say whether the scan was cancelled, whether to hash the order
+/// too, and which fields to leave out because they differ from load to load at another member.
 type Run = dyn FnOnce(&dyn Fn() -> bool, Order, &Fields) -> StoreResult<Scanned> + Send;
 
-/// Who wants to know the order of a value's lists and strings. The digest itself ignores it.
+/// Whether a scan also hashes the order of a value's lists and strings. The main digest always
+/// ignores that order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// A routine round.
+    /// A routine consistency check, which ignores the order.
     Ignored,
-    /// A round that the operator has asked for, which leaves out these unchecked fields.
+    /// A check that the operator has asked for. It hashes the order of each field, except for the
+    /// unchecked fields listed here.
     ForCheck(&'static [&'static str]),
-    /// A simulation, which is stricter than a replica.
+    /// The simulator, which is stricter than a replica, and hashes the whole value in order.
     ForSimulation,
 }
 
 pub(crate) struct Scanned {
     pub(crate) digest: StateDigest,
-    /// Empty unless the order was asked for, and the store is a value.
+    /// An order-sensitive digest of each field. Empty except for a value with [`Order::ForCheck`].
     pub(crate) order: FieldDigests,
     /// The fields that the digest leaves out, because two loads of the same bytes differ in them.
     pub(crate) varying: Fields,
@@ -52,7 +55,8 @@ impl From<StateDigest> for Scanned {
     }
 }
 
-/// What we hash of a value. A service with methods also has a header, which we know by its digest.
+/// What we hash: the value alone or, for a `#[replicated]` service, the value together with the
+/// digest of the service's header.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Hashed<'a, V> {
@@ -72,12 +76,13 @@ pub(crate) fn hash_value(value: &impl Serialize, order: Order) -> StoreResult<Sc
     Ok(scanned)
 }
 
-/// Hashes what a replica would have after it has loaded a value whose own digest is `original`.
+/// Decodes `bytes` and hashes the copy, which is what a replica would have after loading a
+/// snapshot. `original` is the digest of the value before it was encoded.
 fn hash_loaded<V: Serialize + DeserializeOwned>(
     bytes: Option<Loadable<V>>, header: Option<u64>, original: StateDigest, order: Order,
     exempt: &Fields,
 ) -> StoreResult<Scanned> {
-    // Such a value is stored in another format, if at all.
+    // MessagePack cannot hold this value, so there is no loaded copy to hash.
     let Some(bytes) = bytes else { return Ok(original.into()) };
     let copy = bytes.load()?;
     let copy = &hashed(header, &copy);
@@ -87,8 +92,9 @@ fn hash_loaded<V: Serialize + DeserializeOwned>(
         let second = &hashed(header, &second);
         scanned.varying = varying_fields(copy, second)?;
         let differs = digest_of_state(second)?.in_any_order != scanned.digest.in_any_order;
-        // No field has other values, so the entries of a list must have swapped some of theirs.
-        // `digest_without` ignores that.
+        // The two copies differ although each field has the same values overall, so the items of
+        // some list must have swapped values. Naming a made-up field gets us to `digest_without`
+        // below, which ignores such swaps.
         if differs && scanned.varying.is_empty() {
             scanned.varying.insert("(the pairing within lists)".into());
         }
@@ -163,7 +169,8 @@ impl Scan {
     }
 
     /// Not part of the public API. Calls `freeze` on the scan's own thread. Whatever `freeze` owns
-    /// lives until the scan ends, so that no loaded copy can have its address.
+    /// lives until the scan ends. Otherwise a loaded copy could reuse its memory, and a field that
+    /// serializes a pointer would look stable.
     #[doc(hidden)]
     pub fn later(freeze: impl Fn() -> Scan + Send + 'static) -> Scan {
         Scan {
@@ -177,7 +184,8 @@ impl Scan {
         Scan { run: Box::new(move |_, _, _| result) }
     }
 
-    /// Runs the scan, and returns its result if it has found varying fields.
+    /// Runs the scan to look for varying fields, which differ between two loads of the same bytes.
+    /// Returns `None` if there are none, or if the scan fails.
     pub(crate) fn probe(self) -> Option<Scanned> {
         let scanned = self.run_for_round(&|| false, Order::Ignored, &Fields::new()).ok()?;
         (!scanned.varying.is_empty()).then_some(scanned)

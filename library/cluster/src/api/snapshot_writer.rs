@@ -26,7 +26,8 @@ pub struct SnapshotWriter {
     data: Data,
     pub(crate) size_hint: u64,
     pub(crate) version: Option<u32>,
-    /// Whether a `State` descends from a snapshot with a [`LOSS_MARK`].
+    /// Whether the `State` was loaded from a snapshot with a [`LOSS_MARK`], so that this snapshot
+    /// needs the mark too.
     pub(crate) inherits_loss: bool,
 }
 
@@ -34,17 +35,18 @@ type WriteView = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 
 enum Data {
     Stream(WriteView),
-    /// Returns a `State` that has been encoded, or encodes its clone.
+    /// Returns the encoded `State`. The closure either has the bytes already, or encodes a clone.
     Value(Box<dyn FnOnce() -> io::Result<Box<dyn EncodedState>> + Send>),
 }
 
 /// How to write a [`State`]. Both encoders also check that their output can be decoded again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoder {
-    /// Checks its output while the commands go on, and needs little memory. It fails with
-    /// [`ErrorKind::Unsupported`] for a few unusual types.
+    /// Checks its output while commands continue to be applied, and needs little memory. It fails
+    /// with [`ErrorKind::Unsupported`] for a few unusual types.
     Streaming,
-    /// Also handles the types that `Streaming` cannot, but needs the state until it has checked them.
+    /// Also handles the types that `Streaming` cannot, but borrows the state until it has checked
+    /// its output.
     Buffered,
 }
 
@@ -133,7 +135,8 @@ impl SnapshotWriter {
         Ok((checksum.size, checksum.hasher.finalize()))
     }
 
-    /// Encodes a state right now, unless its clone is known to keep what the state has now.
+    /// Encodes the state right now, because later commands could change a clone. If the user has
+    /// promised that clones are independent, we only clone now, and encode the clone later.
     pub(crate) fn of_value<S: State>(state: &S, encoder: Encoder) -> SnapshotWriter {
         if S::CLONES_ARE_INDEPENDENT {
             let copy = state.clone();
@@ -177,7 +180,7 @@ fn encode<S: State>(state: &S, encoder: Encoder) -> io::Result<Box<dyn EncodedSt
     Ok(Box::new(Checked { encoded, find_loss }))
 }
 
-/// The bytes of a [`State`] whose type we no longer know.
+/// An encoded [`State`], with its type erased.
 trait EncodedState: Send {
     fn write(self: Box<Self>, to: &mut dyn Write, inherits_loss: bool) -> io::Result<Option<Loss>>;
 }

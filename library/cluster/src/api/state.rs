@@ -13,9 +13,10 @@ use serde::{Serialize, de::DeserializeOwned};
 /// takes too long, keep the large parts in a persistent collection, such as `imbl::OrdMap`, and set
 /// [`CLONES_ARE_INDEPENDENT`](Self::CLONES_ARE_INDEPENDENT).
 ///
-/// A snapshot fails if the value would lose a field or a variant when it is loaded, as a variant of
-/// an `untagged` enum does whose fields fit an earlier one. The log then keeps the data, and grows
-/// until you correct the type. We cannot notice that if serde writes both variants just alike.
+/// A snapshot fails if the value would lose a field or a variant when it is loaded. That happens,
+/// for example, if a variant of an `untagged` enum also matches an earlier variant. The log then
+/// keeps the data, and grows until you correct the type. We cannot detect the problem if serde
+/// writes both variants identically.
 ///
 /// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 127
 /// levels, and at about 100,000 a clone or a drop overflows the stack at every replica.
@@ -41,10 +42,11 @@ use serde::{Serialize, de::DeserializeOwned};
 /// variant its first field. In or beside anything flattened, don't use `#[serde(other)]`, and don't
 /// add `skip_serializing_if` to an existing field.
 ///
-/// A snapshot or a backup says what it must load as. A build that loads another value, perhaps because
-/// of a new version of a dependency, [refuses it](crate::Error::Outdated), and names the field. To
-/// find that out before a rollout, read a backup in a test. Running replicas also compare their
-/// unchecked fields, so empty a field with a command before you remove it.
+/// A snapshot or a backup has a checksum of the value that it must load as. If a build loads a
+/// different value, perhaps because a dependency has changed, it [refuses the
+/// file](crate::Error::Outdated), and names the field. To find that out before a rollout, read a
+/// backup in a test. Running replicas also compare their unchecked fields, so empty a field with a
+/// command before you remove it.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.
@@ -74,8 +76,9 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Your promise that no command can change a clone of the value. That holds unless the value has a
     /// lock or an atomic behind a shared pointer, which Rust gives us no way to find out.
     ///
-    /// Snapshots and consistency checks then only pause for a clone, and read it while the commands go
-    /// on. **If the promise is false, a snapshot may have later commands, which are applied twice.**
+    /// Snapshots and consistency checks then only pause commands while they clone the value, and
+    /// read the clone in the background. **If the promise is false, a snapshot may include the
+    /// effects of later commands, which are then applied twice.**
     const CLONES_ARE_INDEPENDENT: bool = false;
 
     /// Applies a committed command. This must be deterministic. It must not panic either, because

@@ -229,8 +229,8 @@ pub trait Store: Send + Sync + 'static {
         self.scan()
     }
 
-    /// Not part of the public API. Hashes a [`State`] so that even the names of its types count. With
-    /// `in_order`, so does the order of its lists, and therefore of its `HashSet`s.
+    /// Not part of the public API. A digest of a [`State`] that even covers the names of its types.
+    /// With `in_order`, it also covers the order of lists, and therefore of `HashSet`s.
     #[doc(hidden)]
     fn digest_of_value(&self, _in_order: bool) -> Option<u64> {
         None

@@ -1,6 +1,6 @@
-//! How version 1 of a backup's header records the group. That version has no field for it, so 32
-//! bits about the group stand where the nanoseconds would be. Real nanoseconds never have the top bit
-//! set. We only write this while a member may still run release 0.4.
+//! How version 1 of a backup's header records the group. That version has no field for the group,
+//! so we store 32 bits about it in place of the timestamp's nanoseconds. We set the top bit, which
+//! real nanoseconds never have. We only write version 1 while a member may still run release 0.4.
 
 use crate::protocol::meta::{GroupID, Lineage};
 use std::time::Duration;
@@ -10,15 +10,15 @@ const IS_RESTORED: u32 = 1 << 30;
 const HAS_LINEAGE: u32 = 1 << 29;
 const VALUE_MASK: u32 = HAS_LINEAGE - 1;
 
-/// A group's ID, in as much detail as fits.
+/// As much of a group's ID as fits into those 32 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Abridged {
     /// A group that began without a backup, with 29 bits of a hash of its ID.
     Created { hash: u32 },
     /// A group that was restored from a backup of this lineage.
     Descended { lineage: Lineage },
-    /// A group that was restored from unknown data. It has the lowest 29 bits of the second in which
-    /// that happened, which wrap around every 17 years.
+    /// A group that was restored from a backup of unknown lineage. `second` is the time of the
+    /// restore in Unix seconds, cut to 29 bits, so it wraps around every 17 years.
     Restored { second: u32 },
 }
 
@@ -42,13 +42,14 @@ impl Abridged {
         }
     }
 
-    /// Whether this group may have been restored from a backup of `other` that was `taken_at` that
-    /// time.
+    /// Whether this group may have been restored from a backup of the group `other`, given the time
+    /// at which that backup was taken.
     pub(super) fn may_descend_from(self, other: Abridged, taken_at: Duration) -> bool {
         match self {
             Abridged::Created { .. } => false,
             Abridged::Descended { lineage } => lineage == other.lineage(),
-            // The difference wraps around, so its upper half stands for the negative numbers.
+            // Was the restore after the backup? The times wrap around, so a difference in the upper
+            // half of the range counts as negative.
             Abridged::Restored { second } => {
                 second.wrapping_sub(taken_at.as_secs() as u32) & VALUE_MASK <= VALUE_MASK / 2
             }

@@ -24,8 +24,9 @@ use std::path::Path;
 pub(crate) const IF_CORRUPT: &str = "use another backup";
 
 /// Writes a state or a store to a file, and blocks until the file is durable. This backup belongs
-/// to no group. It atomically replaces another such backup, and keeps a group's backup under another
-/// name. For a running replica, use [`Handle::write_backup`](crate::Handle::write_backup).
+/// to no group. It atomically replaces an earlier backup that belongs to no group either. If the
+/// file is a group's backup, we rename that backup first. For a running replica, use
+/// [`Handle::write_backup`](crate::Handle::write_backup).
 ///
 /// ```
 /// use little_raft_cluster::backup;
@@ -129,7 +130,8 @@ pub fn verify(file: impl AsRef<Path>) -> io::Result<BackupInfo> {
     data.restore(&Meters::default(), IF_CORRUPT, |_| Ok(header))
 }
 
-/// Puts a header of version 1 in front of the data, and returns the offset at which the backup now begins.
+/// Converts a backup's header to version 1, which release 0.4 can read. The new header is shorter,
+/// and overwrites the end of the old one. Returns the offset at which the converted backup begins.
 ///
 /// # Errors
 /// If the file is no backup, or the disk fails.

@@ -42,11 +42,12 @@ pub(crate) enum Origin {
     Whole(GroupID),
 }
 
-/// What becomes of the backup that has the name of a new one.
+/// What happens to an existing backup when a new backup is written to the same path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Replaced,
-    /// It may be our predecessor's, so our job has to go on. But it may also have data that we lack.
+    /// It is kept under another name. It may be from the group that ours was restored from, so the
+    /// nightly backup job must not fail. But it may also have data that our group lacks.
     Renamed,
     /// It stays, and the new backup fails.
     Kept,
@@ -59,8 +60,9 @@ struct Version2 {
     group: GroupID,
 }
 
-/// Release 0.3 reads the first two fields as a `Duration`, which carries excess nanoseconds over
-/// into the seconds. So that carry is missing from `seconds`.
+/// Release 0.3 reads `seconds` and `nanoseconds` as a `Duration`, which carries any excess
+/// nanoseconds over into the seconds. We store an [`Abridged`] in `nanoseconds`, so we subtract
+/// that carry from `seconds` beforehand.
 #[derive(Serialize, Deserialize)]
 struct Version1 {
     seconds: u64,
@@ -85,8 +87,8 @@ impl Origin {
 
 impl Config {
     /// Like [`restoring`](Self::restoring), for a state from the backup that
-    /// [`backup::verify`](crate::backup::verify) has described. The new group then knows which backups
-    /// are its predecessor's, and never takes the name of an unrelated one.
+    /// [`backup::verify`](crate::backup::verify) has described. The new group can then tell its
+    /// predecessor's backups from those of unrelated groups, and refuses to write over the latter.
     #[must_use]
     pub fn restoring_from(self, backup: &BackupInfo) -> Config {
         Config { lineage: backup.lineage(), ..self.restoring() }
@@ -110,7 +112,9 @@ impl BackupInfo {
         }
     }
 
-    /// Clocks and lineages can mislead us, so they only choose between the fates that lose nothing.
+    /// Decides what happens to the `earlier` backup at our path. We only replace it if it is
+    /// certain to be from our own group. Clocks and lineages can mislead us, so they only decide
+    /// between `Renamed` and `Kept`, neither of which loses data.
     pub(super) fn fate_of(&self, earlier: &BackupInfo) -> Fate {
         // Different groups can have the same abridged ID if they were restored.
         let is_ambiguous = matches!(

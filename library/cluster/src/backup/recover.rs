@@ -110,7 +110,8 @@ impl Recovery {
     /// result with any digest.
     ///
     /// This is for a group without a healthy member, for replicas in a dispute, and for a replica
-    /// that is right although the others have outvoted it. The result may contradict answers that callers have received.
+    /// that is right although the others have outvoted it. The result may contradict answers that
+    /// callers have received.
     #[must_use]
     pub fn with_state_of(self, dir: impl Into<PathBuf>) -> Recovery {
         Recovery { state_dir: Some(dir.into()), ..self }
@@ -243,8 +244,9 @@ fn elect<'a>(
     Ok(newest)
 }
 
-/// Returns the latest round on which a quorum has agreed, and fails if a dispute came after it. A
-/// result describes a committed entry, so it holds whichever log it is in.
+/// Returns the latest consistency check on which a quorum agreed, and fails if a later check ended
+/// in a dispute. A result describes a committed entry, so we can take it from any survivor's log,
+/// even if the result itself was never committed.
 fn find_agreement(survivors: &[Survivor]) -> io::Result<Option<CheckResult>> {
     let latest = survivors.iter().filter_map(Survivor::verdict).max_by_key(|result| result.round);
     if let Some(CheckResult { round, finding: Finding::Disputed, .. }) = latest {
@@ -257,8 +259,8 @@ fn find_agreement(survivors: &[Survivor]) -> io::Result<Option<CheckResult>> {
     Ok(latest)
 }
 
-/// The last round that ended in an agreement or a dispute. No other finding settles a dispute,
-/// because the replica that differs may only have been down.
+/// The last consistency check that ended in an agreement or a dispute. We skip the other findings,
+/// because they don't settle a dispute: the replica that differs may just have been down.
 fn last_verdict(entries: &[Entry<Transition>]) -> Option<CheckResult> {
     let transitions = entries.iter().flat_map(|entry| entry.transitions.iter());
     transitions.rev().find_map(|transition| {
@@ -276,7 +278,8 @@ fn is_unchanged_since(log: &Log, round: Index, position: Position) -> bool {
     position.commands == 0 && transitions.flat_map(Transition::commands).next().is_none()
 }
 
-/// Fails unless the store has the agreed digest, or has none that could be compared with it.
+/// Fails if the store's digest differs from the agreed digest. Passes if the store has no digest
+/// that can be compared with it.
 fn compare(store: &dyn DynStore, agreed: CheckResult) -> io::Result<()> {
     let Finding::Agreed(expected) = agreed.finding else { return Ok(()) };
     let digest = if store.is_value() && agreed.hashing == Hashing::Direct {
@@ -429,8 +432,9 @@ impl Survivor {
         self.member_meta.check.diverged_at.is_some()
     }
 
-    /// A busy group compacts its log between two rounds, so we may have to look at the compacted
-    /// entries that are still on disk. The replica can do without those, and so can we.
+    /// This replica's [`last_verdict`]. A busy group compacts its log between two checks, so we may
+    /// have to search the compacted entries that are still on disk. Those entries are optional, so
+    /// we ignore any error in reading them.
     fn verdict(&self) -> Option<CheckResult> {
         last_verdict(&self.log.as_ref()?.entries).or_else(|| {
             let (_, entries) = Wal::<Transition, ()>::read_with_compacted(&self.dir.path).ok()?;
@@ -471,7 +475,8 @@ impl Survivor {
                 snapshot.data.restore(&Meters::default(), "use another replica", restore)?;
             }
             let start = position.unwrap_or(Position::after(owner, snapshot.last()));
-            // A state that has lost something in its snapshot only matches after a round trip.
+            // If the state changed on its way through the snapshot, it can only match a digest that
+            // was also computed after encoding and decoding.
             let is_lossy = store.is_value() && snapshot.data.has_loss_mark()?;
             let agreed = agreed.filter(|it| !is_lossy || it.hashing == Hashing::AfterRoundTrip);
             if let Some(agreed) = agreed.filter(|it| is_unchanged_since(log, it.round, start)) {

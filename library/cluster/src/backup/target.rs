@@ -56,8 +56,9 @@ impl BackupTarget {
         self
     }
 
-    /// The temporary file, for [`Handle::write_backup_to`](crate::Handle::write_backup_to). It shares
-    /// our lock, because an SMB share refuses writes through any descriptor that does not.
+    /// The temporary file, for [`Handle::write_backup_to`](crate::Handle::write_backup_to). We
+    /// duplicate our descriptor rather than open the file again, because an SMB share refuses
+    /// writes through any descriptor that does not hold the lock.
     ///
     /// # Errors
     /// If the process has run out of file descriptors, or runs in a simulation.
@@ -73,8 +74,9 @@ impl BackupTarget {
     /// Makes the backup durable under its final name.
     ///
     /// # Errors
-    /// [`ErrorKind::AlreadyExists`] if another group's backup has that name, unless it is our
-    /// predecessor's, or if something that is not a backup has taken the name in the meantime. Any error of the disk.
+    /// [`ErrorKind::AlreadyExists`] if the name belongs to the backup of another group, other than
+    /// the one that ours was restored from, or if something that is not a backup has taken the name
+    /// in the meantime. Any error of the disk.
     pub fn finish(self) -> io::Result<()> {
         let finish = || {
             self.file.sync_all()?;
@@ -86,7 +88,8 @@ impl BackupTarget {
             rename_open(&self.file, self.partial_path(), &self.path)?;
             // Without this fsync, a power loss could undo the rename.
             match sync_dir(self.path.parent().unwrap_or(&self.path)) {
-                // We may write to this directory, but not read it, which its fsync would need.
+                // An fsync of the directory needs permission to read it, and we may only write to
+                // it. Sync the whole file system instead.
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                     self.file.sync_file_system()
                 }
@@ -96,7 +99,8 @@ impl BackupTarget {
         finish().map_err(|error| self.explain(error))
     }
 
-    /// Lets us take the name of the `earlier` backup, which is `None` if we cannot read its header.
+    /// Deals with the `earlier` backup at our path: leaves it to be replaced, renames it, or fails.
+    /// `earlier` is `None` if we cannot read its header.
     fn make_way(&self, earlier: Option<BackupInfo>) -> io::Result<()> {
         // We read our own header back, because another process may have written it.
         let mut file = self.file.try_clone()?;

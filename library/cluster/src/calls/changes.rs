@@ -50,7 +50,8 @@ struct Call {
     /// earlier leader may have made the change without our hearing of it, and somebody else may
     /// have undone the change since.
     has_asked_earlier_leader: bool,
-    /// When a leader first gave a refusal that may pass within `refusal_timeout`.
+    /// When a leader first refused the change for a reason that may be temporary. We keep retrying
+    /// for `refusal_timeout` from then on.
     refused_at: Option<Instant>,
 }
 

@@ -1,7 +1,7 @@
 //! What a replica does before a clean stop, so that callers don't notice it: it finishes its open
 //! calls, and then hands the leadership over (thesis §3.10).
 //!
-//! [`drain`] runs on the thread that asks for the stop, for a `Handle` and for the two traits alike.
+//! [`drain`] runs on the thread that asks for the stop. `Handle` and `Control` both use it.
 
 use super::handover::{Handover, HandoverStep, READY_TIMEOUT_FRACTION};
 use little_raft::{Index, ReplicaID, Role, Status};
@@ -21,24 +21,27 @@ pub(crate) trait Draining {
     /// Fails the open calls that are certain to have had no effect.
     fn refuse_waiting_calls(&self);
 
-    /// As for [`KeepsUp`](super::handover::KeepsUp).
+    /// Whether `voter` has no backlog, and is not known to lack any entry up to `index` in its
+    /// state.
     fn keeps_up(&self, voter: ReplicaID, index: Index) -> bool;
 
     /// Asks the core to begin a transfer, which it may refuse.
     fn hand_over(&self, successor: ReplicaID);
 }
 
-/// How much of the time for a whole stop goes to [`drain`]. Saving the state may take long, so it gets
-/// the larger part.
+/// How much of `stop_timeout` goes to [`drain`]. The larger part is left for saving the state,
+/// which may take long.
 pub(crate) fn share_of_stop(stop_timeout: Duration) -> Duration {
     stop_timeout / 8 * 3
 }
 
-/// Returns when the replica may stop, and at the latest after `timeout`. `election` is its longest election timeout.
+/// Returns when the replica may stop, and at the latest after `timeout`. `election` is its longest
+/// election timeout.
 pub(crate) fn drain(replica: &dyn Draining, timeout: Duration, election: Duration) {
     let began = system::now();
     let third = timeout / 3;
-    // A long queue gets half of the time for the calls, so that what we have sent can still finish.
+    // The open calls get two thirds of `timeout`. If some are left after the first third, we fail
+    // those that are still queued, so that the ones that we have sent can finish.
     if !wait_for_calls(replica, began + third) {
         replica.refuse_waiting_calls();
         wait_for_calls(replica, began + 2 * third);
@@ -48,15 +51,17 @@ pub(crate) fn drain(replica: &dyn Draining, timeout: Duration, election: Duratio
     };
     let deadline = began + timeout;
     let mut now = system::now();
-    // Whichever voter we settle for needs some of the time too.
+    // Spend at most half of the remaining time waiting for a ready voter, because the transfer
+    // itself needs time too.
     let ready_timeout =
         (election / READY_TIMEOUT_FRACTION).min(deadline.saturating_duration_since(now) / 2);
     let mut handover = Handover::new(&before, ready_timeout, now);
     let mut attempted_at = now;
     while now < deadline.min(attempted_at + election + ready_timeout) {
         let Some(status) = replica.status() else { return };
-        // We stay until we have applied the successor's first entry. That may need our vote, it settles
-        // all that we have proposed, and after a restart, we can be read without a quorum.
+        // We keep running until we have applied the successor's first entry. The successor may need
+        // us to commit that entry. Applying it also settles all that we have proposed, and lets us
+        // serve stale reads without a quorum after a restart.
         let is_replaced = status.leader.is_some() && status.leader != before.leader;
         if is_replaced && !status.is_changing && status.applied > before.commit {
             return;
@@ -76,7 +81,7 @@ pub(crate) fn drain(replica: &dyn Draining, timeout: Duration, election: Duratio
     }
 }
 
-/// Returns whether the open calls have ended before the deadline, and while the core was running.
+/// Waits for the open calls to end. Returns false if the deadline passes or the core stops first.
 fn wait_for_calls(replica: &dyn Draining, deadline: Instant) -> bool {
     while replica.status().is_some() {
         if !replica.has_open_calls() {

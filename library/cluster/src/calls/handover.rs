@@ -18,21 +18,23 @@ use little_raft::{Index, Membership, Progress, ReplicaID, Role, Status};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// A leader that has to leave waits for a ready voter for this fraction of the longest election
-/// timeout. That usually has two heartbeats: one to announce the commit index, and one to hear that
-/// it was applied.
+/// A leader that has to leave waits for a ready voter for the longest election timeout divided by
+/// this number. That is usually enough for two heartbeats: one to announce the commit index, and
+/// one to hear that the voter has applied it.
 pub(crate) const READY_TIMEOUT_FRACTION: u32 = 4;
 
-/// Whether the state of a voter keeps up, and is not known to lack an entry up to this index.
+/// Whether a voter applies its log without a backlog, and is not known to have applied less than
+/// this index.
 pub(crate) type KeepsUp<'a> = &'a dyn Fn(ReplicaID, Index) -> bool;
 
 pub(crate) struct Handover {
-    /// The status at the beginning, or at the latest attempt. Only later answers count.
+    /// The status when the handover began, or at the latest attempt. A voter only counts as up if
+    /// it has answered since.
     since: Status,
     ready_timeout: Duration,
     ready_deadline: Instant,
     now: Instant,
-    /// The voters that have had their attempt.
+    /// The voters to which we have already tried to transfer the leadership.
     tried: BTreeSet<ReplicaID>,
 }
 
@@ -82,8 +84,8 @@ impl Handover {
         HandoverStep::Transfer(voter)
     }
 
-    /// The next step of a leader that leaves the group to the members in `next`. Those that answer
-    /// have to be a quorum without us, or our successor could commit nothing.
+    /// The next step for a leader that is leaving. `next` is the membership without it. The voters
+    /// of `next` that answer have to be a quorum, or our successor could commit nothing.
     pub(crate) fn step_down(
         &mut self, next: &Membership, status: &Status, keeps_up: KeepsUp<'_>,
     ) -> HandoverStep {

@@ -35,7 +35,8 @@ impl Leaderships {
         }
     }
 
-    /// Returns the term to which a write under `leadership` is tied.
+    /// Checks that `leadership` is our current one, and returns its term, which is the only term in
+    /// which the write may enter the log.
     pub(crate) fn admit(&self, leadership: &Leadership) -> Result<Term, Error> {
         if self.current.as_ref().is_some_and(|current| current.is_same_as(leadership)) {
             Ok(leadership.term())
@@ -78,7 +79,8 @@ impl Leaderships {
         }
     }
 
-    /// The caller has to fail the open writes.
+    /// Ends the leadership and all waits for one, because the replica has stopped. The caller still
+    /// has to fail the open writes.
     pub(crate) fn on_stop(&mut self, error: &Error, wakers: &mut Wakers) {
         self.first_entry = None;
         if let Some(ended) = self.current.take() {

@@ -33,7 +33,8 @@ pub(crate) struct Reads {
     asked: Option<(TermLeader, Instant)>,
     /// The index up to which the local state is applied and may be read.
     applied: Index,
-    /// Whether linearizable reads wait, because nobody has confirmed the local state.
+    /// Whether linearizable reads have to wait, because no consistency check has confirmed the
+    /// local state yet.
     is_held: bool,
     max_reads: usize,
     retry_interval: Duration,
@@ -163,7 +164,8 @@ impl Reads {
         self.fail(|deadline| deadline <= now, timeout, wakers);
     }
 
-    /// Fails the oldest reads, up to the first one whose deadline `is_over` rejects.
+    /// Fails the reads for whose deadline `is_over` returns true. We go from the oldest read on,
+    /// and stop at the first that still has time.
     fn fail(&mut self, is_over: impl Fn(Instant) -> bool, error: &Error, wakers: &mut Wakers) {
         self.resolve_while(|read| is_over(read.deadline), Err(error.clone()), wakers);
         while self.deadlines.first().is_some_and(|(deadline, _)| is_over(*deadline))

@@ -124,8 +124,9 @@ impl Reconfigurer {
         }
     }
 
-    /// Brings the record of a change up to date, and forgets the changes that its caller is done with.
-    /// Even a change that has to wait needs its record, to notice that it has been overtaken.
+    /// Updates the record of a change, and drops the records of changes that its caller is done
+    /// with. Even a change that has to wait needs a record, so that we notice if another change
+    /// alters the members first.
     fn remember(
         &mut self, asked: &ChangeRequest, status: &Status, election: Duration, now: Instant,
     ) {
@@ -362,14 +363,15 @@ fn next_step(
     }
 }
 
-/// The members, unless they are being changed. A new leader's first entry repeats the membership,
-/// which the core counts as a change, but we don't.
+/// The current members, or `None` during a membership change. A new leader's first entry repeats
+/// the membership, which the core counts as a change, but we don't.
 fn settled_members(status: &Status) -> Option<Arc<Membership>> {
     let is_new = matches!(status.role, Role::Leader { since, .. } if status.commit < since);
     (is_new || !status.is_changing).then(|| status.membership.clone())
 }
 
-/// The membership that a whole list asks for, or `None` if it names somebody who is not a member.
+/// The membership that a `Change::Set` asks for, or `None` if it lists an address that is not a
+/// member.
 fn listed(
     voters: &BTreeSet<Address>, learners: &BTreeSet<Address>, status: &Status,
     addresses: &Addresses,
@@ -380,9 +382,10 @@ fn listed(
     Some(list)
 }
 
-/// Whether a whole list could undo another change. Suppose that two callers each list the members
-/// without a different voter. Both probe, and the first list is committed. The second list still
-/// names the voter that the first has dropped, and would bring it back.
+/// Whether a `Change::Set` could undo another change. Suppose that two callers each list all
+/// members but one, and leave out different voters. Both changes wait for their probes, and then
+/// the first list is committed. The second list still names the voter that the first has dropped,
+/// and would bring it back.
 ///
 /// A list that matches the latest members undoes nothing. It may be the very change that is under
 /// way, if its caller has timed out or has asked an earlier leader.

@@ -1,5 +1,5 @@
-//! The callers that wait until all members run a release. That needs no leader, because each member
-//! names its release in its notes, or on the two traits in its reports.
+//! The callers that wait until all members run a given release. That needs no leader, because each
+//! member announces its release: in its notes on a `Host`, and in its reports on an `Endpoint`.
 //!
 //! A member that is silent may be in the middle of a rollback. So a note only counts for the calls
 //! that had begun when it arrived.

@@ -1,18 +1,20 @@
-//! Lets a leader send at once only to the followers that a quorum needs.
+//! Saves work by sending entries immediately only to as many followers as a quorum needs.
 //!
 //! With three replicas, the second follower's answer adds nothing to a commit. But it costs as many
 //! packets, fsyncs and wake-ups as the first one's. So we make that follower a *spare*. We hold its
 //! appends back, and merge them into one every [`INTERVAL`]. That is safe, because Raft allows any
 //! delay, and the leader could have sent the merged append itself.
 //!
-//! It must not make anybody wait, though:
+//! Holding appends back must not delay any caller, though:
 //!
 //! * A follower is only a spare while it says that it is [idle](Idleness), because its own callers
 //!   would wait for the entries.
-//! * With slow or uneven disks and links, the quicker of two followers is much quicker than a fixed
-//!   one. So we time the rounds, and only hold appends back after a long streak of quick ones.
-//! * A prompt follower may die. Its round is then overdue, which ends the streak, and releases all
-//!   that we hold. After the next streak, we choose again among the followers that answer.
+//! * With slow or uneven disks and links, waiting for whichever follower answers first is much
+//!   faster than always waiting for the same one. So we time each *round*, from an append to a
+//!   quorum's answers, and only hold appends back after a long streak of quick rounds.
+//! * A *prompt* follower, which is one that is not a spare, may die. The round is then overdue,
+//!   which ends the streak, and sends all that we have held back. After the next streak, we choose
+//!   the spares again, based on who answers.
 
 use crate::protocol::packet::BATCH_BYTES;
 use little_raft::{Body, Index, LogId, Message, Progress, ReplicaID, Role, Status};
@@ -24,18 +26,20 @@ use std::time::{Duration, Instant};
 
 /// A busy leader sends to a spare this often.
 const INTERVAL: Duration = Duration::from_millis(8);
-/// If no further append comes, an alarm sends what we hold this long after the previous one. That
-/// leaves the timer a millisecond of the ten that we promise.
+/// If no further append comes along, an alarm sends the held append this long after our previous
+/// send. We promise a delay of at most 10 ms, so the timer may be 1 ms late.
 const MAX_DELAY: Duration = Duration::from_millis(9);
 /// A quorum on local disks answers well within this time, and one on network disks does not.
 const QUICK: Duration = Duration::from_millis(2);
-/// However often the followers stall, at most one round in `e` times this many meets a stall
-/// without a second follower. That is too few to move the 99th percentile.
+/// How many quick rounds in a row it takes before we use spares. A stall of the prompt follower
+/// only hurts if it follows a whole streak. However often stalls happen, that affects at most one
+/// round in 2.7 × 64, which is too few to move the 99th percentile.
 const STREAK: Limit = Limit::new("quick rounds in a row", 64, 1);
 /// A follower is not idle for this long after it was last used. The value is arbitrary.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
 
-/// The follower's side, which says whether anybody here cares how soon the entries arrive.
+/// The follower's side. Tracks whether the follower is idle, which means that no caller or
+/// subscriber there cares how soon the entries arrive.
 #[derive(Default)]
 pub(crate) struct Idleness {
     used_at: Option<Instant>,
@@ -71,12 +75,12 @@ struct Follower<T, D> {
     held_bytes: usize,
 }
 
-/// An append whose way to a quorum and back we are timing.
+/// An append that we are timing, until a quorum has answered it.
 #[derive(Clone, Copy)]
 struct Round {
     began_at: Instant,
     sent_at: Duration,
-    /// The last of its entries, or 0 if it has none.
+    /// The index of the append's last entry, or 0 for a heartbeat.
     index: Index,
 }
 
@@ -88,7 +92,7 @@ impl<T, D> Default for Spares<T, D> {
 }
 
 impl<T, D> Spares<T, D> {
-    /// A follower has said whether it is idle. A call that it passes on says that it is not.
+    /// Records whether a follower is idle. A follower that forwards a call to us is not.
     pub(crate) fn on_follower(&mut self, id: ReplicaID, is_idle: bool) {
         if let Some(follower) = self.followers.get_mut(&id) {
             follower.is_idle = is_idle;
@@ -110,7 +114,8 @@ impl<T, D> Spares<T, D> {
         self.followers.get(&message.to_id).is_some_and(|it| it.is_spare || it.held.is_some())
     }
 
-    /// Returns what to send now, in the place of an append whose entries take this many bytes.
+    /// Merges `append`, whose entries take `bytes`, with what we hold for its follower. Returns the
+    /// messages to send now, which are none if we can keep holding.
     pub(crate) fn hold(
         &mut self, mut append: Message<T, D>, bytes: usize, now: Instant,
     ) -> impl Iterator<Item = Message<T, D>> + use<T, D> {
@@ -129,7 +134,8 @@ impl<T, D> Spares<T, D> {
         unmerged.into_iter().chain(if must_send { follower.release(now) } else { None })
     }
 
-    /// Returns what we hold for this follower, so that a message can follow it without being held.
+    /// Returns the append that we hold for this follower. Send it before any message that bypasses
+    /// [`hold`](Self::hold), to keep the two in order.
     pub(crate) fn release(&mut self, id: ReplicaID, now: Instant) -> Option<Message<T, D>> {
         self.followers.get_mut(&id)?.release(now)
     }
@@ -162,8 +168,9 @@ impl<T, D> Spares<T, D> {
         due.filter_map(|follower| follower.release(now)).collect()
     }
 
-    /// Keeps as many of the voters that have answered prompt as a quorum needs. Those that are not idle
-    /// count first, because they are prompt anyway.
+    /// Chooses the spares. Of the voters that have answered `round`, as many as a quorum needs keep
+    /// getting their appends at once, and all other idle followers become spares. We count the busy
+    /// voters first, because they are never spares anyway.
     fn choose(&mut self, round: Round, status: &Status, peers: &BTreeMap<ReplicaID, Progress>) {
         let voters = &status.membership.voters;
         let counts = |id: &ReplicaID| {
@@ -179,7 +186,8 @@ impl<T, D> Spares<T, D> {
         }
     }
 
-    /// When [`on_status`](Self::on_status) has to run again, unless we have asked for that before.
+    /// Returns when [`on_status`](Self::on_status) has to run again to send a held append, or
+    /// `None` if an earlier alarm is still pending.
     pub(crate) fn take_alarm(&mut self, now: Instant) -> Option<Instant> {
         if self.alarm.is_some_and(|alarm| now < alarm) {
             return None;

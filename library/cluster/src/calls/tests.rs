@@ -59,7 +59,8 @@ struct World {
     now: Instant,
     writes: Writes,
     calls: Vec<Pending<u32>>,
-    /// The term to which each call is tied.
+    /// For each call, the only term in which it may enter the log, if it was submitted as the
+    /// leader.
     terms: Vec<Option<Term>>,
     /// The term whose leader the follower has last heard from.
     known_term: Term,
@@ -383,8 +384,8 @@ fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
     assert_eq!((id.number, *result), (1, Ok(())));
 }
 
-/// The leader hears of a list together with another change, or while that change is in the log. The
-/// list's caller only asks again once the other change is committed.
+/// The leader gets a `Change::Set` together with another change, or while that other change is in
+/// the log. The caller of the `Set` only retries once the other change is committed.
 #[test]
 fn a_whole_list_is_refused_if_another_change_was_under_way_when_it_arrived() {
     let list = Change::Set { voters: [Address::of(LEADER)].into(), learners: [].into() };

@@ -35,8 +35,8 @@ pub(super) fn finding_of(
     }
 }
 
-/// Finds the outermost field whose order differs between two members. A field that only one of them
-/// has may be new, unchecked, or in another container.
+/// Finds the outermost field whose order differs between two members. We skip a field that only one
+/// of them reports, because it may be new, unchecked, or in another type of container.
 pub(super) fn order_difference(
     orders: &BTreeMap<ReplicaID, FieldDigests>,
 ) -> Option<OrderDifference> {

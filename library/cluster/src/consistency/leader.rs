@@ -52,7 +52,7 @@ pub(crate) struct ConsistencyCheck {
     /// The index of the latest round that we have completed as the leader. The others could have
     /// outvoted us in that round, so we may send snapshots up to there.
     survived: Index,
-    /// What the latest round that has compared the order has found.
+    /// The difference in order, if any, from the latest round that compared the order of fields.
     order_difference: Option<OrderDifference>,
 }
 
@@ -70,7 +70,8 @@ struct Round {
     reports: BTreeMap<ReplicaID, DigestReport>,
     /// The members whose reports say that their scans have failed.
     failed: BTreeSet<ReplicaID>,
-    /// Empty unless the operator has asked for this round, and the store is a value.
+    /// Each member's order-sensitive digests of its fields. Empty unless the operator has asked for
+    /// this round, and the store is a `State`.
     orders: BTreeMap<ReplicaID, FieldDigests>,
     /// When we ask again for the reports that are missing, in case they were lost.
     ask_at: Instant,
@@ -202,7 +203,9 @@ impl ConsistencyCheck {
                     self.ask_again(group, now, output);
                     return None;
                 };
-                // The states may only differ in varying fields, which a direct hash cannot find.
+                // The states may only differ in varying fields, which hashing them directly cannot
+                // detect. So before we log a dispute, we repeat the round with hashes after a round
+                // trip.
                 if result.finding == Finding::Disputed
                     && self.is_value
                     && self.hashing == Hashing::Direct
@@ -255,7 +258,8 @@ impl ConsistencyCheck {
         if !has_answered(self.own_id) || !group.status.membership.reached_by_quorum(has_answered) {
             return None;
         }
-        // An outdated member would skip the next round too, so it must not make this one inconclusive.
+        // Ignore a member that has skipped the round because it needs an operator, as an outdated
+        // one does. It would skip every round, and so make them all inconclusive.
         let mut reports = round.reports.clone();
         reports.retain(|id, report| {
             report.outcome != DigestOutcome::Skipped || !group.health.phase_of(*id).needs_operator()
@@ -273,13 +277,14 @@ impl ConsistencyCheck {
         };
         let is_missing =
             |it: &MemberHealth| !has_answered(it.id) && self.is_awaited(it.id, group.health, now);
-        // A dispute lets our snapshot out, and failed scans end doubts. So first we hear every
-        // voter that could change such a finding.
+        // After `Disputed`, we may send our snapshot although it could be wrong. After
+        // `ALL_SCANS_FAILED`, replicas serve without a comparison. So before either finding, we
+        // wait for every voter that is still replaying its log, and could change the finding.
         let could_settle_it =
             |id: &ReplicaID| !has_answered(*id) && is_replaying(*id, group.status, group.health);
         let is_premature = match finding {
-            // Once a quorum agrees, the others can compare their digests by themselves, but not their
-            // order.
+            // Once a quorum agrees, the remaining members can compare their digests with the result
+            // by themselves. But only the leader compares the order of fields.
             Finding::Agreed(_) if round.orders.is_empty() => false,
             _ if group.members().any(is_missing) => true,
             Finding::Disputed | Finding::ALL_SCANS_FAILED => {

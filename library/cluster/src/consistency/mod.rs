@@ -35,15 +35,17 @@
 //! it is. It gets the leader to hold rounds in which every replica hashes a copy that it has
 //! encoded and decoded.
 //!
-//! A few other types write something that differs from copy to copy, such as a pointer. We call
-//! such a field *varying*, and leave it out of the digest. Finding one takes two loads of the same
-//! bytes, which only a hash after a round trip does. So a round that hashes a `State` directly
-//! cannot convict anybody by itself: the leader repeats it after a round trip rather than log a
-//! dispute, and a replica probes its state before it accepts that it was outvoted. Replicas tell
-//! each other of their varying fields, and leave all of them out in the next round.
+//! A few other types serialize something that differs from copy to copy, such as a pointer. We call
+//! such a field *varying*, and leave it out of the digest. To find one, we have to load the same
+//! bytes twice, which we only do when we hash after a round trip. So a mismatch in a round that
+//! hashes a `State` directly proves nothing yet. The leader repeats that round with a round trip
+//! rather than log a dispute, and a replica *probes* its state for varying fields before it accepts
+//! that it was outvoted. Replicas tell each other of their varying fields, and leave all of them
+//! out in the next round.
 //!
-//! If the scan fails at every member that is up, the data is to blame, and only a command can
-//! repair it. Such a round ends a doubt, although it compares nothing.
+//! If the scan fails at every member that is up, the data that they share is to blame, and only a
+//! command can repair it. So replicas that were waiting for a comparison serve again after such a
+//! round, although it has compared nothing.
 //!
 //! We know nothing about builds or rollouts. A replica saves its state when it stops, so a new build
 //! has no old commands to apply by its own rules, and members can run different builds for good.

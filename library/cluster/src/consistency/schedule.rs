@@ -25,7 +25,7 @@ pub(super) enum Delay {
     /// We have yet to take part in a round since our start.
     FirstRound,
     Intervals(u32),
-    /// No round can help us.
+    /// Don't ask at all, because our data has to be replaced whatever a round finds.
     Forever,
 }
 
@@ -65,7 +65,7 @@ impl Schedule {
         }
     }
 
-    /// Has the next call of `take_request` schedule a request.
+    /// Makes the next call of `take_request` schedule a request.
     pub(super) fn want_another_round(&mut self) {
         self.is_useful = true;
     }
@@ -74,7 +74,8 @@ impl Schedule {
         self.ask_at = None;
     }
 
-    /// The delays of a start count from the moment when we have caught up.
+    /// Schedules the request anew. We call this once we have caught up after a start, because the
+    /// delay counts from then.
     pub(super) fn restart(&mut self, delay: Delay, now: Instant) {
         self.ask_at = self.is_urgent.then_some(now);
         self.want_round(delay, now);

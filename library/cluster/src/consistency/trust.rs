@@ -25,12 +25,13 @@ pub(super) struct Doubt {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// Nobody has compared what we have started with or loaded, or its stored digest is wrong.
+    /// No round has checked the state that we started with or loaded, or a scan has contradicted
+    /// the store's running digest.
     Unverified,
     /// A `Store` has loaded the leader's snapshot. Unlike a `State`, it may have misread that
     /// snapshot without noticing.
     Restored,
-    /// Another replica has reported another digest.
+    /// Another replica has reported a different digest, and no quorum says who is right.
     Dispute,
 }
 
@@ -42,8 +43,8 @@ pub(super) enum Evidence {
     EarlierRun,
     /// We diverged in this run, and only the leader's data can help.
     ThisRun,
-    /// The operator made us give in during a dispute. A restart takes that back, in case the other
-    /// side gave in too.
+    /// The operator told us to replace our data during a dispute. We forget that at a restart,
+    /// because the replicas on the other side may have been told the same.
     GaveIn,
 }
 
@@ -56,11 +57,11 @@ pub(super) enum TrustEvent {
     DoubtDropped,
     /// The round at this index has neither confirmed nor contradicted us.
     Uncontradicted(Index),
-    /// We have the digest that the round at this index has found.
+    /// Our digest matches the result of the round at this index.
     Matched(Index),
     /// A quorum has agreed on another digest in the round at this index.
     Outvoted(Index),
-    /// The operator gives up our data, which has the entries up to this index.
+    /// The operator has told us to replace our data, which has the entries up to this index.
     Abandoned(Index),
     /// The store has replaced its data with the leader's.
     Replaced,
@@ -75,7 +76,7 @@ impl Trust {
         }
     }
 
-    /// All transitions.
+    /// The transition function: returns our trust after `event`.
     pub(super) fn after(self, event: TrustEvent) -> Trust {
         use Evidence::{EarlierRun, GaveIn, ThisRun};
         use Trust::{Diverged, InDoubt, Trusted};
@@ -147,7 +148,7 @@ impl Trust {
         matches!(self, Trust::Diverged { evidence: Evidence::ThisRun | Evidence::GaveIn, .. })
     }
 
-    /// The divergence that a restart has to remember.
+    /// The index at which we diverged, if that has to survive a restart.
     pub(super) fn lasting_divergence(self) -> Option<Index> {
         match self {
             Trust::Diverged { index, evidence, .. } if evidence != Evidence::GaveIn => Some(index),

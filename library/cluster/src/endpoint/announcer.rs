@@ -14,7 +14,7 @@ pub(super) struct Announcer {
     announcements: Announcements,
     /// The commit index in the previous status. The core ignores a snapshot that ends no later.
     commit: Index,
-    /// The last index of the snapshot that has arrived in this iteration.
+    /// The last index of the leader's snapshot, if one has arrived in this iteration.
     offered: Option<Index>,
     /// Whether we have installed a snapshot, and may still lack the entries after it.
     is_catching_up: bool,

@@ -1,4 +1,4 @@
-//! What [`Callers`](super::Callers) does, apart from the user's types.
+//! The implementation of [`Callers`](super::Callers), without its generic request and answer types.
 //!
 //! A call takes the same path as that of a `Handle`: `calls::writes` and `calls::reads` are the
 //! caller's side, and they only talk to the leader's side through messages, even at the leader.
@@ -30,12 +30,13 @@ pub(crate) struct CallTracker {
     writes: Writes,
     reads: Reads,
     leaderships: Leaderships,
-    /// Whether anybody has asked for a leadership, and so needs to hear when the replica stops.
+    /// Whether anybody has asked for a `Leadership`. If so, each tick checks whether the replica
+    /// has stopped, so that we can end the leadership.
     is_watched: bool,
     timeout: Duration,
     /// Wakes the replica. `Replica::start` has the only receiver, so we notice when it returns.
     notify: Option<Sender<()>>,
-    /// Why we take no calls.
+    /// If set, new calls fail with this error.
     refusal: Option<Error>,
     run: Run,
 }
@@ -44,7 +45,7 @@ pub(crate) struct CallTracker {
 #[derive(Default)]
 struct Run {
     leadership: Option<TermLeader>,
-    /// Whether that leader takes calls from other replicas, once it has said so.
+    /// Whether a leader accepts calls from other replicas, as the latest leader has told us.
     takes_calls: Option<(TermLeader, bool)>,
     /// `None` before the first leader, and while we are the only voter.
     leader_contact: Option<LeaderContact>,
@@ -59,10 +60,11 @@ struct Run {
     is_draining: bool,
     /// Why the replica gets no more entries, which is [`Error::Fenced`] or [`Error::Outdated`].
     exclusion: Option<Error>,
-    /// The outcomes of our writes in the current entry. We only learn at its end whether it follows
-    /// the previous one, or a snapshot with earlier writes of ours.
+    /// The outcomes of our writes in the entry that is being applied. We hold them until the entry
+    /// ends, because only then do we learn its index. If the index has jumped, a snapshot may have
+    /// covered earlier writes of ours, and these outcomes would go to the wrong callers.
     outcomes: Vec<(StreamID, Result<AnyOutcome, Error>)>,
-    /// The bytes of the requests that the core has got in this iteration.
+    /// The encoded requests that we have handed to the core in this iteration.
     proposed: Option<Proposed>,
     outbox: Vec<(ReplicaID, PeerMessage)>,
 }
@@ -71,8 +73,8 @@ struct Run {
 #[derive(Clone, Copy)]
 struct LeaderContact {
     at: Instant,
-    /// After this long without contact, we count as having no leader. A call then waits for no
-    /// longer than this either.
+    /// After this long without contact, we count as having no leader. Calls then time out after
+    /// this long too, rather than after their full timeout.
     leaderless_timeout: Duration,
 }
 
@@ -80,15 +82,17 @@ struct LeaderContact {
 struct LeaderState {
     proposals: Proposals,
     batcher: Batcher,
-    /// How many of the proposals the core has got, and has not answered for yet.
+    /// How many proposals we have handed to the core without hearing yet whether it appended them.
     offered: usize,
-    /// Whether the core has turned them down, as it does during a handover.
+    /// Whether the core refused the latest batch, as it does during a leadership transfer.
     is_put_off: bool,
     /// Each replica's latest request for a read index, which covers its earlier ones.
     read_requests: ReadRequests,
-    /// Whether the core is about to ask for them.
+    /// Whether the core should call `get_pending_reads` in this iteration to collect
+    /// `read_requests`. If this is still set at the end, the user has not connected that hook.
     are_reads_due: bool,
-    /// The requests that the core has taken, with the ID and the time of their read.
+    /// The requests for which the core is confirming our leadership, in batches. Each batch has the
+    /// ID of the core's read, and the time at which that read began.
     confirming: VecDeque<(u64, Instant, ReadRequests)>,
     /// When a quorum last showed a sign of life, on the core's clock.
     quorum_active_at: Option<Duration>,
@@ -96,7 +100,7 @@ struct LeaderState {
 
 type ReadRequests = BTreeMap<ReplicaID, ReadRequestID>;
 
-/// The side of the callers, and of the ticker.
+/// The methods that callers and the ticker use.
 impl CallTracker {
     pub(super) fn new(config: &Config) -> CallTracker {
         CallTracker {
@@ -123,12 +127,13 @@ impl CallTracker {
         (notify, notifications)
     }
 
-    /// `request` ends with its ID.
+    /// Begins a write. The last eight bytes of `request` are its ID.
     pub(super) fn write(
         &mut self, request: Bytes, leadership: Option<&Leadership>, now: Instant,
         wakers: &mut Wakers,
     ) -> Result<Pending<()>, Error> {
-        // If other writes are waiting, the replica knows, and will send this one with them.
+        // If other writes are waiting, the replica has already been woken, and will send this one
+        // with them.
         if !self.writes.has_waiting() {
             self.wake(wakers);
         }
@@ -181,8 +186,8 @@ impl CallTracker {
         self.reads.fail_all(error, wakers);
     }
 
-    /// Ends the calls that have run out of time, and lets the replica repeat what has got lost. Waking
-    /// the replica is also how we find out that it has stopped.
+    /// Ends the calls that have timed out, and wakes the replica so that it can resend lost
+    /// messages. Waking the replica is also how we find out that it has stopped.
     pub(super) fn tick(&mut self, now: Instant, wakers: &mut Wakers) {
         let cutoff = match self.run.leader_contact {
             Some(LeaderContact { at, leaderless_timeout }) if now >= at + leaderless_timeout => {
@@ -218,10 +223,11 @@ impl CallTracker {
     }
 }
 
-/// The side of the state machine.
+/// The methods behind the `StateMachine` hooks.
 impl CallTracker {
     pub(super) fn next_batch(&mut self, now: Instant, wakers: &mut Wakers) -> Vec<Transition> {
-        // Each iteration ends with a status.
+        // Each iteration ends with a status. If we are polled again without having seen one, the
+        // user has not connected that hook.
         if self.run.has_been_polled && !self.run.has_seen_a_status {
             self.suspect("`Endpoint::with_callers` or `Callers::register_status`");
         }
@@ -248,7 +254,8 @@ impl CallTracker {
         self.run.proposed = Some(proposed);
     }
 
-    /// The core treats a whole batch alike, so the first of its answers stands for all.
+    /// Records whether the core has appended our batch. The core reports on each transition, but
+    /// appends all of a batch or none of it, so we only act on the first report.
     pub(super) fn on_batch(&mut self, is_appended: bool) {
         let Some(leader_state) = self.run.leader_state.as_mut().filter(|it| it.offered > 0) else {
             return;
@@ -276,7 +283,8 @@ impl CallTracker {
         self.run.has_applied_an_entry = true;
         if let Some(leader_state) = &mut self.run.leader_state {
             leader_state.batcher.on_applied(system::now());
-            // A leader applies first, so the next entry can go out in this very iteration.
+            // A leader applies entries before it asks for new ones. So if we wake it now, the next
+            // entry can go out in this very iteration.
             if self.writes.has_waiting() || leader_state.has_work() {
                 self.wake(wakers);
             }
@@ -292,8 +300,8 @@ impl CallTracker {
         self.run.applied = index;
     }
 
-    /// A snapshot, or the state machine's own disk, has taken the place of some entries. None of them
-    /// is from a later term than `term`.
+    /// Handles a jump to `index`, after the state machine has loaded a snapshot or its own saved
+    /// state. No skipped entry is from a later term than `term`.
     fn skip_to(&mut self, index: Index, term: Term, wakers: &mut Wakers) {
         self.run.outcomes.clear();
         self.writes.on_skipped(term, [], wakers);
@@ -301,7 +309,8 @@ impl CallTracker {
         self.run.applied = index;
     }
 
-    /// One read of the core's serves all requests that have arrived so far.
+    /// Returns the ID of a new read for the core, if any read requests are waiting. That one read
+    /// confirms our leadership for all of them.
     pub(super) fn next_read(&mut self, now: Instant) -> Option<u64> {
         let leader_state =
             self.run.leader_state.as_mut().filter(|it| !it.read_requests.is_empty())?;
@@ -328,7 +337,7 @@ impl CallTracker {
     }
 }
 
-/// The side of the cluster.
+/// The methods that the `Cluster` uses.
 impl CallTracker {
     /// Ends an iteration, and returns the messages for other replicas. `election` is the longest
     /// election timeout.
@@ -391,7 +400,8 @@ impl CallTracker {
         }
     }
 
-    /// Takes note of whether we are a member, and of the `exclusion` that keeps us from the log, if any.
+    /// Records whether we are still a member. `exclusion` is the reason why we get no more entries,
+    /// if there is one, and our calls then fail with it.
     pub(super) fn on_standing(
         &mut self, own_id: ReplicaID, status: &Status, exclusion: Option<Error>,
         wakers: &mut Wakers,
@@ -399,7 +409,8 @@ impl CallTracker {
         self.writes.on_members(own_id, &status.membership);
         if let Some(error) = &exclusion {
             self.refuse_waiting(error, wakers);
-            // Until then, the entries that we already have may settle the writes that we have sent.
+            // First apply the committed entries that we have, because they may settle the writes
+            // that we have sent.
             if status.applied >= status.commit {
                 self.writes.fail_all(error, wakers);
             }
@@ -437,7 +448,7 @@ impl CallTracker {
             (PeerMessage::ReadIndex { request, index }, _) => {
                 self.reads.on_read_index(request, index, &mut output.wakers);
             }
-            // The sender repeats its message to the next leader.
+            // Drop the message if we don't lead. Its sender will repeat it to the next leader.
             _ => {}
         }
     }
@@ -449,8 +460,8 @@ impl CallTracker {
             return self.refuse_waiting(&Error::NotLeader { leader: leadership.leader }, wakers);
         }
         let mut output = Output::default();
-        // Only a write that finds the queue empty wakes the replica. So while we could not propose the
-        // writes anyway, it is cheaper to leave them in the queue.
+        // While the batcher is holding, we could not propose the writes anyway. Leaving them in the
+        // queue saves wake-ups, because only a write that finds the queue empty wakes the replica.
         if !self
             .run
             .leader_state
@@ -478,14 +489,16 @@ impl CallTracker {
         wakers.append(&mut output.wakers);
     }
 
-    /// The compiler cannot tell the user about a hook that is not passed on, so we do. We only refuse
-    /// calls if the core is certain to have called that hook by now.
+    /// Detects a `StateMachine` hook that the user has forgotten to forward to `Callers`, which the
+    /// compiler cannot catch. We only refuse calls if the core is certain to have called that hook
+    /// by now, and otherwise only warn.
     fn check_hooks(&mut self, status: &Status, now: Instant, wakers: &mut Wakers) {
         self.run.has_seen_a_status = true;
         if self.notify.is_none() && !self.run.has_been_polled && self.has_open_calls() {
             self.suspect("`Callers::notifications`");
         }
-        // Such a leader has applied its no-op.
+        // If a leader is settled, it has applied its no-op, so the core has called
+        // `register_applied_index`, and can answer reads.
         let is_settled = !status.is_changing && status.applied == status.commit;
         if is_settled && self.is_first_read_overdue(now) {
             self.suspect("`Callers::register_read_state`");
@@ -503,7 +516,8 @@ impl CallTracker {
         self.refuse(Error::Invalid(text), wakers);
     }
 
-    /// A read has to wait for a quorum, so only the time until we last heard one counts.
+    /// Whether the core should have answered our first read by now. A read has to wait for a
+    /// quorum, so we only count the time until we last heard from a quorum.
     fn is_first_read_overdue(&self, now: Instant) -> bool {
         let oldest =
             self.run.leader_state.as_ref().and_then(|leader_state| leader_state.confirming.front());
@@ -512,7 +526,8 @@ impl CallTracker {
         !self.run.has_answered_a_read && heard_at > *began + self.timeout / 2
     }
 
-    /// Logs that the program seems to lack a call. It may be correct after all, so nothing fails.
+    /// Warns, once, that the user's program does not seem to make this `call`. The program may be
+    /// correct after all, so nothing fails.
     fn suspect(&mut self, call: &str) {
         if !self.run.has_warned {
             log::warn!("calls are waiting for an answer: check that your program calls {call}");
@@ -544,7 +559,8 @@ impl LeaderState {
         self.quorum_active_at.replace(latest) != Some(latest)
     }
 
-    /// Proposals that were put off wait for the next tick.
+    /// Whether there are reads or proposals for the core. Proposals that the core has just refused
+    /// don't count, and wait for the next tick.
     fn has_work(&self) -> bool {
         !self.read_requests.is_empty() || !(self.proposals.is_empty() || self.is_put_off)
     }

@@ -78,9 +78,10 @@ use std::time::{Duration, Instant};
 /// A request that the old leader has lost goes to the new leader by itself. That is wrong for a decision
 /// that only a leader may make, so use [`submit_as_leader`](Self::submit_as_leader) for those.
 ///
-/// Calls do not wait for long if a follower has given up on its leader and finds no other, if a leader hears no quorum, or
-/// if this replica is stuck. After one more election timeout they end, with
-/// [`Error::OutcomeUnknown`] if a leader may have got them, and otherwise with [`Error::Timeout`].
+/// Calls don't wait for their full timeout if a follower has given up on its leader and finds no
+/// other, if a leader hears from no quorum, or if this replica is stuck. They end after one more
+/// election timeout: with [`Error::OutcomeUnknown`] if a leader may have received them, and
+/// otherwise with [`Error::Timeout`].
 ///
 /// # With a `Cluster` of your own
 /// Call [`register_status`](Self::register_status) from it. Calls then work at the leader, and fail
@@ -167,7 +168,7 @@ macro_rules! delegate_to_callers {
 /// The transition of a state machine with [`Callers`]: a request, and who waits for its answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Attempt<R> {
-    /// 0 if nobody waits.
+    /// Matches the answer to its caller. 0 if nobody waits for the answer.
     id: u64,
     /// `None` in a no-op, and in the place of a request that the leader cannot read.
     request: Option<R>,
@@ -218,7 +219,8 @@ impl<R, A> Callers<R, A> {
 
     /// Returns the channel to pass as `recv_transition` to
     /// [`Replica::start`](little_raft::Replica::start). Call this once for each start, and keep no
-    /// clone of the channel: its end is how the callers learn that the replica has stopped.
+    /// clone of the receiver, because we detect that the replica has stopped when the receiver is
+    /// dropped.
     pub fn notifications(&self) -> Receiver<()> {
         self.tracker.with(|tracker, wakers| tracker.open(wakers).1)
     }
@@ -252,7 +254,8 @@ impl<R, A> Callers<R, A> {
         let is_appended = match state {
             TransitionState::Queued => true,
             TransitionState::Abandoned(TransitionAbandonedReason::NotLeader) => false,
-            // Every replica learns the rest from the entries that it applies.
+            // We can ignore the other states, because we learn a request's outcome by applying the
+            // log.
             _ => return,
         };
         self.tracker.with(|tracker, _| tracker.on_batch(is_appended));
@@ -318,7 +321,8 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
         let attempt = Attempt { id, request: Some(request) };
         let write = match encode_transition(&attempt, self.tracker.is_gate_open.load(Relaxed)) {
             Ok(mut bytes) => {
-                // The leader needs the ID even if it cannot read the rest.
+                // Append the ID, so that the leader can answer even if it cannot decode the
+                // request.
                 bytes.extend(id.to_le_bytes());
                 self.tracker.with(|tracker, wakers| {
                     tracker.write(bytes.into(), leadership, system::now(), wakers)
@@ -332,7 +336,8 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
     /// Call this from the `StateMachine` method of the same name. `apply` changes your state, and
     /// returns the answer. It runs at every replica, wherever the caller waits.
     pub fn apply_transition(&self, attempt: Attempt<R>, apply: impl FnOnce(R) -> A) {
-        // Only this thread sends requests, so none can have become unsettled behind its back.
+        // Fast path: no caller here is waiting. The flag cannot be out of date, because only this
+        // thread sends requests to the leader.
         if !self.tracker.has_unsettled.load(Relaxed) {
             return drop(attempt.request.map(apply));
         }
@@ -347,7 +352,8 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
     }
 
     /// Call this from the `StateMachine` method of the same name, and return all that it gives you, in
-    /// order. You may put [attempts of your own](Attempt::from) in front, such as one with the leader's time.
+    /// order. You may put [attempts of your own](Attempt::from) in front, such as one with the
+    /// leader's time.
     pub fn get_pending_transitions(&self) -> Vec<Attempt<R>> {
         let batch = self.tracker.with(|tracker, wakers| tracker.next_batch(system::now(), wakers));
         let mut attempts = Vec::new();
@@ -358,7 +364,8 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
             let unreadable = (Attempt { id, request: None }, false);
             let (attempt, is_unchanged) = decode_and_compare(bytes, &[]).unwrap_or(unreadable);
             attempts.push(attempt);
-            // A follower that is behind may not know of a member that runs 0.4.
+            // A follower with an old membership may send the compact format although a member runs
+            // 0.4. We must not reuse such bytes, so the request is encoded again.
             let suits_all = !is_compact(bytes) || self.tracker.is_gate_open.load(Relaxed);
             requests.extend((is_unchanged && suits_all).then(|| (id, command.slice_ref(bytes))));
         }
@@ -389,14 +396,16 @@ impl<R, A> fmt::Debug for Callers<R, A> {
 pub(crate) struct SharedCallTracker {
     tracker: Mutex<CallTracker>,
     next_id: AtomicU64,
-    /// Lets a replica at which nobody waits apply requests without the lock and the clock.
+    /// A copy of `CallTracker::has_unsettled`. While it is false, `apply_transition` can skip the
+    /// lock and the clock.
     has_unsettled: AtomicBool,
     /// Whether all members can read the compact format.
     pub(super) is_gate_open: AtomicBool,
 }
 
 impl SharedCallTracker {
-    /// Wakes the callers after the lock is released, because a waker is the user's code.
+    /// Runs `use_it` under the tracker's lock. We only wake the callers after the lock is released,
+    /// because a waker runs the user's code.
     pub(crate) fn with<V>(&self, use_it: impl FnOnce(&mut CallTracker, &mut Wakers) -> V) -> V {
         let mut wakers = Wakers::default();
         let mut tracker = self.tracker.lock();

@@ -1,12 +1,14 @@
 //! How other threads watch, reconfigure and stop the replica behind an endpoint.
 //!
-//! The core only takes whole lists of members, so a request that was derived from an old membership
-//! would undo whatever has happened since. A call therefore keeps its [`Goal`], and derives each
-//! request from the latest status. It does that under the lock of the status, and the status shows
-//! a change from the moment that the request is queued. So no two requests have the same basis.
+//! The core only takes complete lists of members, so a request that was derived from an old
+//! membership would undo whatever has happened since. A call therefore keeps its [`Goal`], and
+//! derives each request from the latest status. It does that under the lock of the status, and the
+//! status shows a change from the moment that the request is queued. So no two requests are derived
+//! from the same membership.
 //!
-//! A leader that is to lose its vote [hands over](Handover) first, and then *delegates* the change to
-//! its successor. The successor ignores a change whose basis is older than its own members.
+//! A leader that is to lose its vote [hands over](Handover) first, and then *delegates* the change
+//! to its successor. The successor ignores the change if the members have changed since it was
+//! derived.
 
 use super::addresses::AddressBook;
 use super::call_tracker::CallTracker;
@@ -53,7 +55,8 @@ pub(super) struct LatestStatus {
     pub(super) requests_shown: usize,
     /// The goals of the calls that are changing the members right now.
     running: Vec<Goal>,
-    /// The latest members that were not changing, or else the first that we have seen.
+    /// The latest membership that we have seen while no change was in progress. Until there is one,
+    /// this is the first membership that we saw.
     settled: Option<Arc<Membership>>,
     /// A commit index since which the members have not changed.
     settled_at: Index,
@@ -106,7 +109,8 @@ impl LatestStatus {
         self.election_timeout.saturating_mul(2).min(CENTURY)
     }
 
-    /// Unlike [`Status::is_changing`], this does not count a new leader's first entry.
+    /// Whether a membership change is queued, running or uncommitted. Unlike
+    /// [`Status::is_changing`], this does not count a new leader's first entry.
     fn is_change_under_way(&self, status: &Status) -> bool {
         let is_queued = self.requests_shown < self.requests_sent;
         let is_settled = self.settled.as_ref() == Some(&status.membership);
@@ -119,7 +123,8 @@ impl LatestStatus {
     /// As for [`Control::status`].
     fn status(&self) -> Option<Status> {
         let mut status = self.status.clone()?;
-        // Otherwise we would derive a request from members that a queued request is about to change.
+        // Count a queued request as a change. Otherwise another call would derive its request from
+        // members that are about to change.
         status.is_changing |= self.requests_shown < self.requests_sent;
         if system::now() - self.reported_at > self.election_timeout {
             status.leader = None;
@@ -174,7 +179,8 @@ impl Drop for RunningCall<'_> {
     }
 }
 
-/// The endpoint's side of a [`Control`]. It withdraws the status however the replica ends.
+/// The endpoint's side of a [`Control`]. It clears the status when it is dropped, so a replica that
+/// has stopped or panicked leaves no stale status behind.
 pub(super) struct StatusWriter {
     pub(super) latest: Arc<Mutex<LatestStatus>>,
 }
@@ -207,9 +213,10 @@ pub enum ControlError {
 /// What a [`Control`] has to do next for a request.
 enum Step {
     Request(Request),
-    /// An obstacle stands in the way, but may go away by itself.
+    /// Try again later. If the time runs out first, fail with this error.
     Wait(ControlError),
-    /// We have handed over. If there are members here, ask the new leader for them.
+    /// We have handed the leadership over. Ask the new leader to change to this membership, or just
+    /// wait if it is `None`.
     Delegate(Option<Membership>),
     Finish(Result<(), ControlError>),
 }
@@ -309,7 +316,8 @@ impl Control {
             {
                 return step_after_handover(goal, own_id, basis, status, latest.is_removed);
             }
-            // A list that is between its steps would overwrite our change, so it goes first.
+            // A concurrent `change_members` that is between its two steps would overwrite our
+            // change with its list, so we let it finish first.
             let waits_for_list =
                 latest.running.iter().any(|other| other.is_list() && other != goal);
             if status.is_changing || waits_for_list {
@@ -343,16 +351,17 @@ impl Control {
             if let Some(id) = promoted.find(|id| !has_caught_up(**id, &before, status)) {
                 return Step::Wait(ControlError::NotCaughtUp(*id));
             }
-            // The core would still count on a voter that has died within the last election timeout.
-            // The new voters may have taken long, so we only count the answers from here on.
+            // Check that a quorum of the new voters is up, because the core would still count on a
+            // voter that died within the last election timeout. The new voters may have taken long
+            // to catch up, so we only count the answers from now on.
             let since = when_ready.get_or_insert_with(|| status.clone());
             let is_up = |id: &&ReplicaID| **id == own_id || has_answered(**id, since, status);
             if 2 * voters.iter().filter(is_up).count() <= voters.len() {
                 return Step::Wait(Rejected(RejectionReason::NoQuorum));
             }
-            // If we removed ourselves, the group would have no leader for an election timeout (thesis
-            // §4.2.2). We still do if nobody takes over, or if the successor runs release 0.4, which
-            // would ignore a delegated change.
+            // Hand over first, because removing ourselves would leave the group without a leader
+            // for an election timeout (thesis §4.2.2). We only remove ourselves if nobody takes
+            // over, or if the successor runs release 0.4, which would ignore a delegated change.
             if !voters.contains(&own_id) {
                 let handover = handover.get_or_insert_with(|| begin_handover(since, latest));
                 handover.on_status(status, system::now());
@@ -436,7 +445,7 @@ impl Control {
         }
     }
 
-    /// If we lack a member's address, its ID has to do.
+    /// The address of replica `id`, or its ID as text if we don't know the address.
     fn address_of(&self, id: ReplicaID) -> Address {
         if id == self.mailbox.id() {
             return self.mailbox.address.clone();
@@ -444,8 +453,9 @@ impl Control {
         self.addresses.address_of(id).unwrap_or_else(|| Address::of(id))
     }
 
-    /// Makes the change that our predecessor `from` has handed over for. It asks again until it sees the
-    /// change, so we can ignore it while we are busy, or while it is behind.
+    /// Makes the membership change that the previous leader `from` has delegated to us. `from`
+    /// repeats its request until it sees the change. So we can ignore the request while another
+    /// change is running, or if it was derived from an outdated membership.
     pub(super) fn on_delegated(&self, from: ReplicaID, change: DelegatedChange) {
         let DelegatedChange { commit, voters, learners } = change;
         let mut latest = self.latest.lock();
@@ -460,12 +470,14 @@ impl Control {
 
     fn queue(&self, latest: &mut LatestStatus, request: Request, reply: Reply) {
         latest.requests_sent += 1;
-        // If the endpoint is gone, so is the status.
+        // Sending only fails if the endpoint is gone, which the caller notices when the status is
+        // `None`.
         let _ = self.send_request.send((request, reply));
         self.mailbox.wake();
     }
 
-    /// Keeps taking the step that `next` derives from the status, until there is none.
+    /// Polls the status, and takes the step that `next` derives from it, until `next` returns
+    /// `Step::Finish` or the time is up.
     fn request_until_done(
         &self, timeout: Duration, mut next: impl FnMut(View<'_>) -> Step,
     ) -> Result<(), ControlError> {
@@ -625,7 +637,8 @@ fn step_after_handover(
 ) -> Step {
     let current = &*status.membership;
     let wanted = goal.applied_to(current);
-    // We may miss the last entries of our own removal, and only get the notice.
+    // We may never get the entries that complete our own removal, and only learn of it from the
+    // leader's removal notice.
     if is_removed && (wanted == *current || *goal == Goal::Removed(own_id)) {
         return Step::Finish(Ok(()));
     }
@@ -635,7 +648,7 @@ fn step_after_handover(
     if wanted == *current {
         return Step::Finish(Ok(()));
     }
-    // The new leader has made a change of its own, which a list would undo.
+    // The new leader has changed the members since the handover, and our list would undo that.
     if goal.is_list() && current != basis {
         return Step::Finish(Err(ControlError::Rejected(RejectionReason::ChangeInProgress)));
     }

@@ -1,8 +1,8 @@
-//! What an endpoint adds while its replica is empty, and might found a cluster.
+//! The endpoint's safeguards while its replica is empty, and might found (bootstrap) a cluster.
 //!
-//! The core founds one when all initial members have answered that they are empty too. We hold back
-//! the answers of those with another initial state, and tell the core of a running cluster whose
-//! packets it would never see.
+//! The core founds a cluster once all initial members have answered that they are empty too. We
+//! drop the answer of any member that has a different initial state. And if a packet that the core
+//! never sees shows that the cluster is already running, we tell the core.
 
 use super::Endpoint;
 use super::wire::{Content, Envelope, read_trailer};
@@ -21,16 +21,19 @@ impl Endpoint {
         self.tell_with(to_id, address, Content::Raft(message), self.initial_state);
     }
 
-    /// Whether a message invites us to found a cluster with a replica that has another initial state.
+    /// Whether this is the answer of an empty replica whose initial state differs from ours. We
+    /// must not found a cluster with such a replica.
     pub(super) fn has_other_initial_state<T, D>(&self, body: &Body<T, D>, rest: &[u8]) -> bool {
         let is_empty = matches!(body, Body::Recovered { floor: LogId { term: 0, .. }, .. });
-        // A replica that is joining has no initial state, and needs none.
+        // Only check if we may found a cluster. A replica that is joining has no initial state to
+        // compare.
         is_empty && self.may_found() && read_trailer(rest) != Some(self.initial_state)
     }
 
-    /// For a packet that the core never sees, returns a message that keeps it from founding a cluster,
-    /// if the packet shows that ours runs already. Either that cluster has removed us, or it has had
-    /// an election and counts on us, although our list of initial members has been edited.
+    /// If a packet that the core never sees shows that our cluster is already running, returns a
+    /// message that keeps the core from founding another. There are two such packets: a
+    /// confirmation that we were removed, and a message from after an election, which we drop if
+    /// our list of initial members has been edited.
     pub(super) fn veto<T, D>(&self, envelope: &Envelope<&[u8]>) -> Option<Message<T, D>> {
         let is_running = match &envelope.content {
             Content::Raft(message) => message.term > 0,
@@ -48,7 +51,7 @@ impl Endpoint {
             .is_some_and(|status| matches!(status.role, Role::Recovering { spare: Some(_), .. }))
     }
 
-    /// Says whom an empty replica is waiting for.
+    /// Logs which peers an empty replica is waiting for.
     pub(super) fn explain_wait(&self, status: &Status) {
         let Role::Recovering { awaited, spare, .. } = &status.role else { return };
         let text = match spare {

@@ -29,10 +29,10 @@ use std::{fmt, io};
 /// ```
 ///
 /// The network connects and reconnects in the background, resolves host names again on every
-/// attempt, and gives its replicas [`Hint`](little_raft::Hint)s about their peers. It learns the address of any
-/// replica that sends it a packet. So you only have to tell a new member where all the others are.
-/// The existing members can keep their old arguments, even if the new member has the address of an
-/// old member.
+/// attempt, and gives its replicas [`Hint`](little_raft::Hint)s about their peers. It learns the
+/// address of any replica that sends it a packet. So you only have to tell a new member where all
+/// the others are. The existing members can keep their old arguments, even if the new member has
+/// the address of an old member.
 ///
 /// We close a connection with a warning if it delivers a corrupt frame, or comes from another
 /// cluster.

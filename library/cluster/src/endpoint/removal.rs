@@ -69,8 +69,9 @@ pub(super) fn shows_removal(status: &Status, id: ReplicaID) -> bool {
     }
 }
 
-/// Whether we know that a replica which has no leader in `term` is no member. A follower may not have
-/// heard yet that the replica was added, and neither may a leader that was deposed before `term`.
+/// Whether we should send a removal notice to replica `id`, which says that it has no leader in
+/// `term`. Only a leader of `term` or later may, because a follower or a deposed leader may not
+/// have heard yet that the replica was added.
 pub(super) fn owes_notice(status: &Status, id: ReplicaID, term: Term) -> bool {
     let is_leader = matches!(status.role, Role::Leader { .. });
     is_leader && status.term >= term && !status.is_changing && shows_removal(status, id)

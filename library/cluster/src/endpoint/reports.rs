@@ -34,7 +34,7 @@ pub(super) struct Reports {
 struct Heard {
     /// `None` if the member runs release 0.4.
     report: Option<Report>,
-    /// Since when the member has named the same release, without being down.
+    /// Since when the member has reported its current release without being down in between.
     since: Instant,
     at: Instant,
 }
@@ -72,8 +72,9 @@ impl Reports {
         self.latest.get(&id).is_some_and(|heard| heard.report.is_some())
     }
 
-    /// Whether a member has no backlog, and has applied the log up to `index`. We cannot tell that
-    /// for release 0.4, and must still be able to hand over to it during a rollout.
+    /// Whether a member has no backlog, and has applied the log up to `index`. A member on release
+    /// 0.4 sends no reports. We assume that it keeps up, so that we can hand over to it during a
+    /// rollout.
     pub(super) fn keeps_up(&self, id: ReplicaID, index: Index) -> bool {
         let Some(heard) = self.latest.get(&id) else { return false };
         heard.report.is_none_or(|report| report.keeps_up && report.applied >= index)
@@ -87,8 +88,9 @@ impl Reports {
         })
     }
 
-    /// Whether all these `peers` have run 0.5 at the same time, so that none may go back. If that
-    /// `was_so` before, a member that is down changes nothing.
+    /// Whether all these `peers` have run release 0.5 at the same time, after which none may be
+    /// rolled back. `was_so` is the previous result. Once that is true, a member that is down does
+    /// not make it false again.
     pub(super) fn have_upgraded(&self, peers: &BTreeSet<ReplicaID>, was_so: bool) -> bool {
         if was_so {
             return self.latest.values().all(|heard| heard.report.is_some());

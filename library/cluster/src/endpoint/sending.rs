@@ -54,7 +54,8 @@ impl Endpoint {
     pub(super) fn send_due_appends(
         &mut self, status: &Status, has_proposals: bool, is_stopping: bool, now: Instant,
     ) {
-        // The thread that rings our alarms only runs for callers.
+        // Held appends rely on an alarm, and the ticker thread that fires alarms only runs if the
+        // endpoint has `Callers`.
         let may_hold = self.callers.is_some() && !is_stopping;
         let mut due = self.spares.on_status(status, may_hold, now);
         if let Some(alarm) = self.spares.take_alarm(now) {
@@ -71,7 +72,8 @@ impl Endpoint {
         due.into_iter().for_each(|append| self.send_encoded(append));
     }
 
-    /// We can only keep an append as bytes, because the endpoint does not know the user's types.
+    /// Encodes an append, and passes it to `spares` to be held back. We have to keep it as bytes,
+    /// because `Endpoint` is not generic over the user's types.
     fn hold<T, D>(&mut self, append: Message<T, D>, now: Instant) -> Result<(), Box<dyn Error>>
     where
         T: Serialize + DeserializeOwned + 'static,
@@ -97,7 +99,8 @@ impl Endpoint {
         }
     }
 
-    /// We encode a part at a time, because a follower that is far behind only gets the first few.
+    /// Encodes and sends a message in parts. A follower that is far behind only gets the first few
+    /// parts, so encoding all entries up front would be wasted.
     fn encode_and_send<T, D>(
         &mut self, address: &Address, message: Message<T, D>,
     ) -> Result<(), Box<dyn Error>>
@@ -133,7 +136,8 @@ impl Endpoint {
         address
     }
 
-    /// `append_in` is the term of the message if it was an append, and `None` if it was a snapshot.
+    /// Handles a message that we cannot encode. `append_in` is the message's term if it was an
+    /// append, and `None` if it was a snapshot.
     fn on_unsendable(&mut self, error: &dyn Error, to_id: ReplicaID, append_in: Option<Term>) {
         self.silent_term = append_in.or(self.silent_term);
         let text = match append_in {
@@ -143,13 +147,14 @@ impl Endpoint {
         self.sender.mailbox.logger.warn(NETWORK, &text);
     }
 
-    /// The replica is in an iteration.
+    /// Records that the replica is in the middle of an iteration, so that `stretch` can time it.
     pub(super) fn on_busy(&mut self, now: Instant) {
         self.write_time = self.stretch.as_mut().map_or(Duration::ZERO, |it| it.on_busy(now));
     }
 }
 
-/// Whether an append has committed entries. There may be far more of those than we should encode at once.
+/// Whether an append carries entries that are already committed, which means that the follower is
+/// catching up. There may be far more of those entries than we should encode at once.
 fn is_catching_up<T, D>(body: &Body<T, D>) -> bool {
     matches!(body, Body::Append { prev, entries, commit, .. } if prev.index < *commit && !entries.is_empty())
 }

@@ -40,13 +40,14 @@ pub(super) struct Stretch {
     /// The current delay. Slow iterations in close succession, such as one that takes a snapshot and
     /// one that stores it, are a single delay.
     current: Peak,
-    /// The longest delay that is over. It stretches nothing by itself.
+    /// The longest delay that has ended. We only use it to recognize a delay that comes back, and
+    /// it does not stretch the timeout by itself.
     past: Peak,
     /// The longest delay that has come back.
     recurring: Peak,
 }
 
-/// The slowest of some iterations.
+/// The duration of the slowest iteration in some period.
 struct Peak {
     time: Duration,
     /// When we last saw an iteration that was about as slow.
@@ -137,7 +138,7 @@ impl Stretch {
             self.current = Peak::new(now);
         }
         self.current.record(time, now);
-        // An iteration only repeats as much of a delay as we have seen before.
+        // A delay only counts as recurring up to the length of an earlier delay.
         let seen_before = self.past.time.max(self.recurring.time);
         self.recurring.record(time.min(seen_before), now);
     }
@@ -164,8 +165,8 @@ mod tests {
         vec![Hint::ElectionTimeout(factor * USUAL, 2 * factor * USUAL)]
     }
 
-    /// Returns a function that sleeps and then runs an iteration of a follower, for times in
-    /// milliseconds. Without a time for being busy, the iteration has no messages.
+    /// Returns a function that simulates a follower, which sleeps for `asleep_ms` and then runs an
+    /// iteration that takes `busy_ms`. If `busy_ms` is `None`, the iteration has no messages.
     fn follower() -> impl FnMut(u64, Option<u64>) -> Vec<Hint> {
         let mut now = Instant::now();
         let mut stretch = Stretch::new(USUAL, now);

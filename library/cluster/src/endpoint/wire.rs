@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// Tells our packets from those of a program that uses `State`.
 const MAGIC: u8 = 0xff;
-/// Follows the envelope of an `Append` from a leader that takes a [`Content::Call`].
+/// This byte follows the envelope of an `Append` if the leader accepts [`Content::Call`]s.
 pub(super) const TAKES_CALLS: u8 = 1;
 
 pub(super) type EncodedMessage = Message<Encoded<Bytes>, ()>;
@@ -54,7 +54,8 @@ pub(super) enum Content<B> {
     Call(PeerMessage),
 }
 
-/// Release 0.4 would warn of a new kind of [`Content`], but it ignores what follows an envelope.
+/// What follows the envelope of a `Content::Introduction`. We send it there because release 0.4
+/// ignores bytes after an envelope, whereas it would warn of a new variant of [`Content`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Introduction {
     pub(super) report: Report,
@@ -248,8 +249,8 @@ pub fn check_transition<T: Serialize + DeserializeOwned>(
 pub(super) fn encode_transition<T: Serialize + DeserializeOwned>(
     transition: &T, may_be_compact: bool,
 ) -> Result<Vec<u8>, CodecError> {
-    // A follower that is behind gets the named format, which may be 65 times as large. That has to fit
-    // into a packet too.
+    // A follower that is catching up gets the transition encoded again with field names, which may
+    // be 65 times as large as the compact format. That encoding has to fit into a packet too.
     const MAX_COMPACT_BYTES: usize = 8 << 20;
     if may_be_compact
         && let bytes = encode_compact(transition)?

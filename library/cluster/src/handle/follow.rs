@@ -26,14 +26,16 @@ pub struct PendingPage<E> {
 /// # Feeds
 impl<S: Store> Handle<S> {
     /// Returns up to `max_events` of the events after `cursor`, as soon as there is one. A `max_events` of
-    /// 0 counts as 1. If no event comes within `timeout`, the page is empty. `feed` points to the [`Feed`] in your state.
+    /// 0 counts as 1. If no event comes within `timeout`, the page is empty. `feed` points to the
+    /// [`Feed`] in your state.
     ///
     /// Go on from [`Page::next`], at this or any other replica, and you get each event once and in order.
     /// A replica that lags gives you the events later.
     ///
     /// # Errors
     /// [`Error::Trimmed`] or [`Error::Restored`] if you would miss events. [`Error::CutOff`] or
-    /// [`Error::Stopped`] rather than wait at a replica that gets no events, and otherwise as for [`read_stale`](Self::read_stale).
+    /// [`Error::Stopped`] rather than wait at a replica that gets no events, and otherwise as for
+    /// [`read_stale`](Self::read_stale).
     pub fn follow<E: Clone + Send + 'static>(
         &self, feed: impl Fn(&S) -> &Feed<E> + Send + Sync + 'static, cursor: Cursor,
         max_events: usize, timeout: Duration,
@@ -64,10 +66,11 @@ impl<S: Store> Handle<S> {
         self.number_with(|store, lookup| Ok(feed(store).excerpt(lookup)), cursor)
     }
 
-    /// Like [`cursor_in`](Self::cursor_in), but the cursor fits any feed of this group.
+    /// Like [`cursor_in`](Self::cursor_in), but the cursor is not tied to one feed, so any feed of
+    /// this group accepts it.
     ///
     /// # Errors
-    /// As for that method.
+    /// As for [`cursor_in`](Self::cursor_in).
     pub fn cursor_at(&self, number: u64) -> Result<Cursor, Error> {
         self.cursor_with(Boundary { number, mark: None })
     }
@@ -110,15 +113,17 @@ impl<S: Store> Handle<S> {
         &self, read: impl Fn(&S, Lookup) -> Result<Excerpt<E>, Error> + Send + Sync + 'static,
         cursor: Cursor, max_events: usize, timeout: Duration,
     ) -> PendingPage<E> {
-        // A reader does not keep the replica running.
+        // This handle has no `owner`, so that a waiting reader does not keep the replica running.
         let replica = Handle::<S> { shared: self.shared.clone(), owner: None, store: PhantomData };
         let began = system::now();
         let future = async move {
             let mut subscription = replica.subscribe();
-            // The first update comes at once. Any change after it ends a wait.
+            // The first update comes at once. We take it before we read, so that any change after
+            // the read wakes us.
             let mut update = subscription.changed().await;
             loop {
-                // The store cannot change between the viewpoint and the excerpt.
+                // Take both the viewpoint and the excerpt under the store's lock, so that they
+                // describe the same state.
                 let read_page = |store: &S| {
                     let viewpoint = replica.viewpoint()?;
                     viewpoint.page(cursor, read(store, viewpoint.lookup(cursor, max_events))?)

@@ -20,7 +20,8 @@ pub(crate) struct Announcements {
 }
 
 impl Announcements {
-    /// Logs a leader that is new to us. Returns whether it succeeds another one that we knew.
+    /// Logs the leader of `term`, once. Returns true if the leader is new, and we knew an earlier
+    /// one.
     pub(crate) fn on_leader<N: Display>(
         &mut self, name: &str, own_id: ReplicaID, leader: ReplicaID, term: Term,
         describe: impl Fn(ReplicaID) -> N,

@@ -126,7 +126,8 @@ impl HealthTracker {
             let has_moved = previous.member(member.id).is_some_and(|before| {
                 member.applied > before.applied || bytes_of(member) > bytes_of(before)
             });
-            // A member that is importing has its snapshot, so our later ones do not help it.
+            // A member that is importing a snapshot already has one, so our exporting another does
+            // not count as progress for it.
             let awaits_export = member.applied == 0 && member.progress.is_none() && is_exporting;
             let has_advanced = member.phase == Phase::Loading && (has_moved || awaits_export);
             let advanced_at = self.advanced_at.entry(member.id).or_insert(now);

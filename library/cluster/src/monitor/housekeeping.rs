@@ -1,4 +1,4 @@
-//! Decides whether an iteration has to look after anything but the calls.
+//! Decides whether an iteration only handles calls, or also does the periodic housekeeping.
 //!
 //! A busy replica runs thousands of iterations a second. Nearly all of them only move entries or reads
 //! along, and it would double their cost to look at the members, the timeouts and the snapshots each
@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 /// At this rate, housekeeping takes well under a hundredth of a busy replica's time.
 const MAX_INTERVAL: Duration = Duration::from_millis(10);
-/// An iteration that is slow enough to stretch the election timeout must always get its housekeeping.
+/// The interval is at most the election timeout divided by this number. That way, an iteration that
+/// is slow enough to stretch the timeout always gets its housekeeping.
 const INTERVALS_PER_ELECTION: u32 = 50;
 
 pub(crate) struct Housekeeping {
@@ -21,7 +22,8 @@ pub(crate) struct Housekeeping {
     latest: Option<Done>,
 }
 
-/// What we last did the housekeeping for.
+/// The time and the status of the latest housekeeping. If any of these values changes, housekeeping
+/// is due again.
 struct Done {
     at: Instant,
     term: Term,
@@ -36,7 +38,7 @@ impl Housekeeping {
         Housekeeping { interval, is_requested: false, latest: None }
     }
 
-    /// Something has happened in this iteration that the status does not show.
+    /// Forces housekeeping in this iteration, for an event that the status does not show.
     pub(crate) fn request(&mut self) {
         self.is_requested = true;
     }
@@ -64,7 +66,8 @@ impl Housekeeping {
         {
             return false;
         }
-        // The end of an election, a transfer or a change needs housekeeping too.
+        // During an election, a transfer or a membership change, we clear `latest`, so that the
+        // first iteration after it gets housekeeping too.
         let done = || Done { at: now, term, leader, membership: membership.clone(), peers };
         self.latest = is_routine.then(done);
         true

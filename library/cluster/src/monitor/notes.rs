@@ -1,9 +1,10 @@
 //! Each replica can publish a few bytes, and its peers see the latest ones. They bypass the log, so
 //! they cost no fsync and need no quorum.
 //!
-//! Notes are how a product learns that all members run a new release, so they must not speak for a
-//! process that has ended. We drop a note as soon as its member has restarted. While the member is
-//! merely down, we cannot know that, so each note says whether it is [confirmed](Note::is_confirmed).
+//! Programs use notes to learn that all members run a new release, so a note must not outlive the
+//! process that published it. We drop a note as soon as its member has restarted. While the member
+//! is merely silent, we cannot know whether its process has ended, so each note says whether it is
+//! [confirmed](Note::is_confirmed).
 
 use crate::api::health::Note;
 use crate::protocol::message::{NoteUpdate, NoteVersion};
@@ -39,7 +40,7 @@ struct Latest {
 }
 
 impl Notes {
-    /// A replica that has a release begins with an empty note, which tells the others that release.
+    /// If `own_release` is not 0, we begin with an empty note, only to tell the others our release.
     pub(crate) fn new(own_id: ReplicaID, own_release: u32, now: Instant) -> Notes {
         let mut notes = Notes {
             own_id,
@@ -86,7 +87,8 @@ impl Notes {
         }
     }
 
-    /// A replica only names its `incarnation` once it takes part in replication.
+    /// Records a peer's note, unless it comes from an earlier run of that peer. `incarnation` is
+    /// `None` if the peer does not take part in replication yet.
     pub(crate) fn on_update(
         &mut self, from: ReplicaID, incarnation: Option<usize>, update: NoteUpdate, now: Instant,
     ) {

@@ -99,7 +99,8 @@ pub enum Finding {
 }
 
 impl Finding {
-    /// The scan has failed at every member that is up. 0.4 could not read another variant.
+    /// The finding if the scan has failed at every member that is up. It is a special digest rather
+    /// than a variant of its own, because release 0.4 could not decode a new variant.
     pub(crate) const ALL_SCANS_FAILED: Finding = Finding::Unconfirmed(INCOMPARABLE);
 
     pub(crate) fn digest(self) -> Option<u64> {

@@ -11,8 +11,8 @@ use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What comes before the message in every packet. Between busy replicas, most headers are *brief*, which
-/// means that they have the default stats.
+/// What comes before the message in every packet. Between busy replicas, most headers are *brief*:
+/// they leave `stats` at its default to save work (see `replica/packer.rs`).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) from: ReplicaID,
@@ -28,7 +28,8 @@ pub(crate) struct Header {
     pub(crate) quorum_since: Option<u64>,
     /// The nominees. They only accompany a snapshot, which may replace the entry that named them.
     pub(crate) nominations: Option<Nominations>,
-    /// This follows an append or its response, where release 0.4 ignores it.
+    /// Only sent with an append or its response. It is encoded after the message, where release 0.4
+    /// ignores it.
     #[serde(skip)]
     pub(crate) trailer: Option<Trailer>,
 }
@@ -41,7 +42,8 @@ pub(crate) struct Trailer {
 }
 
 impl Header {
-    /// Which start of the sender this is. A replica only names it once it takes part in replication.
+    /// Which run of the sender the packet comes from. `None` until the sender takes part in
+    /// replication.
     pub(crate) fn incarnation(&self) -> Option<Incarnation> {
         self.marks.get(&self.from).map(|mark| mark.incarnation)
     }
@@ -56,7 +58,7 @@ pub(crate) struct DiscoveryRequest {
     pub(crate) join: Option<Newcomer>,
     /// The sender's plan, if it wants to bootstrap the group.
     pub(crate) plan: Option<BootstrapPlan>,
-    /// The token of `plan`.
+    /// The sender's cluster token. Replicas only bootstrap together if their tokens are equal.
     #[serde(deserialize_with = "or_default")]
     pub(crate) token: Token,
 }

@@ -8,9 +8,10 @@
 //!   a leader's append ──┘ └──────> Cluster::get_encodings, Storage::register_encodings
 //! ```
 //!
-//! Whoever finds no bytes here encodes the transitions, so any of these parts can be the user's own.
-//! We only keep bytes that our program reads as their writer's value. Otherwise, our disk and our
-//! peers could get something else than we apply, and than we encode for a peer that comes later.
+//! The bytes are only a cache. A part that finds none encodes the transitions itself, so the user
+//! can replace any of these parts. We only cache bytes that our build decodes to the very value
+//! that their writer encoded. Otherwise, our disk and our peers would get one value, while we apply
+//! another, and encode that other value for a peer that catches up later.
 
 use bytes::Bytes;
 use little_raft::{Entry, Index, LogId};
@@ -23,7 +24,8 @@ use std::sync::Arc;
 
 #[derive(Debug, Default)]
 pub(crate) struct Encodings {
-    /// A faulty peer may send two entries with the same ID, so the key also has their address.
+    /// The encoded transitions of each entry. A faulty peer may send two different entries with the
+    /// same `LogId`, so the key also has the pointer to the entry's `transitions`.
     entries: BTreeMap<(LogId, usize), Vec<Bytes>>,
     pub(crate) proposed: Option<Proposed>,
 }
@@ -31,7 +33,7 @@ pub(crate) struct Encodings {
 /// The requests that `Callers` has just handed to the core.
 #[derive(Debug)]
 pub(crate) struct Proposed {
-    /// Their IDs and their bytes, in order.
+    /// The ID and the encoded bytes of each request, in order.
     pub(crate) requests: VecDeque<(u64, Bytes)>,
     /// Returns the ID of a transition, if it is an `Attempt` of those callers.
     pub(crate) id_of: fn(&dyn Any) -> Option<u64>,

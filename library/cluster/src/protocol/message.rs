@@ -153,7 +153,7 @@ pub(crate) enum Change {
     Nominate(Newcomer),
     /// The replica is a member, as for `Add`, but not a nominee.
     AddLearner(Newcomer),
-    /// The member at this address is a learner, and not a nominee.
+    /// Makes the member at this address a learner, and cancels any pending promotion of it.
     Demote(Address),
 }
 
@@ -219,7 +219,8 @@ impl PeerMessage {
         }
     }
 
-    /// Whether this is one of the messages that each call causes, and that leave no housekeeping to do.
+    /// Whether this is one of the messages that every read or write causes. Handling those needs no
+    /// housekeeping afterwards.
     pub(crate) fn is_routine(&self) -> bool {
         match self {
             PeerMessage::Raft(message) => match &message.body {
@@ -259,7 +260,7 @@ impl PeerMessage {
         Ok(Packet::new(group_id, bytes))
     }
 
-    /// At least the bytes of the commands in this message.
+    /// Roughly how many bytes the commands in this message take, for sizing the packet's buffer.
     fn payload_size(&self) -> usize {
         match self {
             PeerMessage::Raft(Message { body: Body::Append { entries, .. }, .. }) => {
@@ -293,13 +294,14 @@ impl PeerMessage {
 /// Why a packet cannot be decoded.
 pub(crate) enum Unreadable {
     OtherProgram,
-    /// The sender runs release 0.3, since this start.
+    /// The sender runs release 0.3, in this incarnation.
     TooOld(Option<Incarnation>),
 }
 
 impl Unreadable {
-    /// 0.3 has the same handshake as 0.4, but three of its messages lack their last field. An empty
-    /// value for that field is a single zero.
+    /// Finds out why a packet cannot be decoded. Release 0.3 has the same handshake as 0.4, but
+    /// three of its messages lack their last field. An empty value for that field is a single zero.
+    /// So if the packet decodes once we append a zero, it comes from 0.3.
     fn of(packet: &[u8]) -> Unreadable {
         use PeerMessage::{DigestReport, GroupHealth, Note};
         match postcard::from_bytes::<(Header, PeerMessage)>(&[packet, &[0]].concat()) {

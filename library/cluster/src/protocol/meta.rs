@@ -28,7 +28,8 @@ pub(crate) const ORIGIN: LogId = LogId { term: 0, index: 1 };
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GroupID(pub(crate) u64);
 
-/// What a group has in common with all that were restored from its backups, and from theirs.
+/// Identifies a family of groups: an original group, the groups that were restored from its
+/// backups, those restored from their backups, and so on.
 pub(crate) type Lineage = u16;
 
 /// The addresses of replicas. A replica never changes its address, so an entry is never out of
@@ -71,7 +72,8 @@ pub(crate) struct MemberMeta {
     pub(crate) succession: Succession,
     pub(crate) seats: Seats,
     pub(crate) nominations: Nominations,
-    /// Whether all members have run release 0.5 at the same time. A start of 0.4 drops this field.
+    /// Whether all members have run release 0.5 at the same time. If release 0.4 rewrites the file,
+    /// it drops this field, which then reads as false.
     #[serde(deserialize_with = "or_default")]
     pub(crate) is_upgraded: bool,
 }

@@ -65,7 +65,7 @@ impl Packet {
     }
 }
 
-/// Enough room for all that is in a packet of five replicas, apart from its commands.
+/// Enough bytes for everything in a packet except its commands, in a group of five replicas.
 pub(crate) const USUAL_OVERHEAD: usize = 384;
 
 /// Appends a value in postcard.

@@ -40,8 +40,8 @@ pub(crate) struct PeerStats {
 }
 
 impl PeerStats {
-    /// Whether these are the default stats of a brief header. No replica says of itself that its phase
-    /// is unknown.
+    /// Whether the sender has left its stats out of the header, so that these are just the
+    /// defaults. We can tell because no replica reports its own phase as `Unknown`.
     pub(crate) fn is_left_out(&self) -> bool {
         self.phase == Phase::Unknown
     }

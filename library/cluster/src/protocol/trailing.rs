@@ -3,7 +3,8 @@
 
 use serde::{Deserialize, Deserializer};
 
-/// For `#[serde(deserialize_with)]`, on a field that is the very end of its packet or file.
+/// For `#[serde(deserialize_with)]`. Returns the default if the field is missing. This only works
+/// for a field at the very end of its packet or file.
 pub(crate) fn or_default<'de, D: Deserializer<'de>, V: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<V, D::Error> {

@@ -1,8 +1,8 @@
-//! Makes sure that a backup has the group's data, and not what a damaged disk has made of it.
+//! Makes sure that a backup has the group's data, and not a copy that a bad disk has corrupted.
 //!
-//! A database on disk does not notice if a bit flips in one of its values, and an idle group holds no
-//! rounds. The backup would get a valid checksum, and replace the last good one. So once the backup
-//! is written, we have the replicas compare their data.
+//! A database on disk does not notice if a bit flips in one of its values, and an idle group runs
+//! no consistency checks. The corrupt backup would get a valid checksum, and replace the last good
+//! one. So once the backup is written, we have the replicas compare their data.
 
 use super::shared::Shared;
 use crate::api::dyn_store::DynStore;
@@ -40,7 +40,8 @@ impl Shared {
                 Some(_) => return Err(Error::ScanFailed),
                 None => {}
             }
-            // A leader takes its requests along, and without one, the request times out.
+            // Ask again in each term, because a new leader does not know of our request. Without a
+            // leader we ask too, so that the request's timeout ends this loop.
             let term = core.filter(|core| core.leader.is_some()).map(|core| core.term);
             if term.is_none() || term != asked_in {
                 self.change(Ok(Change::Check)).wait()?;
@@ -51,7 +52,8 @@ impl Shared {
     }
 }
 
-/// A store with a running digest checks its data against that digest by itself.
+/// Whether only a comparison with other replicas can show that the store's data is corrupt. A store
+/// with a running digest checks its data against that digest by itself.
 fn relies_on_scans(store: &dyn DynStore) -> bool {
     !store.is_in_memory() && matches!(store.digest(), Ok(None)) && !matches!(store.scan(), Ok(None))
 }

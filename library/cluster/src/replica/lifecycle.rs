@@ -152,7 +152,8 @@ impl Lifecycle {
         self.stage == ReplicaStage::Current && self.check_standing().is_ok() && !self.is_obsolete
     }
 
-    /// Fails the queued calls that we would no longer accept, even if we were not draining.
+    /// Fails the queued calls that we would refuse if they were new. Draining does not count as a
+    /// reason, because its purpose is to let those calls finish.
     pub(super) fn fail_refused(mut self, calls: &mut Calls, wakers: &mut Wakers) {
         self.is_draining = false;
         if let Err(error) = self.admit_store_call() {

@@ -1,9 +1,10 @@
 //! Puts a header on each of a member's packets.
 //!
-//! A full header has our stats, which cost more to handle than a small entry. So a peer that has just
-//! had one gets brief headers with the routine messages that follow. Release 0.4 would take their empty
-//! stats for real, so they wait for the gate. The marks stay, because any packet may be the last that can
-//! expose an old copy of a directory.
+//! A full header has our stats, which cost more to handle than a small entry. So after a peer has
+//! had a full header, the routine messages that follow get *brief* headers, without stats. Release
+//! 0.4 would take the empty stats for real, so we only do that once all members have upgraded. Even
+//! a brief header has the high-water marks, because any packet may be the last chance to notice
+//! that a replica runs on an old copy of its directory.
 
 use crate::membership::member::LocalMember;
 use crate::protocol::discovery::{Header, Trailer};
@@ -26,7 +27,7 @@ pub(super) struct Packer {
     /// What our headers say about us.
     stats: PeerStats,
     pub(super) trailer: Trailer,
-    /// How often a peer gets a full header at least.
+    /// The longest time between two full headers to the same peer.
     interval: Duration,
     /// When each peer needs its next full header.
     full_header_at: RefCell<BTreeMap<ReplicaID, Instant>>,
@@ -47,7 +48,8 @@ impl Packer {
         &self.stats
     }
 
-    /// If they `are_news`, each peer gets these stats with our next packet.
+    /// Sets the stats for our headers. With `are_news`, each peer gets them with our next packet,
+    /// rather than with its next periodic full header.
     pub(super) fn set_stats(&mut self, stats: PeerStats, are_news: bool) {
         self.stats = stats;
         if are_news {
@@ -71,7 +73,8 @@ impl Packer {
         })
     }
 
-    /// Whether this peer is due a full header, which it is then taken to get.
+    /// Whether this peer is due a full header. If so, we assume that the caller sends one, and
+    /// restart the peer's interval.
     fn take_full_turn(&self, to: ReplicaID) -> bool {
         let now = system::now();
         let mut full_header_at = self.full_header_at.borrow_mut();

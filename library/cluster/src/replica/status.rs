@@ -53,7 +53,8 @@ pub(crate) struct ReplicaStatus {
     pub(super) backlog_since: Option<Instant>,
     /// The latest report of the current leader.
     pub(super) group_health: Option<GroupHealth>,
-    /// Our own latest round. The leader's report has it too, but only a moment later.
+    /// The result of our own latest consistency check. `group_health` has it too, but a moment
+    /// later.
     pub(super) last_check: Option<LastCheck>,
     /// Why the latest snapshot has failed, if it has.
     pub(super) snapshot_error: Option<String>,
@@ -76,7 +77,7 @@ pub(crate) struct ReplicaStatus {
     stuck_at: Option<Instant>,
     /// Whether we are a member, and have had no leader for a while.
     pub(crate) is_cut_off: bool,
-    /// When that will be so, unless we hear from a leader first.
+    /// When `is_cut_off` becomes true, unless we hear from a leader first.
     cut_off_at: Option<Instant>,
     /// What subscribers are told, apart from `applied`.
     update: Update,
@@ -94,7 +95,8 @@ struct Watched {
     /// The watchers that are waiting, by their deadlines and their IDs.
     waiting: BTreeMap<(Instant, u64), Waker>,
     next_id: u64,
-    /// How many watchers care about each entry, and whether somebody else has since we last asked.
+    /// How many watchers want to hear of each entry at once. `has_been_used` says whether a call or
+    /// a watcher has needed the latest entries since the previous `take_is_in_use`.
     eager_watchers: usize,
     has_been_used: bool,
 }
@@ -208,7 +210,8 @@ impl StatusWatch {
         }
     }
 
-    /// While a watcher `is_eager`, the replica is in use.
+    /// Creates a watcher. While one that `is_eager` exists, the replica does not count as idle, so
+    /// the leader sends it each entry at once.
     pub(crate) fn watcher(&self, is_eager: bool) -> Watcher {
         let mut watched = self.watched.lock();
         watched.next_id += 1;
@@ -217,7 +220,8 @@ impl StatusWatch {
         Watcher { id: watched.next_id, deadline: system::now(), is_eager, watch: self.clone() }
     }
 
-    /// Somebody has made a call that needs the latest entries, but may not have to wait for them.
+    /// Keeps the replica from counting as idle. This is for calls that need the latest entries, but
+    /// may finish too quickly to show up as open calls.
     pub(crate) fn on_use(&self) {
         self.watched.lock().has_been_used = true;
     }

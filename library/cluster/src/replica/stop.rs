@@ -60,7 +60,8 @@ impl Draining for Shared {
         });
     }
 
-    // A `Handle` confirms reads without waiting for its store, so a successor may lag a little.
+    // We can ignore `_index`. A `Handle` confirms reads without waiting for its store, so it does
+    // no harm if the successor's store lags a little.
     fn keeps_up(&self, voter: ReplicaID, _index: Index) -> bool {
         self.status.read(|status| status.group_health.as_ref().is_some_and(|it| it.is_ready(voter)))
     }

@@ -74,7 +74,8 @@ impl PendingUpdate<'_> {
     /// Blocks this thread until there is an update.
     ///
     /// # Errors
-    /// [`Error::Stopped`] or [`Error::Fenced`]. With a timeout, also [`Error::Timeout`] or [`Error::CutOff`].
+    /// [`Error::Stopped`] or [`Error::Fenced`]. With a timeout, also [`Error::Timeout`] or
+    /// [`Error::CutOff`].
     pub fn wait(self) -> Result<Update, Error> {
         block_on(self)
     }

@@ -46,7 +46,8 @@ pub struct DiskStorage<T, D = Vec<u8>> {
     wal: Wal<Bytes, Bytes>,
     dir: PathBuf,
     unchecked: &'static [&'static str],
-    /// What an `Endpoint` has already encoded of the next update.
+    /// The transitions of the next update that an `Endpoint` has already encoded, so that we need
+    /// not encode them again.
     encodings: Encodings,
     data: PhantomData<fn() -> (T, D)>,
 }

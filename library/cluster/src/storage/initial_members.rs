@@ -43,7 +43,8 @@ pub(super) fn check_or_record(
     if let Some(recorded) = read(&path)? {
         return compare(dir, &recorded, given);
     }
-    // The list may have been edited in the very release that begins to record it.
+    // There is no record yet. Check the list against the log before we record it, because the user
+    // may have edited the list in the same release that added this call.
     if let Some(logged) = wal.peek()?.as_ref().and_then(first_voters) {
         compare(dir, logged, given)?;
     }
@@ -57,7 +58,8 @@ pub(super) fn check_or_record(
 /// `log.membership` would not do. Until the first compaction, it only repeats this replica's own
 /// arguments, so it is empty at a replica that has joined.
 fn first_voters(log: &LogUpdate<Bytes, Bytes>) -> Option<&Members> {
-    // Only an initial snapshot has the term 0, so no entry has been compacted yet.
+    // Only the initial snapshot has term 0. If the base has a later term, the first entry has been
+    // compacted.
     let first = log.entries.first().filter(|_| log.base.term == 0)?;
     Some(&first.membership.as_ref()?.voters)
 }
@@ -94,7 +96,7 @@ fn read(path: &Path) -> io::Result<Option<Members>> {
         Err(error) => return Err(explain(error, "read", path)),
     };
     let text = String::from_utf8_lossy(&bytes);
-    // The checksum comes first, or a flipped bit could pass for a later version.
+    // Verify the checksum before the version, or a flipped bit could pass for a later version.
     let (lines, _) = text
         .rsplit_once("checksum ")
         .filter(|(lines, _)| with_checksum(lines) == text)
@@ -111,8 +113,9 @@ fn read(path: &Path) -> io::Result<Option<Members>> {
     }
 }
 
-/// We don't just write the file again, because this could be the start with an edited list. Nor do we
-/// advise replacing the replica, as we do for other files, because its log may be the only copy.
+/// The error for a damaged file. We don't just write the file again, because the list may have been
+/// edited for this very start. Nor do we advise replacing the replica, as we do for other files,
+/// because its log may be the only copy.
 fn damaged(path: &Path) -> io::Error {
     let message = format!(
         "{} is damaged, which does not affect the log. Make sure that the program still lists the \

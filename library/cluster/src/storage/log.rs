@@ -44,7 +44,8 @@ impl WalHandle {
 
 pub(crate) struct GroupStorage {
     wal: Arc<Mutex<GroupWal>>,
-    /// The latest snapshot reaches at least to the log's base, or the entries in between are lost.
+    /// The snapshot files. The latest snapshot must reach at least to the log's base, or the
+    /// entries in between would be lost.
     snapshots: SnapshotFiles,
     /// As in `Config`.
     snapshot_bytes: usize,

@@ -1,5 +1,5 @@
-//! Not part of the public API. Starts the replicas of a test, which run what those of a host run,
-//! on real files.
+//! Not part of the public API. Starts the replicas of a test. They run the same code as on a
+//! `Host`, with real files.
 //!
 //! There are three differences. A test chooses the IDs, and a replica's address is its ID. The
 //! initial members have already joined, so that a test can begin with a partition. And we skip all
@@ -34,8 +34,8 @@ use std::{env, io};
 
 /// Where Linux has a file system in memory.
 const MEMORY: &str = "/dev/shm";
-/// A container may only have 64 MiB there, which a test with a large state would fill. Beyond that,
-/// the value is arbitrary.
+/// We only use [`MEMORY`] if it has this much free space. A container may only have 64 MiB there,
+/// which a test with a large state would fill. Beyond that, the value is arbitrary.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 const PREFIX: &str = "little-raft-";
 
@@ -69,8 +69,9 @@ impl ReplicaDir {
     ) -> io::Result<Arc<Shared>> {
         let id = sender.mailbox.id();
         let is_initial_member = config.check()?.contains(&Address::of(id));
-        // Opening a data directory syncs the parent of the deepest directory that exists, so that
-        // parent has to be ours too.
+        // Opening a data directory fsyncs the parent of the deepest directory that exists. So we
+        // create `data` first, which makes that parent our scratch directory, where fsyncs are
+        // skipped.
         let path = self.scratch.path().join("data");
         files().create_dir(&path)?;
         let data_dir = DataDir::open(&path, "test")?;

@@ -1,9 +1,9 @@
 //! How replicas reach each other.
 //!
-//! A [`Host`](crate::Host) uses TCP, with the secret in `RAFT_SECRET`. Give it a [`Transport`] to add TLS, to listen
-//! at another address, or to carry its traffic over a [`Stream`] of your own. [`ChannelNetwork`]
-//! connects replicas within one process, for tests. If you write a whole network yourself,
-//! [`split_message`] keeps the core's messages small.
+//! A [`Host`](crate::Host) uses TCP, with the secret in `RAFT_SECRET`. Give it a [`Transport`] to
+//! add TLS, to listen at another address, or to carry its traffic over a [`Stream`] of your own.
+//! [`ChannelNetwork`] connects replicas within one process, for tests. If you write a whole network
+//! yourself, [`split_message`] keeps the core's messages small.
 
 //     replica 1 ──► PacketSender ──► network ──► Mailbox ──► PacketSender ──► replica 2
 //

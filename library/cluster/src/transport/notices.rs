@@ -2,7 +2,8 @@
 
 use crate::util::logger::Logger;
 
-/// A port scan must not bury the other warnings. The log has the rest.
+/// The most refused connections that we list in the health, so that a port scan cannot bury the
+/// other warnings. The log has the rest.
 const MAX_REFUSALS: usize = 8;
 
 pub(crate) const SECRET_IS_OPTIONAL: &str = "lets in peers without a secret, so anybody who can \
@@ -13,7 +14,8 @@ pub(crate) struct Notices {
     /// For connections that either side has refused. Strangers can cause any number of these
     /// warnings, so they have a rate limit of their own.
     pub(crate) refusals: Logger,
-    /// Whether other machines can reach the host, and it accepts `none` beside a secret.
+    /// Whether the host is reachable from other machines, and lets in peers without its secret,
+    /// because its list of secrets includes `none`.
     pub(crate) is_secret_optional: bool,
     /// Says what is wrong with the host's certificate.
     pub(crate) certificate: Box<dyn Fn() -> Vec<String> + Send + Sync>,

@@ -40,7 +40,7 @@ impl Logger {
         &self.name
     }
 
-    /// The problem with this text is over.
+    /// Removes a warning from the recent ones, because its problem is over.
     pub(crate) fn forget(&self, text: &str) {
         self.recent.lock().remove(text);
     }

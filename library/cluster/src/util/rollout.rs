@@ -1,12 +1,13 @@
 //! Decides whether all members have upgraded. `wait_for_release` asks here, and so do the products
 //! that are built on [`Handle::have_upgraded`](crate::Handle::have_upgraded).
 //!
-//! It is not enough that each member has named the new release at some time. Suppose that A is
-//! upgraded, and then stopped for a rollback, just before B is upgraded. The latest words of both
+//! It is not enough that each member has reported the new release at some time. Suppose that A is
+//! upgraded, and then stopped for a rollback, just before B is upgraded. The latest reports of both
 //! name the new release, but A comes back with the old one. So we must have heard from each member
 //! since the latest start of any other, which shows that their processes have run at the same time.
 //!
-//! The library asks the same about itself, through a [`Gate`], before it writes a new format.
+//! The library applies the same rule to its own release, in [`Gate`], before it writes a format
+//! that release 0.4 cannot read.
 
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,8 @@ pub(crate) struct Sighting<T> {
 }
 
 /// Returns a member that may still run an earlier release, or `None` if they have all upgraded. A
-/// member that has been silent `since` that time may be in the middle of a rollback.
+/// member that we have not heard from after `since` counts as not upgraded, because it may be in
+/// the middle of a rollback.
 pub(crate) fn find_laggard<M, T>(
     members: &[(M, Option<Sighting<T>>)], since: Option<Instant>, is_upgraded: impl Fn(&T) -> bool,
 ) -> Option<&M> {
@@ -41,7 +43,7 @@ pub(crate) fn find_laggard<M, T>(
     unconfirmed.map(|(member, _)| *member)
 }
 
-/// What a replica of release 0.5 or later knows of its group.
+/// How far the group's upgrade from release 0.4 to 0.5 has got, as far as this replica knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Rollout {
     /// A member ran 0.4 when it last answered the leader.
@@ -53,8 +55,9 @@ pub(crate) enum Rollout {
     Complete,
 }
 
-/// Keeps track of our own [`Rollout`]. A leader and its followers say what they know in each append
-/// and in each response, and release 0.4 says nothing.
+/// Tracks this replica's [`Rollout`]. The gate is *open* once that is `Complete`, and we may then
+/// write the formats of release 0.5. Leader and followers send their `Rollout` with each append and
+/// each response. Release 0.4 sends none, which is how we recognize it.
 #[derive(Default)]
 pub(crate) struct Gate {
     pub(crate) rollout: Rollout,
@@ -76,7 +79,8 @@ impl Gate {
 
     pub(crate) fn on_leader(&mut self, said: Option<Rollout>) {
         self.followers.clear();
-        // A leader that was down when the gate opened knows less than we do.
+        // Stay at `Complete` if the leader only says `Unconfirmed`. It may have been down when the
+        // rollout completed.
         if self.rollout != Rollout::Complete || said != Some(Rollout::Unconfirmed) {
             self.rollout = said.unwrap_or(Rollout::Mixed);
         }

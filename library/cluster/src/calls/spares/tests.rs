@@ -96,7 +96,8 @@ impl Group {
         self.deliver(due);
     }
 
-    /// Returns how long the write took. Only the alarm helps if no answer comes.
+    /// Commits one write, and returns how long that took. If no quorum answers, we wait for the
+    /// alarm that sends the held appends.
     fn write(&mut self, round: Duration) -> Duration {
         let began = self.time;
         let index = self.leader().propose(Arc::new(vec![7])).unwrap().index;

@@ -7,7 +7,7 @@ fn verifier(meta: CheckMeta) -> DigestVerifier {
     DigestVerifier::new(&Config::new(["1"]), meta)
 }
 
-/// Starts with a state that the agreed round is about, and that has this digest.
+/// Restarts a verifier at the index of the `AGREED` round, with a state that has this `digest`.
 fn restart(meta: CheckMeta, digest: u64) -> DigestVerifier {
     let mut verifier = verifier(meta);
     if verifier.on_start(8, Some(AGREED)) {

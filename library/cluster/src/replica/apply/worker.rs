@@ -31,8 +31,8 @@ use std::time::{Duration, Instant};
 const MAINTENANCE_PAUSE: Duration = Duration::from_millis(100);
 /// After a slow step we pause this many times as long, so that the commands get most of the time.
 const MAINTENANCE_REST_FACTOR: u32 = 4;
-/// At a busy follower where nobody waits, the thread sleeps this long between two batches. Waking it for
-/// each entry would cost more than applying a small one.
+/// At a follower that gets many entries but has no waiting callers, the apply thread sleeps this
+/// long between two batches. Waking it for each entry would cost more than applying a small one.
 const NAP: Duration = Duration::from_millis(5);
 
 pub(crate) struct ApplyWorker {
@@ -58,7 +58,8 @@ struct Backlog {
     work: VecDeque<Work>,
     bytes: usize,
     is_closed: bool,
-    /// Whether the replica has found the backlog full, and so has to hear of any progress.
+    /// Whether the replica's thread has found the backlog full, so that we have to wake it when we
+    /// make progress.
     has_been_full: bool,
     may_nap: bool,
     is_napping: bool,
@@ -260,7 +261,8 @@ impl Queue {
         }
     }
 
-    /// Lets a few entries pile up, if the replica allows that.
+    /// If `may_nap` is set and there is no work, sleeps for up to [`NAP`], so that the next batch
+    /// has several entries.
     fn nap(&self) {
         let mut backlog = self.backlog.lock();
         if backlog.may_nap && backlog.work.is_empty() {

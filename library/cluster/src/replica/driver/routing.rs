@@ -97,7 +97,8 @@ impl Driver {
         self.flush(output);
     }
 
-    /// Our packets must stop saying that we are idle before the first of them carries a call.
+    /// Updates whether our packets say that we are idle. Call this before sending any calls, or the
+    /// leader would go on holding back the entries that those calls wait for.
     fn update_idleness(&mut self, has_calls: bool, now: Instant) {
         let is_in_use = self.shared.status.take_is_in_use() || has_calls;
         let is_follower = self.leadership.is_some() && self.leader.is_none();

@@ -27,7 +27,8 @@ pub(super) struct Extent {
     /// The records' entries that no later record has replaced. The range is never empty.
     pub(super) entries: Range<Index>,
     pub(super) place: Place,
-    /// The index's `total` before these records. It grows from one extent to the next.
+    /// The value of `EntryIndex::total` before this extent was added. It grows from one extent to
+    /// the next.
     before: Sizes,
 }
 
@@ -112,8 +113,9 @@ impl EntryIndex {
         self.check_newest_extents();
     }
 
-    /// Only the newest extent ever changes, so this checks all of them over time. A damaged log may
-    /// have gaps between its extents, until `load` refuses it.
+    /// Checks the invariants of the two newest extents. Only the newest extent ever changes, so
+    /// this covers all of them over time. We allow gaps between extents, because a damaged log has
+    /// them until `load` refuses it.
     fn check_newest_extents(&self) {
         let mut newest_first = self.extents.iter().rev();
         let Some(newest) = newest_first.next() else { return };

@@ -50,9 +50,10 @@ const HISTORIES: usize = 8;
 const MAX_COMMANDS_OF_STORE: usize = 128;
 const HISTORIES_OF_STORE: usize = 2;
 const HISTORY_LENGTH: usize = 32;
-/// Each step saves, loads and hashes the whole state several times, so a large state gets fewer
-/// steps. The snapshots of the test's own order may add up to this many bytes, and so may those of
-/// all random histories. That gives a state of 64 KiB three whole histories.
+/// The audit's budget. Each step saves, loads and hashes the whole state several times, so a large
+/// state gets fewer steps. The snapshots for the test's commands in their original order may add up
+/// to this many bytes, and the random histories together get as much again. That gives a state of
+/// 64 KiB three whole histories.
 const MAX_BYTES: u64 = 6 << 20;
 /// Applying a command is cheap, so when the budget is spent, one last step takes up to this many
 /// commands at once. That is more than people write by hand.
@@ -119,7 +120,8 @@ fn check_recorded(audit: &mut Audit<'_>, all: &[Recorded]) -> Checked {
     if is_value {
         return Ok(());
     }
-    // These checks also walk the whole store for each command.
+    // These checks also walk the whole store for each command, so they only get as many commands as
+    // fitted into the budget.
     let commands = &commands[..count.max(1)];
     audit.check_batches(commands)?;
     audit.check_views(commands)?;

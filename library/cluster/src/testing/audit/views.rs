@@ -36,7 +36,8 @@ pub(super) struct Viewed {
 impl Frozen {
     pub(super) fn of(spare: &mut Spare) -> Checked<Frozen> {
         spare.call(|store| {
-            // The scan of a `State` is ours, and is frozen just as its snapshot is.
+            // We implement the scan of a `State` ourselves, and freeze it just like its snapshot,
+            // so it needs no separate check.
             let scan = if store.is_value() { None } else { store.scan()? };
             Ok(Frozen { snapshot: store.snapshot()?, scan })
         })

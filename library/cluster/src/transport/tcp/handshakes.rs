@@ -14,9 +14,9 @@ const MAX_HANDSHAKES: Limit = Limit::new("handshakes", 32, 2);
 /// How far a connection has got.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// It may be anybody's.
+    /// The peer has not authenticated yet.
     Anonymous,
-    /// The peer has shown a certificate or a secret, and we are dialing back.
+    /// The peer has shown a certificate or a secret, and we are dialing back to verify its address.
     Authenticated,
     /// The handshake is complete, or we have closed the connection.
     Over,
@@ -53,8 +53,9 @@ impl Connections {
         stage
     }
 
-    /// The handshake that has to end if there are too many. It is an anonymous one if possible, and
-    /// the oldest from the machine that has the most. So a flood only displaces itself.
+    /// Chooses the connection to close if too many are in their handshake. We prefer an anonymous
+    /// one, and then the oldest from the IP address with the most handshakes. So a flood from one
+    /// machine only evicts its own connections.
     fn victim(&self) -> Option<&Accepted> {
         let open = Vec::from_iter(self.accepted.iter().filter(|it| it.stage() != Stage::Over));
         if open.len() < MAX_HANDSHAKES.get() {

@@ -103,7 +103,8 @@ impl Acceptor {
             let refusals = &peers.notices.refusals;
             match error.kind() {
                 ErrorKind::InvalidData => refusals.warn(NETWORK, &closed(sender, &error)),
-                // During a rotation, the peer comes straight back with its next secret.
+                // While a secret is being rotated, the peer retries at once with its next secret.
+                // So we only warn if the refusals go on.
                 ErrorKind::PermissionDenied => {
                     refusals.warn_if_lasting(NETWORK, &closed(sender, &error));
                 }

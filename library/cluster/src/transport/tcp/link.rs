@@ -161,7 +161,7 @@ impl Link {
     pub(super) fn reclaim_socket(&self, state: &mut MutexGuard<'_, LinkState>) -> Vec<u8> {
         state.idle_socket = None;
         self.changed.wait_while(state, None, |state| state.is_replica_writing);
-        // Unlike `take`, this leaves the replicas their buffer.
+        // Unlike `take`, `split_off` keeps the buffer's capacity for the replicas' next writes.
         state.unsent.split_off(0)
     }
 

@@ -27,19 +27,20 @@ pub(super) const MAGIC: [u8; 6] = *b"LRAFTs";
 pub(super) const UNKNOWN_SECRET: &str =
     "the peer has a secret that we lack: compare RAFT_SECRET on both hosts";
 const PROTOCOL: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
-/// A public key and a tag.
+/// The size of either handshake message: a 32-byte public key, and a 16-byte authentication tag.
 const HANDSHAKE_BYTES: usize = 48;
 /// What takes the place of message 2 if the acceptor cannot decrypt message 1.
 const REFUSAL: [u8; HANDSHAKE_BYTES] = [0; HANDSHAKE_BYTES];
 const LENGTH_BYTES: usize = size_of::<u16>();
 const TAG_BYTES: usize = 16;
-/// The content of a record. It is about a piece, so that a slow link shows progress as often as it
-/// does without a secret.
+/// The most plaintext in one record. It is about the size of the pieces into which we cut packets,
+/// so that a slow link shows progress as often as it does without encryption.
 const RECORD_BYTES: usize = 16 << 10;
 /// A connection may last for years, but one key of AES-GCM should only encrypt a few hundred
 /// gigabytes (RFC 8446, section 5.5). This many records are at most one gigabyte.
 const RECORDS_PER_KEY: u64 = 1 << 16;
-/// Enough for the longest record that a peer can announce, and for one of the sender's writes.
+/// The size of the receive buffer. It holds the longest record that a peer can announce, and all
+/// that a sender writes at once.
 const READ_BYTES: usize = 128 << 10;
 
 /// `snow`'s own algorithms with our random numbers, so that the simulator can repeat a run.
@@ -128,7 +129,8 @@ pub fn send_encrypted(socket: &dyn Stream, secret: &[u8; 32], content: &[u8]) ->
     connect(socket, secret)?.write_all(content)
 }
 
-/// The keys of one connection, which its dialer shares with the replicas that write by themselves.
+/// The keys of one connection. The dialer's thread shares them with the replica threads that write
+/// to the socket directly.
 #[derive(Clone)]
 pub(super) struct Keys(Arc<Mutex<TransportState>>);
 
@@ -211,7 +213,7 @@ impl<'a> Encrypted<'a> {
     }
 }
 
-/// A timeout loses nothing, so the caller may try again.
+/// A read that times out keeps any partial record, so the caller may try again.
 impl Read for Encrypted<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.unread.is_empty() {

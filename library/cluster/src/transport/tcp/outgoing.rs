@@ -29,7 +29,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long we wait for our connection to close, once the peer's connection has closed. A process
 /// that ends closes both at nearly the same time.
 const CLOSE_DELAY: Duration = Duration::from_millis(10);
-/// Our own reasons for a refusal name up to three addresses.
+/// How much of a peer's reason for refusing us we log. That is enough for our own reasons, which
+/// name up to three addresses.
 const MAX_REASON_CHARS: usize = 1000;
 
 /// Makes sure that a thread is serving this link. If none can be started, the next packet for that
@@ -210,7 +211,8 @@ impl Dialer {
                 return Ok(());
             }
             Ok(Frame::Refusal { reason }) => {
-                // Anybody may have answered, and the reason must stay one line of our log.
+                // The peer is not trusted, so we shorten its text and strip control characters
+                // before we log it.
                 let reason = reason.chars().take(MAX_REASON_CHARS).filter(|it| !it.is_control());
                 let reason = String::from_iter(reason);
                 return Err(refused(format!("the peer refuses the connection: {reason}")));

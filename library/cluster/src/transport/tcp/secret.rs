@@ -8,15 +8,17 @@ use std::path::Path;
 
 const VARIABLE: &str = "RAFT_SECRET";
 const FILE_VARIABLE: &str = "RAFT_SECRET_FILE";
-/// A rotation needs two entries, and each one may cost a handshake.
+/// The most secrets in a list. A rotation only needs two, and each one may cost a handshake.
 const MAX_ENTRIES: usize = 8;
-/// Far more than [`MAX_ENTRIES`] take. The variable may name a wrong file of any size.
+/// The most that we read of a secret file, in case `RAFT_SECRET_FILE` names a huge file by mistake.
+/// That is far more than [`MAX_ENTRIES`] secrets take.
 const MAX_FILE_BYTES: u64 = 4096;
 const HOW_TO_MAKE_ONE: &str = "Make one with `openssl rand -hex 32`";
 
 pub(crate) type Secret = [u8; 32];
 
-/// One way in which two hosts may connect. It must not implement `Debug`.
+/// One way in which two hosts may connect. It must not implement `Debug`, or a secret could end up
+/// in a log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Secret(Secret),
@@ -24,8 +26,9 @@ pub(crate) enum Access {
     Open,
 }
 
-/// Decides how a host connects, given what its program has asked for. A secret of the program's
-/// comes first, but its `none` must not hide one that the operator has set.
+/// Decides which secrets a host uses. `own` is what the program passed to `with_secret`. A secret
+/// in `own` overrides the environment. But if `own` is only `none`, the environment wins, so that a
+/// program cannot switch off the operator's secret.
 pub(super) fn choose(own: &[Access], is_loopback: bool, address: &str) -> io::Result<Vec<Access>> {
     let has_secret = own.iter().any(|access| *access != Access::Open);
     if !has_secret && let Some(from_environment) = from_environment()? {
@@ -80,7 +83,8 @@ fn read(path: &Path) -> io::Result<String> {
 pub(crate) fn parse(text: &str) -> io::Result<Vec<Access>> {
     const BYTE_ORDER_MARK: char = '\u{feff}';
     let parts = text.trim_start_matches(BYTE_ORDER_MARK).split(',');
-    // If its variable is unset, `$SECRET,none` must not open the host to everybody.
+    // Reject an empty entry. Otherwise `$SECRET,none` would open the host to everybody if `SECRET`
+    // is unset.
     if parts.clone().any(|part| part.trim().is_empty()) {
         return Err(invalid(format!("a secret is empty. {HOW_TO_MAKE_ONE}")));
     }
@@ -93,7 +97,8 @@ pub(crate) fn parse(text: &str) -> io::Result<Vec<Access>> {
     entries.into_iter().map(|entry| parse_entry(entry).ok_or_else(malformed)).collect()
 }
 
-/// We take no passwords, because whoever records a handshake could try them offline.
+/// Parses `none`, or 64 hexadecimal digits. We accept no passwords, because whoever records a
+/// handshake could guess them offline.
 fn parse_entry(entry: &str) -> Option<Access> {
     if entry.eq_ignore_ascii_case("none") {
         return Some(Access::Open);

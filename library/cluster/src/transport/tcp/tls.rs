@@ -123,14 +123,16 @@ impl Tls {
         Some(self.current.lock().credentials.lifetime.as_ref()?.end)
     }
 
-    /// Whether new connections use what is in the files now. If you load the same files for another
-    /// port, only do so while this holds, because we refuse a renewal that would not work.
+    /// Whether we have loaded the current content of the files. We refuse a renewal that would not
+    /// work. So if you use the same files for another port, only reload them there while this is
+    /// true.
     pub fn has_loaded_files(&self) -> bool {
         self.paths.read().is_ok_and(|content| content == self.current.lock().content)
     }
 
-    /// From now on, a renewed certificate must be valid for this address. We only warn if the present
-    /// one is not, because a host without peers works all the same.
+    /// Registers an address at which peers dial us. From now on, we refuse a renewed certificate
+    /// that is not valid for it. If the current certificate is not, we only warn, because a host
+    /// without peers still works.
     pub(super) fn serve_at(&self, address: &str) {
         self.current.lock().addresses.insert(address.into());
         for warning in self.warnings() {

@@ -28,14 +28,14 @@ pub(super) trait Wire: Read + Write {}
 
 impl<S: Read + Write> Wire for S {}
 
-/// What the other end of a connection that we have accepted has shown.
+/// How the peer on an accepted connection has authenticated itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Credential {
     /// A certificate, or one of our secrets.
     Valid,
-    /// Nothing, but we trust the network.
+    /// The peer has shown no credential, but we trust the network.
     NotNeeded,
-    /// Nothing, so all that the peer gets is the reason for our refusal.
+    /// The peer has shown no credential, and needs one. We only send it the reason for our refusal.
     Missing,
 }
 
@@ -90,7 +90,7 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 pub struct Transport {
     custom: Option<Arc<Dial>>,
     listening_address: Option<String>,
-    /// We dial in each of these ways in turn, and accept any of them.
+    /// The secrets, possibly including `none`. We dial with each in turn, and accept any of them.
     pub(super) access: Vec<Access>,
     #[cfg(feature = "tls")]
     tls: Option<Tls>,
@@ -165,8 +165,9 @@ impl Transport {
         Ok(Transport { access: secret::parse(secrets)?, ..self })
     }
 
-    /// Fails if other machines could get in at `address` without a credential, and nobody has asked
-    /// for that. Our peers know us as `own`.
+    /// Decides which secrets we use when listening at `address`. Fails if other machines could
+    /// connect without a credential, unless the user has allowed that with `none`. `own` is the
+    /// address by which our peers know us.
     pub(super) fn settle_access(&mut self, address: &str, own: &Address) -> io::Result<Notices> {
         let is_loopback = is_loopback(address);
         self.access = match self.has_tls() {
@@ -221,7 +222,8 @@ impl Transport {
         Err(last_error)
     }
 
-    /// Also returns the connection's keys, if it uses a secret.
+    /// Configures a socket that we have dialed, and does any TLS or Noise handshake. Also returns
+    /// the connection's keys, if it uses a secret.
     pub(super) fn prepare_dialed<'a>(
         &self, socket: &'a dyn Stream, _address: &str, access: &Access,
     ) -> io::Result<(Box<dyn Wire + 'a>, Option<Keys>)> {
@@ -236,7 +238,8 @@ impl Transport {
         Ok((Box::new(wire), Some(keys)))
     }
 
-    /// Reads all that comes before the `Hello`.
+    /// Configures a socket that we have accepted, and does any TLS or Noise handshake. The next
+    /// thing to read is the peer's `Hello`.
     pub(super) fn prepare_accepted<'a>(
         &self, mut socket: &'a dyn Stream,
     ) -> io::Result<(Box<dyn Wire + 'a>, Credential)> {
