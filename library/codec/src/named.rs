@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// About how many bytes one field path takes in a footer.
-const USUAL_PLACE_BYTES: usize = 32;
+const USUAL_FIELD_PATH_BYTES: usize = 32;
 
 /// Why a value cannot be encoded or decoded. The string is the reason, such as "it is nested too
 /// deeply".
@@ -291,7 +291,7 @@ impl Footer {
 
     pub(crate) fn append_to(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         let start = bytes.len();
-        bytes.reserve_exact(self.inventory.0.len() * USUAL_PLACE_BYTES);
+        bytes.reserve_exact(self.inventory.0.len() * USUAL_FIELD_PATH_BYTES);
         let mut bytes =
             postcard::serialize_with_flavor(self, bytes).expect("postcard supports a footer");
         let length = (bytes.len() - start) as u32;

@@ -2,7 +2,7 @@
 //!
 //! Undoing a panic takes a few passes over the whole state, and all writes wait meanwhile. Once a
 //! call is in the log, every node has to run it, so we can only slow such calls down at the node
-//! that receives them. Each undo adds to a cooldown, called the *rest*, several times as much as it
+//! that receives them. Each undo adds to a cooldown several times as much as it
 //! took. Every node undoes every panic, so all nodes have about the same cooldown.
 //!
 //! We cannot tell which calls are going to panic, but we know which ones did. So we delay the
@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 
 /// The cooldown is this many times as long as the undo, so undos take at most an eighth of the
 /// time. That leaves room for the snapshots that they cause.
-const REST_FACTOR: u32 = 8;
+const COOLDOWN_FACTOR: u32 = 8;
 /// We subtract this from each delay, so a rare panic in a small state is reported at once.
-const MIN_REST: Duration = Duration::from_millis(100);
+const MIN_COOLDOWN: Duration = Duration::from_millis(100);
 /// Quicker undos don't count towards a snapshot, because a restart can replay thousands of them.
 const SLOW_UNDO: Duration = Duration::from_millis(1);
 
@@ -30,9 +30,9 @@ const SLOW_UNDO: Duration = Duration::from_millis(1);
 pub(crate) struct Throttle {
     /// Zero until the node starts to accept calls.
     call_timeout: Duration,
-    rest_until: Option<Instant>,
+    cooldown_until: Option<Instant>,
     /// What the latest undo has added to the cooldown.
-    latest_rest: Duration,
+    latest_cooldown: Duration,
     /// The methods that have panicked during this cooldown, each with its number of calls in
     /// flight.
     suspects: BTreeMap<&'static str, Count>,
@@ -73,32 +73,32 @@ impl Throttle {
 
     pub(crate) fn on_undo(&mut self, method: &'static str, time: Duration, now: Instant) {
         self.slow_undos += u64::from(time >= SLOW_UNDO);
-        let owed = self.owed(now);
-        if owed.is_zero() {
+        let remaining = self.remaining_cooldown(now);
+        if remaining.is_zero() {
             self.suspects.clear();
         }
         self.suspects.entry(method).or_default();
-        self.latest_rest = time * REST_FACTOR;
+        self.latest_cooldown = time * COOLDOWN_FACTOR;
         // A node that replays many old panics must not refuse their method for hours.
-        let owed = owed.min(self.call_timeout.saturating_mul(2));
-        self.rest_until = Some(now + owed + self.latest_rest);
+        let remaining = remaining.min(self.call_timeout.saturating_mul(2));
+        self.cooldown_until = Some(now + remaining + self.latest_cooldown);
     }
 
-    fn owed(&self, now: Instant) -> Duration {
-        self.rest_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
+    fn remaining_cooldown(&self, now: Instant) -> Duration {
+        self.cooldown_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
 
     /// How long a caller whose call has just panicked has to wait for that answer.
     pub(crate) fn delay(&self, now: Instant) -> Duration {
-        self.owed(now).saturating_sub(MIN_REST)
+        self.remaining_cooldown(now).saturating_sub(MIN_COOLDOWN)
     }
 
     /// Returns `None` if a call of this method has to wait.
     pub(crate) fn admit(&self, method: &str, now: Instant) -> Option<Ticket> {
         let Some(calls) = self.suspects.get(method) else { return Some(Ticket { _counted: None }) };
-        let owed = self.owed(now);
-        let at_worst = owed + self.latest_rest.saturating_mul(calls.get() as u32);
-        let has_room = owed.is_zero() || at_worst <= self.call_timeout;
+        let remaining = self.remaining_cooldown(now);
+        let at_worst = remaining + self.latest_cooldown.saturating_mul(calls.get() as u32);
+        let has_room = remaining.is_zero() || at_worst <= self.call_timeout;
         has_room.then(|| Ticket { _counted: Some(calls.enter()) })
     }
 }

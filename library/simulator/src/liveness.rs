@@ -79,7 +79,7 @@ impl<S: Subject> Simulation<S> {
         ids.shuffle(&mut self.random);
         for id in ids {
             connected.remove(&id);
-            let is_connected = |voter| connected.contains(&voter) && self.is_whole(voter);
+            let is_connected = |voter| connected.contains(&voter) && self.has_recovered(voter);
             if !configurations.iter().all(|membership| has_quorum(membership, is_connected)) {
                 connected.insert(id);
             }

@@ -39,7 +39,7 @@ impl<S: Subject> Simulation<S> {
 
     /// Whether a replica would take part at once after a restart, without having to recover first.
     /// If not, we count it as down.
-    pub(crate) fn is_whole(&self, id: ReplicaID) -> bool {
+    pub(crate) fn has_recovered(&self, id: ReplicaID) -> bool {
         self.invariants.disk(id).term > 0
     }
 
@@ -47,12 +47,13 @@ impl<S: Subject> Simulation<S> {
     /// leader cannot refuse such a request if it has not heard of the lost disks yet.
     pub(crate) fn needs_lost_disks(&self, request: &Request) -> bool {
         let Request::ChangeMembers { voters, .. } = request else { return false };
-        let is_lost = |id: &ReplicaID| self.invariants.has_lost_data(*id) && !self.is_whole(*id);
+        let is_lost =
+            |id: &ReplicaID| self.invariants.has_lost_data(*id) && !self.has_recovered(*id);
         voters.iter().any(is_lost) && !self.has_whole_majority(voters, None)
     }
 
     fn has_whole_majority(&self, voters: &BTreeSet<ReplicaID>, without: Option<ReplicaID>) -> bool {
-        let whole = voters.iter().filter(|id| Some(**id) != without && self.is_whole(**id));
+        let whole = voters.iter().filter(|id| Some(**id) != without && self.has_recovered(**id));
         2 * whole.count() > voters.len()
     }
 
@@ -68,7 +69,7 @@ impl<S: Subject> Simulation<S> {
         let configurations = self.possible_configurations();
         let is_pair = configurations.first().is_some_and(|first| {
             let is_settled = configurations.iter().all(|it| it.all_voters() == first.voters);
-            let has_other = first.voters.iter().any(|it| *it != id && self.is_whole(*it));
+            let has_other = first.voters.iter().any(|it| *it != id && self.has_recovered(*it));
             is_settled && first.voters.len() == 2 && has_other
         }) && configurations.iter().all(|it| it.outgoing.is_empty());
         let mut groups = configurations.iter().flat_map(|it| [&it.voters, &it.outgoing]);

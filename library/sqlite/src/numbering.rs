@@ -61,7 +61,7 @@ impl Numbering {
     /// new gets its first mark, and one that was dropped loses them all.
     pub(crate) fn reload(&mut self, connection: &Connection) -> Result<()> {
         let previous = take(&mut self.feeds);
-        if has_begun(connection)? {
+        if has_rules_3(connection)? {
             for table in schema::feeds(connection)? {
                 self.feeds.push(NumberedFeed::open(connection, table)?);
             }
@@ -128,7 +128,7 @@ impl Numbering {
 }
 
 /// Whether [`Numbering::begin`] has run, which means that version 3 of the rules is in force.
-pub(crate) fn has_begun(connection: &Connection) -> Result<bool> {
+pub(crate) fn has_rules_3(connection: &Connection) -> Result<bool> {
     connection
         .prepare_own("SELECT 1 FROM sqlite_schema WHERE name = 'little_raft_marks'")?
         .exists([])

@@ -89,7 +89,7 @@ impl Step {
             },
             Step::RaiseRules { inputs } => {
                 sandbox.set_inputs(*inputs);
-                if !numbering::has_begun(&sandbox.connection)? {
+                if !numbering::has_rules_3(&sandbox.connection)? {
                     Numbering::begin(&sandbox.connection)?;
                     sizes::make_room_for_existing_rows(&sandbox.connection)?;
                 }
@@ -101,7 +101,7 @@ impl Step {
                 acceptance::certify(sandbox, *is_final)?;
                 // Use the check of the rules in force. The first migration is never replayed from a
                 // log, so it always gets the newest check. A seed means at least version 2.
-                if *is_final && (*version == 1 || numbering::has_begun(&sandbox.connection)?) {
+                if *is_final && (*version == 1 || numbering::has_rules_3(&sandbox.connection)?) {
                     json_indexes::check(&sandbox.connection)?;
                 } else if *is_final && inputs.seed.is_some() {
                     json_indexes::check_under_rules_2(&sandbox.connection)?;

@@ -235,9 +235,9 @@ impl Sandbox {
     /// [`Numbering::reload`].
     pub(crate) fn reload_rules(&self) -> rusqlite::Result<()> {
         let connection = &self.connection;
-        let has_begun = numbering::has_begun(connection)?;
-        self.replace_guard.replace(has_begun.then(|| ReplaceGuard::new(connection)).transpose()?);
-        self.max_length.set(has_begun.then(|| sizes::max_length(connection)).transpose()?);
+        let has_rules_3 = numbering::has_rules_3(connection)?;
+        self.replace_guard.replace(has_rules_3.then(|| ReplaceGuard::new(connection)).transpose()?);
+        self.max_length.set(has_rules_3.then(|| sizes::max_length(connection)).transpose()?);
         let mut numbering = self.numbering.borrow_mut();
         let result = self.inputs().origin.enter(|| numbering.reload(connection));
         lock(&self.hooks).inserts = numbering.tables().map(|it| (it.into(), Vec::new())).collect();

@@ -165,7 +165,7 @@ impl<E: Clone> Feed<E> {
     }
 
     /// Drops the events before `number`. To drop what a reader has handled, get the number from its
-    /// cursor with [`number_of`](crate::Handle::number_of), and send that number in a command.
+    /// cursor with [`number_in`](crate::Handle::number_in), and send that number in a command.
     pub fn trim_before(&mut self, number: u64) {
         while self.start < number.min(self.end) {
             let chunks = Arc::make_mut(&mut self.chunks);

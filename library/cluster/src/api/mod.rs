@@ -8,7 +8,8 @@
 //! * `config`: the settings of a replica.
 //! * `address`: the addresses of hosts, and the names of groups.
 //! * `pending`, `error`, `bookmark`: the result of a call, and its position in the log.
-//! * `feed`, `cursor`: the events that a state keeps, and a reader's place among them.
+//! * `leadership`: the proof that a replica leads.
+//! * `feed`, `excerpt`, `cursor`, `mark`: the events that a state keeps, and a reader's place among them.
 //! * `loss_mark`: how a snapshot says that a `State` changes when it is loaded.
 //! * `health`, `phase`, `statistics`, `progress`: what a replica reports about itself and its snapshots.
 

@@ -47,7 +47,7 @@
 //! command can repair it. So replicas that were waiting for a comparison serve again after such a
 //! round, although it has compared nothing.
 //!
-//! We know nothing about builds or rollouts. A replica saves its state when it stops, so a new build
+//! The check does not care which build a replica runs. A replica saves its state when it stops, so a new build
 //! has no old commands to apply by its own rules, and members can run different builds for good.
 //!
 //! * `replica`: every replica's part.

@@ -229,7 +229,7 @@ impl CallTracker {
         // Each iteration ends with a status. If we are polled again without having seen one, the
         // user has not connected that hook.
         if self.run.has_been_polled && !self.run.has_seen_a_status {
-            self.suspect("`Endpoint::with_callers` or `Callers::register_status`");
+            self.warn_of_missing("`Endpoint::with_callers` or `Callers::register_status`");
         }
         self.run.has_been_polled = true;
         self.send_calls(now, wakers);
@@ -402,7 +402,7 @@ impl CallTracker {
 
     /// Records whether we are still a member. `exclusion` is the reason why we get no more entries,
     /// if there is one, and our calls then fail with it.
-    pub(super) fn on_standing(
+    pub(super) fn on_membership(
         &mut self, own_id: ReplicaID, status: &Status, exclusion: Option<Error>,
         wakers: &mut Wakers,
     ) {
@@ -495,13 +495,13 @@ impl CallTracker {
     fn check_hooks(&mut self, status: &Status, now: Instant, wakers: &mut Wakers) {
         self.run.has_seen_a_status = true;
         if self.notify.is_none() && !self.run.has_been_polled && self.has_open_calls() {
-            self.suspect("`Callers::notifications`");
+            self.warn_of_missing("`Callers::notifications`");
         }
         // If a leader is settled, it has applied its no-op, so the core has called
         // `register_applied_index`, and can answer reads.
         let is_settled = !status.is_changing && status.applied == status.commit;
         if is_settled && self.is_first_read_overdue(now) {
-            self.suspect("`Callers::register_read_state`");
+            self.warn_of_missing("`Callers::register_read_state`");
         }
         let hook = match &self.run.leader_state {
             Some(leader_state) if leader_state.offered > 0 => "register_transition_state",
@@ -528,7 +528,7 @@ impl CallTracker {
 
     /// Warns, once, that the user's program does not seem to make this `call`. The program may be
     /// correct after all, so nothing fails.
-    fn suspect(&mut self, call: &str) {
+    fn warn_of_missing(&mut self, call: &str) {
         if !self.run.has_warned {
             log::warn!("calls are waiting for an answer: check that your program calls {call}");
         }

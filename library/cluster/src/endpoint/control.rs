@@ -233,7 +233,8 @@ impl Control {
     /// Makes the replica `id` a voter (§6), and blocks until the change is committed. Call it at the
     /// leader. All other members stay as they are, whatever other calls do at the same time.
     ///
-    /// Start a new replica with [`joining`](little_raft::Replica::joining) first. We add it as a
+    /// Start the new replica first, as [`joining`](little_raft::Replica::joining) unless
+    /// [`into_replica`](super::Endpoint::into_replica) does that for you. We add it as a
     /// learner, and only give it a vote once it has answered during this call, and has the entries
     /// that were committed before (thesis §4.2.1). Of the new voters as a whole, only a quorum has
     /// to answer after that, so you can replace one voter while another is down.
