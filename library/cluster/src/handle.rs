@@ -380,9 +380,9 @@ impl<S: Store> Handle<S> {
     }
 
     /// Turns the voter at `address` into a learner, and leaves all other members as they are. If
-    /// that voter is the leader, it hands over to another voter first. A learner stays a learner,
-    /// and no longer waits for a vote. A replica that [asks](crate::Config::joining()) for a vote
-    /// itself gets it back.
+    /// that voter is the leader, it hands over to another voter first. If the member is already a
+    /// learner, any pending promotion is cancelled. A replica that is configured to
+    /// [ask](crate::Config::joining()) for a vote becomes a voter again.
     ///
     /// # Errors
     /// As for [`remove_member`](Self::remove_member).
@@ -499,13 +499,15 @@ impl<S: Store> Handle<S> {
     /// until the file is durable. The replica carries on meanwhile, and shows its
     /// [progress](Health::progress).
     ///
-    /// Only an earlier backup of this very group is replaced, and atomically. One from before this
-    /// group's restore, or from an earlier release, is kept as `FILE.kept-SECONDS`. Any other backup
-    /// stays where it is and the call fails, so that no group destroys the last copy of another's data.
+    /// We only replace an earlier backup of this very group, and do so atomically. A backup from
+    /// before this group's restore, or from an earlier release, is kept as `FILE.kept-SECONDS`. Any
+    /// other backup stays where it is and the call fails, so that no group destroys the last copy
+    /// of another's data.
     ///
-    /// If the state is in memory, the backup first waits for a snapshot, a consistency check or
-    /// another backup that has a copy of it. If the store has a [scan](Store::scan) but no digest, as
-    /// SQLite has, the backup only succeeds once the replicas have compared their data.
+    /// If the state is in memory, the backup first waits until no snapshot, consistency check or
+    /// other backup holds a copy of the state. A store with a [scan](Store::scan) but no digest,
+    /// such as SQLite, cannot notice corrupt data by itself. So its backup only succeeds once the
+    /// replicas have compared their data.
     ///
     /// # Errors
     /// As for [`backup::write`](crate::backup::write), or [`io::ErrorKind::AlreadyExists`] if
@@ -660,9 +662,10 @@ impl<S: Store> Handle<S> {
     /// [notes](Self::publish_note). If a number can describe your release, use
     /// [`wait_for_release`](Self::wait_for_release) instead, which follows the same rules.
     ///
-    /// A silent member may be in the middle of a rollback. So we must have heard from each member
-    /// within `max_silence`, and since the latest start of any of the others. The answer for no
-    /// members is `false`.
+    /// We must have heard from each member within `max_silence`, because a silent member may be in
+    /// the middle of a rollback. We must also have heard from each member since any other one last
+    /// started. Otherwise, A may have been stopped for a rollback just before B was upgraded, and
+    /// both notes would still name the new release. If `members` is empty, the answer is `false`.
     pub fn have_upgraded(
         &self, members: &[ReplicaID], max_silence: Duration, is_upgraded: impl Fn(&[u8]) -> bool,
     ) -> bool {

@@ -95,7 +95,8 @@ pub struct Config {
     pub max_command_bytes: usize,
     /// Set by [`for_many_groups`](Self::for_many_groups).
     pub(crate) has_rare_heartbeats: bool,
-    /// The lineage of the backup that was passed to [`restoring_from`](Self::restoring_from).
+    /// The family of groups that the backup passed to [`restoring_from`](Self::restoring_from)
+    /// belongs to. See `Lineage`.
     pub(crate) lineage: Option<u16>,
 }
 

@@ -27,8 +27,9 @@ pub struct Cursor {
     pub(crate) group: u64,
     pub(crate) number: u64,
     mark: Uncompared<Option<Mark>>,
-    /// Only set in the `oldest` cursor of [`Error::Restored`](crate::Error::Restored). A second
-    /// field in that variant would break the programs that match on it.
+    /// Where the reader's history and the feed's diverge. Only set in the `oldest` cursor of
+    /// [`Error::Restored`](crate::Error::Restored). We keep it here because a second field in that
+    /// variant would break the programs that match on it.
     parting: Uncompared<Option<Parting>>,
 }
 

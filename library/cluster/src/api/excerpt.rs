@@ -13,8 +13,8 @@ pub struct Lookup {
     pub from: u64,
     /// The most events to return.
     pub max_events: usize,
-    /// If the cursor comes from another group: that group's tag, which is the first of the numbers
-    /// in `Mark::to_numbers`.
+    /// If the cursor comes from another group, that group's ID, shortened to 32 bits as in the
+    /// first number of `Mark::to_numbers`.
     pub other_group: Option<u32>,
     /// The store has applied at least this entry. Readers with equal lookups may share an answer.
     pub applied: Index,
@@ -141,10 +141,10 @@ impl Viewpoint {
     }
 }
 
-/// For a cursor from before a restore, which points beyond the `end` of the events that the backup
-/// kept. Returns whether the reader may have been following this feed. If the last event that the
-/// reader saw was pushed before the event at `end`, it has read another feed, such as one that this
-/// feed replaced.
+/// Whether a reader whose cursor is from before a restore may have been following this feed. The
+/// cursor points beyond `end`, where the backup's events end, so the reader's last event should be
+/// no older than the backup's last event. If it is older, the cursor belongs to another feed, such
+/// as one that this feed replaced.
 fn may_follow(cursor: Cursor, end: Boundary) -> bool {
     let marks = cursor.mark().zip(end.mark);
     marks.is_none_or(|(seen, last)| seen.group == last.group && seen.index >= last.index)

@@ -99,8 +99,9 @@ impl<E> Feed<E> {
         self.end
     }
 
-    /// Whether no event was ever pushed. If a rolling upgrade adds a feed to a state, give the field
-    /// `#[serde(default, skip_serializing_if = "Feed::is_unused")]`.
+    /// Whether no event was ever pushed. If a rolling upgrade adds a feed to a state, give the
+    /// field `#[serde(default, skip_serializing_if = "Feed::is_unused")]`, so that old replicas can
+    /// read the state until you use the feed.
     pub fn is_unused(&self) -> bool {
         self.end == 0
     }
@@ -180,7 +181,7 @@ impl<E: Clone> Feed<E> {
         }
     }
 
-    /// Not part of the public API.
+    /// Not part of the public API. Returns the events and the marks that a `Lookup` asks for.
     #[doc(hidden)]
     pub fn excerpt(&self, Lookup { from, max_events, other_group, .. }: Lookup) -> Excerpt<E> {
         let end_of = |group: u32| {

@@ -184,9 +184,10 @@ pub struct Note {
     /// How long ago the note was published, not counting the time on the network. No wall clock is
     /// involved.
     pub age: Duration,
-    /// Whether we have heard from the note's process since the latest start of any other member. If
-    /// the notes of all members are confirmed, their processes have run at the same time. Otherwise,
-    /// one member may have been stopped for a rollback just before the last one was upgraded.
+    /// Whether we have heard from the process that published this note since any other member last
+    /// started. If all members' notes are confirmed, their processes have run at the same time.
+    /// Otherwise, one member may have been stopped for a rollback just before the last one was
+    /// upgraded.
     pub is_confirmed: bool,
 }
 

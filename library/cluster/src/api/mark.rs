@@ -27,7 +27,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// For an initial state, and for commands that a test applies.
+    /// The origin outside any log: while an initial state is built, or a test applies a command.
     pub(crate) const NONE: Origin = Origin { group: 0, index: 0, command: 0 };
 
     /// The command that this thread is applying.

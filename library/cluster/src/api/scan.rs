@@ -55,8 +55,8 @@ impl From<StateDigest> for Scanned {
     }
 }
 
-/// What we hash: the value alone or, for a `#[replicated]` service, the value together with the
-/// digest of the service's header.
+/// What we hash: the value alone or, for a `#[replicated]` service, the value together with a
+/// digest of the header that the service stores beside it.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Hashed<'a, V> {

@@ -26,8 +26,8 @@ pub struct SnapshotWriter {
     data: Data,
     pub(crate) size_hint: u64,
     pub(crate) version: Option<u32>,
-    /// Whether the `State` was loaded from a snapshot with a [`LOSS_MARK`], so that this snapshot
-    /// needs the mark too.
+    /// Whether the `State` was loaded from a snapshot that a [`LOSS_MARK`] flags as lossy. If so,
+    /// we flag this snapshot too, because the state may still differ from the other replicas'.
     pub(crate) inherits_loss: bool,
 }
 
@@ -66,7 +66,7 @@ pub(crate) trait Medium: Read + Write + Seek {}
 
 impl<T: Read + Write + Seek> Medium for T {}
 
-/// Names a number or a string of a state that changes when it is loaded again.
+/// Describes a number or a string in a state that changes when the state is saved and loaded.
 pub(crate) type Loss = little_raft_codec::CodecError;
 
 impl SnapshotWriter {

@@ -255,7 +255,8 @@ pub(crate) type AnyOutcome = Box<dyn Any + Send>;
 /// Our side of a [`Batch`].
 pub(crate) trait CommandSource {
     fn next(&mut self) -> Option<(Bytes, Term)>;
-    /// `origin`, `on_name` and `on_outcome` refer to the command that `next` returned last.
+    /// The place in the log of the command that `next` returned last. `on_name` and `on_outcome`
+    /// refer to the same command.
     fn origin(&self) -> Origin {
         Origin::NONE
     }

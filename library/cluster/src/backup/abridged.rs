@@ -10,12 +10,13 @@ const IS_RESTORED: u32 = 1 << 30;
 const HAS_LINEAGE: u32 = 1 << 29;
 const VALUE_MASK: u32 = HAS_LINEAGE - 1;
 
-/// As much of a group's ID as fits into those 32 bits.
+/// As much of a group's ID as fits into the 32 bits that a version 1 backup header has for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Abridged {
     /// A group that began without a backup, with 29 bits of a hash of its ID.
     Created { hash: u32 },
-    /// A group that was restored from a backup of this lineage.
+    /// A group that was restored from a backup. `lineage` identifies the original group, which may
+    /// be several restores back.
     Descended { lineage: Lineage },
     /// A group that was restored from a backup of unknown lineage. `second` is the time of the
     /// restore in Unix seconds, cut to 29 bits, so it wraps around every 17 years.

@@ -23,9 +23,9 @@ use std::path::Path;
 
 pub(crate) const IF_CORRUPT: &str = "use another backup";
 
-/// Writes a state or a store to a file, and blocks until the file is durable. This backup belongs
-/// to no group. It atomically replaces an earlier backup that belongs to no group either. If the
-/// file is a group's backup, we rename that backup first. For a running replica, use
+/// Writes a state or a store to a file, and blocks until the file is durable. The new backup
+/// belongs to no group. If `file` is already such a backup, we replace it atomically. If `file` is
+/// a group's backup, we keep that one under another name. For a running replica, use
 /// [`Handle::write_backup`](crate::Handle::write_backup).
 ///
 /// ```
@@ -95,8 +95,8 @@ pub(crate) fn write_from(
     write_to_file(writer, meter, &mut Paced::new(&mut to, &check)).map(drop)
 }
 
-/// Reads the first bytes of a backup. A wrong file may be of any size, so check them before you copy
-/// or send the rest.
+/// Checks that a stream begins like a backup. A wrong file may be of any size, so call this before
+/// you copy or send the rest.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if they are not those of a backup.

@@ -46,10 +46,11 @@ pub(crate) enum Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Replaced,
-    /// It is kept under another name. It may be from the group that ours was restored from, so the
-    /// nightly backup job must not fail. But it may also have data that our group lacks.
+    /// The existing backup is kept under another name. It may be from the group that ours was
+    /// restored from, so the nightly backup job must not fail. But we cannot replace it either,
+    /// because it may have data that our group lacks.
     Renamed,
-    /// It stays, and the new backup fails.
+    /// The existing backup stays, and the new backup fails.
     Kept,
 }
 
@@ -71,7 +72,8 @@ struct Version1 {
 }
 
 impl Origin {
-    /// Until all members have upgraded, the backup must be one that release 0.4 can restore.
+    /// The origin to record in a backup of `group`. Until all members have upgraded, we abridge the
+    /// group's ID, because release 0.4 cannot read a header with the whole ID.
     pub(crate) fn of(group: GroupID, is_upgraded: bool) -> Origin {
         if is_upgraded { Origin::Whole(group) } else { Origin::Abridged(Abridged::of(group)) }
     }
@@ -113,8 +115,8 @@ impl BackupInfo {
     }
 
     /// Decides what happens to the `earlier` backup at our path. We only replace it if it is
-    /// certain to be from our own group. Clocks and lineages can mislead us, so they only decide
-    /// between `Renamed` and `Kept`, neither of which loses data.
+    /// certain to be from our own group. Whether our group was restored from the earlier one is
+    /// only a guess, so that guess merely decides between `Renamed` and `Kept`, which lose no data.
     pub(super) fn fate_of(&self, earlier: &BackupInfo) -> Fate {
         // Different groups can have the same abridged ID if they were restored.
         let is_ambiguous = matches!(

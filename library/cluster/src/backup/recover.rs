@@ -486,7 +486,7 @@ impl Survivor {
         })?;
         result.map_err(|error| match Error::inside(&error) {
             Some(Error::Outdated(reason)) => unreadable(reason, &self.dir.path),
-            // The error's own advice is for a running replica.
+            // We reword this error, because its usual advice only suits a running replica.
             Some(Error::DataDiffers(cause)) => io::Error::other(format!(
                 "the store of {} fails on its data: {cause}. Name another directory with \
                  `--use-state-of`, or repair the data in a copy of this one, and recover from that",

@@ -36,7 +36,8 @@ impl BackupTarget {
     /// of the disk.
     pub fn create(file: impl AsRef<Path>) -> io::Result<BackupTarget> {
         let path = absolute(file)?;
-        // Only on Linux can `finish` make the rename durable without opening the directory.
+        // If we may not read the directory, we cannot fsync it. On Linux, `finish` then syncs the
+        // whole file system. Elsewhere we could not make the rename durable, so we fail now.
         if !cfg!(target_os = "linux")
             && let Err(error) = sync_dir(path.parent().unwrap_or(&path))
             && error.kind() == ErrorKind::PermissionDenied
@@ -88,8 +89,8 @@ impl BackupTarget {
             rename_open(&self.file, self.partial_path(), &self.path)?;
             // Without this fsync, a power loss could undo the rename.
             match sync_dir(self.path.parent().unwrap_or(&self.path)) {
-                // An fsync of the directory needs permission to read it, and we may only write to
-                // it. Sync the whole file system instead.
+                // We may write to the directory but not read it, so we cannot fsync it. Sync the
+                // whole file system instead.
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                     self.file.sync_file_system()
                 }

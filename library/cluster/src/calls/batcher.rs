@@ -25,8 +25,9 @@ const MIN_WRITE_TIME: Duration = Duration::from_micros(200);
 const NEGLIGIBLE: usize = 2;
 /// With this many commands, each one's share of the fsync is small anyway.
 const ENOUGH: usize = 100;
-/// While entries commit within this time, we set no alarm for the end of a hold, because the commit
-/// wakes us soon enough. An alarm would cost three wake-ups for each entry.
+/// We hold new proposals back while an entry is in flight. If entries commit within this time, we
+/// set no alarm for the end of that hold, because the commit wakes us soon enough. An alarm would
+/// cost three wake-ups for each entry.
 const QUICK_COMMIT: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
@@ -61,9 +62,9 @@ impl Batcher {
         self.is_writing() || self.holds_until(now).is_some()
     }
 
-    /// Call this while proposals wait. Returns the time at which the hold ends, if the caller has
-    /// to set an alarm for it. Returns `None` if that alarm is already set, or a commit will wake
-    /// us first.
+    /// Call this while proposals are being held back. Returns the time at which they may go out, if
+    /// the caller has to set an alarm for that time. Returns `None` if the alarm is already set, or
+    /// a commit will wake us first.
     pub(crate) fn take_alarm(&mut self, now: Instant) -> Option<Instant> {
         let end = self.holds_until(now)?;
         let is_commit_near = self.commits_quickly && self.in_flight > 0;

@@ -21,8 +21,8 @@ pub(crate) trait Draining {
     /// Fails the open calls that are certain to have had no effect.
     fn refuse_waiting_calls(&self);
 
-    /// Whether `voter` has no backlog, and is not known to lack any entry up to `index` in its
-    /// state.
+    /// Whether `voter` applies its log without a backlog, and has applied the entry at `index` as
+    /// far as we know.
     fn keeps_up(&self, voter: ReplicaID, index: Index) -> bool;
 
     /// Asks the core to begin a transfer, which it may refuse.
@@ -35,8 +35,8 @@ pub(crate) fn share_of_stop(stop_timeout: Duration) -> Duration {
     stop_timeout / 8 * 3
 }
 
-/// Returns when the replica may stop, and at the latest after `timeout`. `election` is its longest
-/// election timeout.
+/// Lets the open calls finish, and hands the leadership over. Returns when the replica may stop,
+/// and at the latest after `timeout`. `election` is the longest election timeout.
 pub(crate) fn drain(replica: &dyn Draining, timeout: Duration, election: Duration) {
     let began = system::now();
     let third = timeout / 3;
@@ -59,9 +59,9 @@ pub(crate) fn drain(replica: &dyn Draining, timeout: Duration, election: Duratio
     let mut attempted_at = now;
     while now < deadline.min(attempted_at + election + ready_timeout) {
         let Some(status) = replica.status() else { return };
-        // We keep running until we have applied the successor's first entry. The successor may need
-        // us to commit that entry. Applying it also settles all that we have proposed, and lets us
-        // serve stale reads without a quorum after a restart.
+        // We keep running until we have applied the successor's first entry, because the successor
+        // may need us to commit it. Applying that entry also tells us the fate of all our
+        // proposals, and lets us serve stale reads without a quorum after a restart.
         let is_replaced = status.leader.is_some() && status.leader != before.leader;
         if is_replaced && !status.is_changing && status.applied > before.commit {
             return;

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 /// one to hear that the voter has applied it.
 pub(crate) const READY_TIMEOUT_FRACTION: u32 = 4;
 
-/// Whether a voter applies its log without a backlog, and is not known to have applied less than
-/// this index.
+/// Whether a voter applies its log without a backlog, and has applied the entry at this index as
+/// far as we know.
 pub(crate) type KeepsUp<'a> = &'a dyn Fn(ReplicaID, Index) -> bool;
 
 pub(crate) struct Handover {
@@ -40,7 +40,7 @@ pub(crate) struct Handover {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HandoverStep {
-    /// A transfer is under way, or nobody is ready yet.
+    /// A transfer is under way, or no voter has caught up enough to take over yet.
     Wait,
     Transfer(ReplicaID),
     /// Nobody is left to try.
@@ -59,7 +59,8 @@ impl Handover {
         }
     }
 
-    /// Call this before each step.
+    /// Records the time, and any transfer that is under way. Call this before each `step_to` or
+    /// `step_down`.
     pub(crate) fn on_status(&mut self, status: &Status, now: Instant) {
         self.now = now;
         if let Role::Leader { transferee: Some(id), .. } = status.role {
@@ -84,8 +85,8 @@ impl Handover {
         HandoverStep::Transfer(voter)
     }
 
-    /// The next step for a leader that is leaving. `next` is the membership without it. The voters
-    /// of `next` that answer have to be a quorum, or our successor could commit nothing.
+    /// The next step for a leader that is leaving. `next` is the membership that remains. We only
+    /// hand over if a quorum of `next` answers, or our successor could commit nothing.
     pub(crate) fn step_down(
         &mut self, next: &Membership, status: &Status, keeps_up: KeepsUp<'_>,
     ) -> HandoverStep {
@@ -98,7 +99,8 @@ impl Handover {
         let is_up = |id| has_answered(id, &self.since, status);
         let has_quorum = next.reached_by_quorum(is_up);
         candidates.retain(|id| has_quorum && is_up(*id));
-        // If nobody is ready, a voter that lacks the last few entries beats one with a backlog.
+        // We prefer a voter that has caught up. Failing that, one that merely lacks the last few
+        // entries beats one that has a backlog to apply.
         let fitness = |id| (self.is_ready(id, status, keeps_up), keeps_up(id, 0));
         match best_successor(candidates, status, fitness) {
             Some(id) if has_waited_enough || self.is_ready(id, status, keeps_up) => {
@@ -117,8 +119,8 @@ impl Handover {
     }
 }
 
-/// The fittest candidate. Among equals, it is the one with the longest log, and then the one that has
-/// answered last.
+/// The candidate with the highest `fitness`. Ties go to the longest log, and then to the most
+/// recent answer.
 pub(crate) fn best_successor<F: Ord>(
     candidates: impl IntoIterator<Item = ReplicaID>, status: &Status,
     fitness: impl Fn(ReplicaID) -> F,

@@ -47,7 +47,8 @@ impl Leaderships {
         }
     }
 
-    /// Call this before `writes` or any read is sent to the leader that `status` names.
+    /// Begins or ends the leadership according to `status`. Call this before you send any write or
+    /// read to the leader in `status`, so that an old leadership has ended by then.
     pub(crate) fn on_status(&mut self, status: &Status, writes: &mut Writes, wakers: &mut Wakers) {
         let first_entry = match status.role {
             Role::Leader { since, .. } if self.stop.is_none() => {

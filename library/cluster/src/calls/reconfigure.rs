@@ -364,7 +364,8 @@ fn next_step(
 }
 
 /// The current members, or `None` during a membership change. A new leader's first entry repeats
-/// the membership, which the core counts as a change, but we don't.
+/// the membership. The core counts that entry as a change, but we don't, because the members stay
+/// the same.
 fn settled_members(status: &Status) -> Option<Arc<Membership>> {
     let is_new = matches!(status.role, Role::Leader { since, .. } if status.commit < since);
     (is_new || !status.is_changing).then(|| status.membership.clone())

@@ -29,8 +29,9 @@ pub(crate) struct ReleaseCalls {
     max_calls: usize,
 }
 
-/// Succeeds if all `members` have named `release`, or a later one, since `began_at`. Otherwise returns
-/// the error for a call that has run out of time. There are no members until we have joined the group.
+/// Succeeds if all `members` have announced `release`, or a later one, since `began_at`. Otherwise
+/// returns the error to report if the call times out now. An empty list fails too, because it means
+/// that we have not joined the group yet.
 pub(crate) fn check_release(
     members: &[MemberRelease], release: u32, began_at: Instant,
 ) -> Result<(), Error> {

@@ -29,11 +29,12 @@ const INTERVAL: Duration = Duration::from_millis(8);
 /// If no further append comes along, an alarm sends the held append this long after our previous
 /// send. We promise a delay of at most 10 ms, so the timer may be 1 ms late.
 const MAX_DELAY: Duration = Duration::from_millis(9);
-/// A quorum on local disks answers well within this time, and one on network disks does not.
+/// An append is quick if a quorum answers it within this time. A quorum on local disks easily does,
+/// and one on network disks does not.
 const QUICK: Duration = Duration::from_millis(2);
-/// How many quick rounds in a row it takes before we use spares. A stall of the prompt follower
-/// only hurts if it follows a whole streak. However often stalls happen, that affects at most one
-/// round in 2.7 × 64, which is too few to move the 99th percentile.
+/// How many appends in a row a quorum must answer quickly before we use spares. With spares, a
+/// commit is delayed if the follower that we rely on stalls. But each stall restarts the count, so
+/// at worst this hits one append in 2.7 × 64, too few to move the 99th percentile.
 const STREAK: Limit = Limit::new("quick rounds in a row", 64, 1);
 /// A follower is not idle for this long after it was last used. The value is arbitrary.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
@@ -54,13 +55,13 @@ impl Idleness {
     }
 }
 
-/// The leader's side, for one term.
+/// Chooses a leader's spares, and holds their appends back. It lasts for one term.
 pub(crate) struct Spares<T, D> {
     /// The followers that have said that they are idle, or for which we still hold an append.
     followers: BTreeMap<ReplicaID, Follower<T, D>>,
     round: Option<Round>,
-    /// How many rounds in a row have been quick, and how many of those had entries. Heartbeats say
-    /// nothing about the disks.
+    /// How many timed appends in a row a quorum has answered within `QUICK`, and how many of those
+    /// had entries. We count the latter separately, because heartbeats say nothing about the disks.
     quick_rounds: usize,
     quick_writes: usize,
     alarm: Option<Instant>,
@@ -69,7 +70,7 @@ pub(crate) struct Spares<T, D> {
 struct Follower<T, D> {
     is_idle: bool,
     is_spare: bool,
-    /// When we last sent it an append as a spare.
+    /// When we last sent this follower an append while it was a spare.
     sent_at: Option<Instant>,
     held: Option<Message<T, D>>,
     held_bytes: usize,
@@ -104,7 +105,8 @@ impl<T, D> Spares<T, D> {
         }
     }
 
-    /// Looks at each of the core's messages. Returns whether it has to go through [`hold`](Self::hold).
+    /// Call this for each message that the core sends, so that we can time the appends. Returns
+    /// whether the message has to go through [`hold`](Self::hold).
     pub(crate) fn on_outgoing<CoreT, CoreD>(
         &mut self, message: &Message<CoreT, CoreD>, now: Instant,
     ) -> bool {
@@ -140,8 +142,8 @@ impl<T, D> Spares<T, D> {
         self.followers.get_mut(&id)?.release(now)
     }
 
-    /// Chooses the spares, and returns the appends that are due. Nobody is a spare while the members
-    /// or the leader change, or unless we `may_hold`.
+    /// Chooses the spares, and returns the held appends that are due. There are no spares if
+    /// `may_hold` is false, or during a membership change or a leadership transfer.
     pub(crate) fn on_status(
         &mut self, status: &Status, may_hold: bool, now: Instant,
     ) -> Vec<Message<T, D>> {
@@ -168,9 +170,9 @@ impl<T, D> Spares<T, D> {
         due.filter_map(|follower| follower.release(now)).collect()
     }
 
-    /// Chooses the spares. Of the voters that have answered `round`, as many as a quorum needs keep
-    /// getting their appends at once, and all other idle followers become spares. We count the busy
-    /// voters first, because they are never spares anyway.
+    /// Chooses the spares. Of the voters that have answered the append in `round`, as many as a
+    /// quorum needs keep getting their appends at once. All other idle followers become spares. We
+    /// count the voters that are not idle first, because they are never spares anyway.
     fn choose(&mut self, round: Round, status: &Status, peers: &BTreeMap<ReplicaID, Progress>) {
         let voters = &status.membership.voters;
         let counts = |id: &ReplicaID| {

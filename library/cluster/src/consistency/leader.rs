@@ -203,9 +203,9 @@ impl ConsistencyCheck {
                     self.ask_again(group, now, output);
                     return None;
                 };
-                // The states may only differ in varying fields, which hashing them directly cannot
-                // detect. So before we log a dispute, we repeat the round with hashes after a round
-                // trip.
+                // The states may only differ in fields that change with each load, such as a
+                // pointer. We only detect those fields if we encode and decode the state before we
+                // hash it. So before we log a dispute, we repeat the round that way.
                 if result.finding == Finding::Disputed
                     && self.is_value
                     && self.hashing == Hashing::Direct
@@ -258,8 +258,8 @@ impl ConsistencyCheck {
         if !has_answered(self.own_id) || !group.status.membership.reached_by_quorum(has_answered) {
             return None;
         }
-        // Ignore a member that has skipped the round because it needs an operator, as an outdated
-        // one does. It would skip every round, and so make them all inconclusive.
+        // Ignore a member that has skipped the round because it needs an operator, for example
+        // because it is outdated. It would skip every round, and so make them all inconclusive.
         let mut reports = round.reports.clone();
         reports.retain(|id, report| {
             report.outcome != DigestOutcome::Skipped || !group.health.phase_of(*id).needs_operator()

@@ -15,7 +15,7 @@ pub(super) struct Schedule {
     ask_at: Option<Instant>,
     /// Whether the next round would tell us anything new.
     is_useful: bool,
-    /// Whether we need a round at once, and none has begun since.
+    /// Whether we need a round at once. This stays set until a round begins.
     is_urgent: bool,
 }
 

@@ -43,8 +43,9 @@ pub(super) enum Evidence {
     EarlierRun,
     /// We diverged in this run, and only the leader's data can help.
     ThisRun,
-    /// The operator told us to replace our data during a dispute. We forget that at a restart,
-    /// because the replicas on the other side may have been told the same.
+    /// The operator told us to replace our data during a dispute. We forget that order at a
+    /// restart, because the replicas on the other side may have got it too, and then no replica
+    /// would be left to fetch the data from.
     GaveIn,
 }
 
@@ -105,7 +106,8 @@ impl Trust {
                 Diverged { doubt: Some(Doubt { cause: Cause::Dispute, .. }), .. },
                 Uncontradicted(_),
             ) => {
-                // The member that disputes our state may be the one that has skipped the round.
+                // The dispute goes on, because the member that disagrees with us may have skipped
+                // this round.
                 self
             }
             (_, Matched(round) | Uncontradicted(round)) => self.with_doubt(doubt_after(round)),
@@ -143,7 +145,7 @@ impl Trust {
         matches!(self, Trust::Diverged { .. })
     }
 
-    /// Whether no comparison can clear our data any more.
+    /// Whether only the leader's data can end our divergence, whatever later rounds find.
     pub(super) fn needs_repair(self) -> bool {
         matches!(self, Trust::Diverged { evidence: Evidence::ThisRun | Evidence::GaveIn, .. })
     }

@@ -12,7 +12,8 @@ use std::convert::identity;
 #[derive(Default)]
 pub(super) struct Announcer {
     announcements: Announcements,
-    /// The commit index in the previous status. The core ignores a snapshot that ends no later.
+    /// The commit index in the previous status. The core ignores a snapshot that ends at or before
+    /// this index.
     commit: Index,
     /// The last index of the leader's snapshot, if one has arrived in this iteration.
     offered: Option<Index>,

@@ -45,7 +45,7 @@ pub(crate) struct CallTracker {
 #[derive(Default)]
 struct Run {
     leadership: Option<TermLeader>,
-    /// Whether a leader accepts calls from other replicas, as the latest leader has told us.
+    /// The latest leader, and whether it has said that it accepts calls from other replicas.
     takes_calls: Option<(TermLeader, bool)>,
     /// `None` before the first leader, and while we are the only voter.
     leader_contact: Option<LeaderContact>,
@@ -78,7 +78,7 @@ struct LeaderContact {
     leaderless_timeout: Duration,
 }
 
-/// The leader's side, for one term.
+/// What we need to serve all replicas' calls while we lead. It lasts for one term.
 struct LeaderState {
     proposals: Proposals,
     batcher: Batcher,
@@ -86,7 +86,8 @@ struct LeaderState {
     offered: usize,
     /// Whether the core refused the latest batch, as it does during a leadership transfer.
     is_put_off: bool,
-    /// Each replica's latest request for a read index, which covers its earlier ones.
+    /// Each replica's latest request for a read index. Answering it also answers that replica's
+    /// earlier requests.
     read_requests: ReadRequests,
     /// Whether the core should call `get_pending_reads` in this iteration to collect
     /// `read_requests`. If this is still set at the end, the user has not connected that hook.
@@ -115,7 +116,8 @@ impl CallTracker {
         }
     }
 
-    /// A replica is about to start. Returns both ends of its `recv_transition`.
+    /// Prepares for the start of a replica. Returns both ends of the channel that `Replica::start`
+    /// takes as `recv_transition`.
     pub(crate) fn open(&mut self, wakers: &mut Wakers) -> (Sender<()>, Receiver<()>) {
         if self.notify.is_some() {
             self.stop(wakers);
@@ -168,7 +170,7 @@ impl CallTracker {
         !self.writes.is_empty() || !self.reads.is_empty()
     }
 
-    /// Whether the log may have any request that a caller here waits for.
+    /// Whether we have sent any request to a leader, but not applied it yet.
     pub(super) fn has_unsettled(&self) -> bool {
         self.writes.has_unsettled()
     }
@@ -409,8 +411,8 @@ impl CallTracker {
         self.writes.on_members(own_id, &status.membership);
         if let Some(error) = &exclusion {
             self.refuse_waiting(error, wakers);
-            // First apply the committed entries that we have, because they may settle the writes
-            // that we have sent.
+            // Before we fail the writes that we have sent, we apply the committed entries that we
+            // have, because those entries may contain the writes.
             if status.applied >= status.commit {
                 self.writes.fail_all(error, wakers);
             }
@@ -460,8 +462,9 @@ impl CallTracker {
             return self.refuse_waiting(&Error::NotLeader { leader: leadership.leader }, wakers);
         }
         let mut output = Output::default();
-        // While the batcher is holding, we could not propose the writes anyway. Leaving them in the
-        // queue saves wake-ups, because only a write that finds the queue empty wakes the replica.
+        // While the batcher holds proposals back, we could not propose the writes anyway. Leaving
+        // them queued saves wake-ups, because only a write that finds the queue empty wakes the
+        // replica.
         if !self
             .run
             .leader_state
@@ -497,8 +500,8 @@ impl CallTracker {
         if self.notify.is_none() && !self.run.has_been_polled && self.has_open_calls() {
             self.warn_of_missing("`Callers::notifications`");
         }
-        // If a leader is settled, it has applied its no-op, so the core has called
-        // `register_applied_index`, and can answer reads.
+        // A leader for which `is_settled` holds has applied its no-op. So the core must have called
+        // `register_applied_index` by now, and can answer reads.
         let is_settled = !status.is_changing && status.applied == status.commit;
         if is_settled && self.is_first_read_overdue(now) {
             self.warn_of_missing("`Callers::register_read_state`");

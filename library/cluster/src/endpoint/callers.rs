@@ -127,8 +127,8 @@ pub struct Callers<R, A> {
 /// `Callers` that has the same name.
 #[macro_export]
 macro_rules! delegate_to_callers {
-    // Macros are hygienic, so the closures can only use a `self` that the user has written. That is
-    // why we take it from the path of the field.
+    // Macros are hygienic, so the closures can only use a `self` that the user has written. So we
+    // capture `self` as `$this` from the path of the field.
     (
         $request:ty, $this:ident $(. $field:tt)+, $apply:expr
         $(, after_entry: $after_entry:expr)? $(,)?
@@ -364,8 +364,9 @@ impl<R: Serialize + DeserializeOwned + 'static, A: Send + 'static> Callers<R, A>
             let unreadable = (Attempt { id, request: None }, false);
             let (attempt, is_unchanged) = decode_and_compare(bytes, &[]).unwrap_or(unreadable);
             attempts.push(attempt);
-            // A follower with an old membership may send the compact format although a member runs
-            // 0.4. We must not reuse such bytes, so the request is encoded again.
+            // A follower with an old membership may send the compact format although a member still
+            // runs release 0.4, which cannot read it. We drop such bytes, so that the request is
+            // encoded again.
             let suits_all = !is_compact(bytes) || self.tracker.is_gate_open.load(Relaxed);
             requests.extend((is_unchanged && suits_all).then(|| (id, command.slice_ref(bytes))));
         }
@@ -396,8 +397,9 @@ impl<R, A> fmt::Debug for Callers<R, A> {
 pub(crate) struct SharedCallTracker {
     tracker: Mutex<CallTracker>,
     next_id: AtomicU64,
-    /// A copy of `CallTracker::has_unsettled`. While it is false, `apply_transition` can skip the
-    /// lock and the clock.
+    /// Whether we have sent any request that we have not applied yet, copied from
+    /// `CallTracker::has_unsettled`. While it is false, `apply_transition` can skip the lock and
+    /// the clock.
     has_unsettled: AtomicBool,
     /// Whether all members can read the compact format.
     pub(super) is_gate_open: AtomicBool,

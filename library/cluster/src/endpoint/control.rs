@@ -60,7 +60,8 @@ pub(super) struct LatestStatus {
     settled: Option<Arc<Membership>>,
     /// A commit index since which the members have not changed.
     settled_at: Index,
-    /// A change for the endpoint to send, and the leader that is to make it.
+    /// A membership change that removes our vote, and the new leader that we ask to make it. The
+    /// endpoint sends the request.
     pub(super) delegated: Option<(ReplicaID, DelegatedChange)>,
     /// The reports of the members, including our own.
     pub(super) reports: Reports,
@@ -197,16 +198,16 @@ impl Drop for StatusWriter {
 pub enum ControlError {
     /// The replica has rejected the request, or was still busy with a change when the time ran out.
     Rejected(RejectionReason),
-    /// This replica was to become a voter, but has not acknowledged the log in time. It is a learner
-    /// now, and the voters have not changed.
+    /// The replica with this ID was to become a voter, but has not acknowledged the log in time. It
+    /// is a learner now, and the voters have not changed.
     NotCaughtUp(ReplicaID),
-    /// This replica was to become a voter, but another call has removed it in the meantime.
+    /// The replica with this ID was to become a voter, but another call has removed it meanwhile.
     Removed(ReplicaID),
-    /// This replica was to become the leader, but has not answered or has not applied the log in time.
-    /// No transfer was begun.
+    /// The replica with this ID was to become the leader, but has not answered or has not applied
+    /// the log in time. No transfer was begun.
     NotReady(ReplicaID),
-    /// This replica was ready, but then went down, or did not take over within an election timeout. The
-    /// transfer may still succeed.
+    /// The replica with this ID was ready to lead, but then went down, or did not take over within
+    /// an election timeout. The transfer may still succeed.
     TransferFailed(ReplicaID),
 }
 
@@ -296,9 +297,9 @@ impl Control {
         Ok((RunningCall { latest: &self.latest, goal }, status))
     }
 
-    /// Changes the members in up to two steps: new voters become learners, and then the rest happens.
-    /// We never repeat a step that the core has accepted, because another call may have reversed it
-    /// on purpose.
+    /// Changes the members in up to two steps. First we add any new voters as learners, and then we
+    /// change to the membership that `goal` asks for. We never repeat a step that the core has
+    /// accepted, because another call may have reversed it on purpose.
     fn pursue(&self, goal: &Goal, timeout: Duration) -> Result<(), ControlError> {
         use ControlError::Rejected;
         use RejectionReason::TransferInProgress;
@@ -317,8 +318,8 @@ impl Control {
             {
                 return step_after_handover(goal, own_id, basis, status, latest.is_removed);
             }
-            // A concurrent `change_members` that is between its two steps would overwrite our
-            // change with its list, so we let it finish first.
+            // A concurrent `change_members` may have added its learners, and be about to set its
+            // whole list. That list would overwrite our change, so we let the call finish first.
             let waits_for_list =
                 latest.running.iter().any(|other| other.is_list() && other != goal);
             if status.is_changing || waits_for_list {
@@ -360,9 +361,10 @@ impl Control {
             if 2 * voters.iter().filter(is_up).count() <= voters.len() {
                 return Step::Wait(Rejected(RejectionReason::NoQuorum));
             }
-            // Hand over first, because removing ourselves would leave the group without a leader
-            // for an election timeout (thesis §4.2.2). We only remove ourselves if nobody takes
-            // over, or if the successor runs release 0.4, which would ignore a delegated change.
+            // Hand over first, and ask the successor to remove us. Removing ourselves would leave
+            // the group without a leader for an election timeout (thesis §4.2.2). We only do that
+            // if nobody takes over, or if the successor runs release 0.4, which would ignore our
+            // request.
             if !voters.contains(&own_id) {
                 let handover = handover.get_or_insert_with(|| begin_handover(since, latest));
                 handover.on_status(status, system::now());
@@ -454,9 +456,10 @@ impl Control {
         self.addresses.address_of(id).unwrap_or_else(|| Address::of(id))
     }
 
-    /// Makes the membership change that the previous leader `from` has delegated to us. `from`
-    /// repeats its request until it sees the change. So we can ignore the request while another
-    /// change is running, or if it was derived from an outdated membership.
+    /// Makes the membership change that takes away the vote of `from`, which has handed the
+    /// leadership over to us for that purpose. We ignore the request while another change is
+    /// running, or if it was derived from an old membership. That is safe, because `from` keeps
+    /// asking until it sees the change.
     pub(super) fn on_delegated(&self, from: ReplicaID, change: DelegatedChange) {
         let DelegatedChange { commit, voters, learners } = change;
         let mut latest = self.latest.lock();
@@ -525,10 +528,10 @@ impl Control {
         }
     }
 
-    /// Whether a leader has told the replica that it has been removed. You can stop the replica then,
-    /// and its calls fail with [`Error::Fenced`](crate::Error::Fenced). The leader does not confirm the
-    /// removal of a replica that it has begun to add again, and the result becomes false again as soon as
-    /// a leader writes to the replica.
+    /// Whether a leader has told the replica that it has been removed. You can stop the replica
+    /// then, and its calls fail with [`Error::Fenced`](crate::Error::Fenced). A leader that has
+    /// begun to add the replica again does not confirm the removal. The result becomes false again
+    /// as soon as a leader writes to the replica.
     ///
     /// A replica that has missed the news, or was restarted, finds out once it reaches the leader. You
     /// need not wait for that: once [`remove_member`](Self::remove_member) has returned, you can stop
@@ -653,7 +656,8 @@ fn step_after_handover(
     if goal.is_list() && current != basis {
         return Step::Finish(Err(ControlError::Rejected(RejectionReason::ChangeInProgress)));
     }
-    // Another call has made us a learner, so this is an ordinary change for the new leader.
+    // Another call has already taken our vote away. The new leader only accepts our request while
+    // we are a voter, so the caller has to repeat the call there.
     if !current.voters.contains(&own_id) {
         return Step::Finish(Err(ControlError::Rejected(RejectionReason::NotLeader)));
     }

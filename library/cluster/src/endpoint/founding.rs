@@ -25,15 +25,15 @@ impl Endpoint {
     /// must not found a cluster with such a replica.
     pub(super) fn has_other_initial_state<T, D>(&self, body: &Body<T, D>, rest: &[u8]) -> bool {
         let is_empty = matches!(body, Body::Recovered { floor: LogId { term: 0, .. }, .. });
-        // Only check if we may found a cluster. A replica that is joining has no initial state to
-        // compare.
+        // Only compare the states if we may bootstrap a cluster. A replica that is joining has no
+        // initial state to compare.
         is_empty && self.may_found() && read_trailer(rest) != Some(self.initial_state)
     }
 
-    /// If a packet that the core never sees shows that our cluster is already running, returns a
-    /// message that keeps the core from founding another. There are two such packets: a
-    /// confirmation that we were removed, and a message from after an election, which we drop if
-    /// our list of initial members has been edited.
+    /// Returns a message that keeps the core from bootstrapping a second cluster, if `envelope`
+    /// shows that ours is already running. The core would miss two such packets. One is a
+    /// confirmation that we were removed. The other is a message with a term above 0, which we drop
+    /// if its sender has another list of initial members.
     pub(super) fn veto<T, D>(&self, envelope: &Envelope<&[u8]>) -> Option<Message<T, D>> {
         let is_running = match &envelope.content {
             Content::Raft(message) => message.term > 0,

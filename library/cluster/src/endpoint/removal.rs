@@ -69,9 +69,9 @@ pub(super) fn shows_removal(status: &Status, id: ReplicaID) -> bool {
     }
 }
 
-/// Whether we should send a removal notice to replica `id`, which says that it has no leader in
-/// `term`. Only a leader of `term` or later may, because a follower or a deposed leader may not
-/// have heard yet that the replica was added.
+/// Whether we should tell replica `id` that it was removed, after it has reported having no leader
+/// in `term`. We only do that if we lead in `term` or later, because a follower or a deposed leader
+/// may not have heard yet that the replica was added.
 pub(super) fn owes_notice(status: &Status, id: ReplicaID, term: Term) -> bool {
     let is_leader = matches!(status.role, Role::Leader { .. });
     is_leader && status.term >= term && !status.is_changing && shows_removal(status, id)

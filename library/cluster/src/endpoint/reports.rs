@@ -18,8 +18,8 @@ pub(crate) struct Report {
     pub(super) applied: Index,
     /// Whether the replica has applied all that it knows to be committed, and is not stopping.
     pub(super) keeps_up: bool,
-    /// The replica's term, if it has been a member and has no leader. It may have been
-    /// [removed](super::removal).
+    /// The replica's term, if it has been a member and now has no leader. Such a replica may have
+    /// been [removed](super::removal) without hearing of it, so the leader checks.
     pub(super) leaderless_in: Option<Term>,
     /// Whether the replica may be a [spare](crate::calls::spares).
     pub(super) is_idle: bool,
@@ -89,8 +89,8 @@ impl Reports {
     }
 
     /// Whether all these `peers` have run release 0.5 at the same time, after which none may be
-    /// rolled back. `was_so` is the previous result. Once that is true, a member that is down does
-    /// not make it false again.
+    /// rolled back. `was_so` is the previous result. Once the result is true, it stays true while a
+    /// member is down, and only turns false if we hear from a member on release 0.4.
     pub(super) fn have_upgraded(&self, peers: &BTreeSet<ReplicaID>, was_so: bool) -> bool {
         if was_so {
             return self.latest.values().all(|heard| heard.report.is_some());

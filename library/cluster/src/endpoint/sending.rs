@@ -49,8 +49,8 @@ impl Endpoint {
         }
     }
 
-    /// Sends what we have held back from the spares for long enough, and the heartbeats for the
-    /// followers whose callers are waiting for the latest commit.
+    /// Sends the appends that we have held back from the spares for long enough. Also sends a
+    /// heartbeat to each follower whose callers are waiting to hear of the latest commit.
     pub(super) fn send_due_appends(
         &mut self, status: &Status, has_proposals: bool, is_stopping: bool, now: Instant,
     ) {

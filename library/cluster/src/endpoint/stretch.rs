@@ -21,8 +21,8 @@ use crate::protocol::stats::{Measurement, PeerStats};
 use little_raft::{Hint, ReplicaID, Status};
 use std::time::{Duration, Instant};
 
-/// How long we wait for a delay to come back. Snapshots that are further apart may each cause an
-/// election, which does no harm at that rate.
+/// How long we remember a slow iteration, in case another one follows. Snapshots that are further
+/// apart may each cause an election, which does no harm at that rate.
 const MEMORY: Duration = Duration::from_secs(600);
 /// An iteration counts as this many writes. `Timeouts` leaves room for the several fsyncs that a
 /// leader may need in a row, and an iteration already includes those fsyncs.
@@ -43,7 +43,8 @@ pub(super) struct Stretch {
     /// The longest delay that has ended. We only use it to recognize a delay that comes back, and
     /// it does not stretch the timeout by itself.
     past: Peak,
-    /// The longest delay that has come back.
+    /// The longest delay that has happened more than once. It keeps the timeout stretched for
+    /// `MEMORY`.
     recurring: Peak,
 }
 

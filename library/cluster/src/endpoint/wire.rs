@@ -54,8 +54,8 @@ pub(super) enum Content<B> {
     Call(PeerMessage),
 }
 
-/// What follows the envelope of a `Content::Introduction`. We send it there because release 0.4
-/// ignores bytes after an envelope, whereas it would warn of a new variant of [`Content`].
+/// What follows the envelope of a `Content::Introduction`. We put this data after the envelope
+/// because release 0.4 ignores such bytes, whereas it would warn of a new variant of [`Content`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Introduction {
     pub(super) report: Report,
@@ -66,7 +66,7 @@ pub(super) struct Introduction {
 /// handed over so that the receiver can make the change.
 #[derive(Serialize, Deserialize)]
 pub(super) struct DelegatedChange {
-    /// The sender's commit index. It has derived the change from the members at that index.
+    /// The sender's commit index. The sender derived the change from the members at that index.
     pub(super) commit: Index,
     pub(super) voters: BTreeSet<ReplicaID>,
     pub(super) learners: BTreeSet<ReplicaID>,
@@ -178,8 +178,8 @@ pub(super) fn pack(
     Ok(packet)
 }
 
-/// Decodes the user's types in the message of a `packet`, and notes the bytes of its entries. `rest` is
-/// what follows the envelope.
+/// Decodes the user's types in the message of a `packet`. The bytes of its entries go into
+/// `encodings`, so that we need not encode them again. `rest` is what follows the envelope.
 pub(super) fn unpack<T, D>(
     packet: &Bytes, message: Message<Encoded<&[u8]>, ()>, rest: &[u8], unchecked: &[&str],
     encodings: &mut Encodings,

@@ -54,8 +54,9 @@ impl<S: Store> Handle<S> {
         self.cursor_with(feed.boundary(number))
     }
 
-    /// The number of the event that follows a cursor, as for a command that [trims](Feed::trim_before)
-    /// what a reader has handled. It checks the cursor against this replica's feed.
+    /// The number of the event that follows `cursor`, after checking the cursor against this
+    /// replica's feed. Use the number in a command that [trims](Feed::trim_before) what a reader
+    /// has handled.
     ///
     /// # Errors
     /// [`Error::Restored`] if the number belongs to other events, [`Error::NotCurrent`] if this replica
@@ -106,8 +107,8 @@ impl<S: Store> Handle<S> {
         viewpoint.continues(cursor, &excerpt)?.then_some(cursor.number).ok_or(Error::NotCurrent)
     }
 
-    /// Not part of the public API. Like [`follow`](Self::follow), for a feed of any kind. `read` returns
-    /// [`Error::NotCurrent`] to be called again after the next change.
+    /// Not part of the public API. Like [`follow`](Self::follow), for a feed of any kind. If `read`
+    /// returns [`Error::NotCurrent`], we call it again after the next change.
     #[doc(hidden)]
     pub fn follow_with<E: Send + 'static>(
         &self, read: impl Fn(&S, Lookup) -> Result<Excerpt<E>, Error> + Send + Sync + 'static,

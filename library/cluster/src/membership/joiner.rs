@@ -218,8 +218,8 @@ impl Joiner {
         let presence = if other.is_some_and(|other| self.consents_to(other)) {
             Presence::Consenting
         } else {
-            // Only show our plan to a sender with our token. A sender on release 0.4 would not
-            // compare the tokens itself.
+            // Only show our bootstrap plan to a sender with the same cluster token. We have to
+            // check that here, because a sender on release 0.4 does not compare tokens.
             let is_willing = request.token == self.token && self.objection(now).is_none();
             let plan = if is_willing { self.plan.clone() } else { None };
             if let Some((own, other)) = plan.as_ref().zip(other) {

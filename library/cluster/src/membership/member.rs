@@ -301,9 +301,9 @@ impl LocalMember {
         self.has_changed |= replace(known, merged) != merged;
     }
 
-    /// Updates the committed membership. If we were removed, this also fences us, but not while
-    /// `awaits_writes` says that callers are still waiting for outcomes. Our log must be durable up
-    /// to `last`, and applied up to an entry of `applied_term`.
+    /// Updates the committed membership, and fences us if we were removed. If `awaits_writes` is
+    /// set, we put the fencing off, so that our callers still get their outcomes. Our log must be
+    /// durable up to `last`, and applied up to an entry of `applied_term`.
     pub(crate) fn on_status(
         &mut self, status: &Status, applied_term: Term, last: LogId, awaits_writes: bool,
         now: Instant,

@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 /// At this rate, housekeeping takes well under a hundredth of a busy replica's time.
 const MAX_INTERVAL: Duration = Duration::from_millis(10);
-/// The interval is at most the election timeout divided by this number. That way, an iteration that
-/// is slow enough to stretch the timeout always gets its housekeeping.
+/// The time between two housekeepings is at most the election timeout divided by this number. So an
+/// iteration that is slow enough to stretch the timeout always ends with housekeeping, which is
+/// where we stretch it.
 const INTERVALS_PER_ELECTION: u32 = 50;
 
 pub(crate) struct Housekeeping {

@@ -35,7 +35,8 @@ pub(crate) struct Notes {
 struct Latest {
     update: NoteUpdate,
     got_at: Instant,
-    /// When we first and last heard from the note's process, which has run for all that time.
+    /// When we first and last heard from the process that published the note. That process has run
+    /// for the whole period.
     heard: RangeInclusive<Instant>,
 }
 
@@ -79,7 +80,8 @@ impl Notes {
         Some(NoteUpdate { age: now - *got_at, ..update.clone() })
     }
 
-    /// Takes note of the incarnation that a peer's packet comes from.
+    /// Records which run of a peer a packet comes from. If the peer has restarted, we drop its
+    /// note, because it may now run another release.
     pub(crate) fn on_incarnation(&mut self, from: ReplicaID, number: usize) {
         if self.incarnations.get(&from).is_none_or(|known| *known < number) {
             self.incarnations.insert(from, number);

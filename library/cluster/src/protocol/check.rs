@@ -57,8 +57,8 @@ pub(crate) struct DigestReport {
     pub(crate) is_lossy: bool,
 }
 
-/// What a replica adds to its report if its scan was unusual. This follows the message in its
-/// packet, where 0.4 ignores it.
+/// What a replica adds to its digest report if its scan has failed, or if two loads of its state
+/// differ. It is encoded after the message, where release 0.4 ignores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ScanRemarks {
     /// Whether the sender has skipped the round because its scan failed.

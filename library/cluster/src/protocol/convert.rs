@@ -5,7 +5,8 @@ use little_raft::{Body, Entry, Index, LogUpdate, Message, Snapshot};
 use little_raft_codec::CodecError;
 use std::sync::Arc;
 
-/// `transitions` converts the transitions of the entry at an index.
+/// Converts an update to other types. `transitions` converts the transitions of the entry at an
+/// index, and `state` the data of a snapshot.
 pub(crate) fn convert_update<T, D, NewT, NewD>(
     update: LogUpdate<T, D>,
     transitions: impl FnMut(Index, &Entry<T>) -> Result<Vec<NewT>, CodecError>,

@@ -28,8 +28,8 @@ pub(crate) struct Header {
     pub(crate) quorum_since: Option<u64>,
     /// The nominees. They only accompany a snapshot, which may replace the entry that named them.
     pub(crate) nominations: Option<Nominations>,
-    /// Only sent with an append or its response. It is encoded after the message, where release 0.4
-    /// ignores it.
+    /// Our view of the upgrade to 0.5, and whether we are idle. Only appends and their responses
+    /// have a trailer. It is encoded after the message, where release 0.4 ignores it.
     #[serde(skip)]
     pub(crate) trailer: Option<Trailer>,
 }

@@ -35,7 +35,8 @@ pub(crate) struct Encodings {
 pub(crate) struct Proposed {
     /// The ID and the encoded bytes of each request, in order.
     pub(crate) requests: VecDeque<(u64, Bytes)>,
-    /// Returns the ID of a transition, if it is an `Attempt` of those callers.
+    /// Returns the ID of a transition, or `None` if it is not an `Attempt` with the request type of
+    /// our `Callers`.
     pub(crate) id_of: fn(&dyn Any) -> Option<u64>,
 }
 
@@ -44,7 +45,8 @@ impl Encodings {
         self.entries.insert(key(index, entry), bytes);
     }
 
-    /// Removes the bytes of an entry's transitions, or else encodes them.
+    /// Returns the bytes of an entry's transitions. We take them out of the cache if they are
+    /// there, and otherwise encode them.
     pub(crate) fn take<T: Serialize + DeserializeOwned + 'static>(
         &mut self, index: Index, entry: &Entry<T>,
     ) -> Result<Vec<Bytes>, CodecError> {

@@ -63,8 +63,9 @@ pub(crate) enum PeerMessage {
     CheckRequest(Urgency),
     /// Asks again for the report of the round at this index.
     DigestRequest(Index),
-    /// The sender's digest for a consistency check. It goes to the leader, or to all members if it
-    /// names varying fields.
+    /// The sender's digest for a consistency check. It goes to the leader. If it names fields that
+    /// differ between two loads of the state, it goes to all members, so that they all leave those
+    /// fields out of their next digest.
     DigestReport {
         report: DigestReport,
         order: FieldDigests,

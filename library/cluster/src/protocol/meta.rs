@@ -160,8 +160,9 @@ impl GroupID {
 
     /// The term before the group's first election. Terms serve as fencing tokens, so they must
     /// exceed every term that an earlier group has used, even after its last backup. The time in
-    /// milliseconds is high enough, because no group holds an election every millisecond. The time
-    /// does not fit into 32 bits, though, so those machines count the seconds since 2026.
+    /// milliseconds is high enough, because no group holds an election every millisecond. That
+    /// number is too large for a `Term` on a 32-bit machine, so there we count the seconds since
+    /// 2026.
     pub(crate) fn initial_term(self) -> Term {
         const START_OF_2026: u64 = 1_767_225_600;
         let seconds = (self.created_at() / 1000).saturating_sub(START_OF_2026);

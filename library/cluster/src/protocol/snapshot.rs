@@ -118,7 +118,8 @@ impl SnapshotData {
         self.location.is_some()
     }
 
-    /// Whether the snapshot of a `State` begins with a loss mark.
+    /// Whether the snapshot of a `State` begins with the `LOSS_MARK`, which flags the state as
+    /// lossy.
     pub(crate) fn has_loss_mark(&self) -> io::Result<bool> {
         let mut start = Vec::new();
         self.reader(0).take(1).read_to_end(&mut start)?;
@@ -179,8 +180,8 @@ pub(crate) fn write_to_memory(
     Ok((SnapshotData::in_memory(memory.into_inner()), loss))
 }
 
-/// Writes a snapshot and its checksum from the current position on. We hash what the file returns
-/// afterwards.
+/// Writes a snapshot at the file's current position, followed by its checksum. We compute the
+/// checksum by reading the written bytes back from the file.
 pub(crate) fn write_to_file(
     writer: SnapshotWriter, meter: Meter, file: &mut dyn Medium,
 ) -> io::Result<Option<Loss>> {

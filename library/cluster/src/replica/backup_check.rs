@@ -23,7 +23,8 @@ impl Shared {
         })
     }
 
-    /// Blocks until a new round has confirmed our data, if the store needs that.
+    /// Blocks until a new round has confirmed our data. Returns at once if the consistency check is
+    /// off, or the store does not depend on it to notice corrupt data.
     pub(crate) fn confirm_backup(&self) -> Result<(), Error> {
         let has_checks = self.config.consistency_check_interval.is_some();
         if !has_checks || !relies_on_scans(&*self.state.read(self.config.deadline())?) {

@@ -27,9 +27,10 @@ pub(super) struct Packer {
     /// What our headers say about us.
     stats: PeerStats,
     pub(super) trailer: Trailer,
-    /// The longest time between two full headers to the same peer.
+    /// The longest time between two headers with `stats` to the same peer. The headers in between
+    /// leave them out, to save work.
     interval: Duration,
-    /// When each peer needs its next full header.
+    /// When each peer next needs a header with `stats`.
     full_header_at: RefCell<BTreeMap<ReplicaID, Instant>>,
 }
 
@@ -49,7 +50,7 @@ impl Packer {
     }
 
     /// Sets the stats for our headers. With `are_news`, each peer gets them with our next packet,
-    /// rather than with its next periodic full header.
+    /// rather than when its `interval` is over.
     pub(super) fn set_stats(&mut self, stats: PeerStats, are_news: bool) {
         self.stats = stats;
         if are_news {
@@ -73,8 +74,9 @@ impl Packer {
         })
     }
 
-    /// Whether this peer is due a full header. If so, we assume that the caller sends one, and
-    /// restart the peer's interval.
+    /// Whether our next header to this peer has to include the stats. If so, we assume that the
+    /// caller sends them, and restart the peer's interval. Until all members have upgraded, the
+    /// answer is always yes, because release 0.4 would take empty stats for real ones.
     fn take_full_turn(&self, to: ReplicaID) -> bool {
         let now = system::now();
         let mut full_header_at = self.full_header_at.borrow_mut();

@@ -226,8 +226,8 @@ impl StatusWatch {
         self.watched.lock().has_been_used = true;
     }
 
-    /// Whether anybody cares how soon we apply the log, apart from the open calls. A replica that is
-    /// stopping does.
+    /// Whether anybody cares how soon we apply the log, apart from the open calls. That includes a
+    /// clean stop that is in progress. Resets `has_been_used`.
     pub(super) fn take_is_in_use(&self) -> bool {
         let mut watched = self.watched.lock();
         take(&mut watched.has_been_used)
@@ -254,8 +254,8 @@ impl StatusWatch {
 }
 
 impl Watcher {
-    /// Polls the status, and is ready once `check` returns something. The caller is also woken after
-    /// `deadline`.
+    /// Polls the status, and is ready once `check` returns `Some`. Until then, we wake the caller
+    /// when the status's `summary` changes, and after `deadline`.
     pub(super) fn poll<R>(
         &mut self, context: &Context<'_>, deadline: Instant,
         check: impl FnOnce(&ReplicaStatus) -> Option<R>,

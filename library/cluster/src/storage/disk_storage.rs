@@ -72,8 +72,8 @@ impl<T, D> DiskStorage<T, D> {
     /// Call this at every start, with the same list at every replica, including those that join later.
     /// The order does not matter, and neither do later changes of the members.
     ///
-    /// You can add the call to an existing service. It then checks the list against the first entry of
-    /// the log. If that entry has been compacted, it has to trust the first list that it gets.
+    /// You can add this call to an existing service. We then check the list against the first entry
+    /// of the log. If that entry has been compacted, we have to trust the first list that we get.
     ///
     /// # Errors
     /// * [`ErrorKind::InvalidInput`] if the list is empty, or the cluster began with other members.

@@ -29,8 +29,8 @@ const FORMAT_VERSION: &str = "1";
 
 type Members = BTreeSet<ReplicaID>;
 
-/// Fails if the directory of `wal` knows of other initial members. Otherwise, makes sure that it has
-/// a record of `given`.
+/// Fails if the directory of `wal` shows that the cluster began with other members than `given`.
+/// Otherwise records `given` there, unless it is recorded already.
 pub(super) fn check_or_record(
     wal: &Wal<Bytes, Bytes>, dir: &Path, given: &Members,
 ) -> io::Result<()> {

@@ -80,7 +80,7 @@ impl Mailbox {
     }
 
     /// Makes the core run an iteration of its loop, and ask for messages, hints and requests. That
-    /// iteration includes the housekeeping.
+    /// iteration includes the periodic housekeeping, which a busy replica would otherwise skip.
     pub(crate) fn wake(&self) {
         self.is_woken.store(true, Ordering::Release);
         self.notify();

@@ -61,7 +61,7 @@ pub(crate) enum Rollout {
 #[derive(Default)]
 pub(crate) struct Gate {
     pub(crate) rollout: Rollout,
-    /// The followers that have answered us, each with the incarnation that did.
+    /// The followers that have answered us, each with the run of its process that answered last.
     followers: BTreeMap<ReplicaID, Follower>,
 }
 

@@ -114,7 +114,7 @@ impl Group {
         self.deliver(due);
     }
 
-    /// Returns how many followers get each write at once, after a streak.
+    /// Returns how many followers get each write at once, after 200 writes to warm up.
     fn prompt_followers(&mut self, round: impl Fn(usize) -> Duration) -> usize {
         for number in 0..400 {
             if number == 200 {

@@ -212,8 +212,9 @@ impl Work {
                     queue.put_back(unfinished);
                 }
             }),
-            // A restore may take arbitrarily long, so we show its progress rather than time it. We
-            // don't time a digest that calls wait for either, because it waits for the previous scan.
+            // We time the store to notice when it is stuck. But a restore may take arbitrarily
+            // long, so we show its progress instead. Nor do we time a digest that calls are waiting
+            // for, because that digest first has to wait for the previous scan.
             Work::Restore(snapshot) => applier.restore(&snapshot),
             Work::Digest(request)
                 if matches!(request.purpose, Purpose::Start | Purpose::Confirmation) =>

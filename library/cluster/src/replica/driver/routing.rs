@@ -54,8 +54,9 @@ impl Driver {
         Some(PeerMessage::DigestReport { report, order, remarks })
     }
 
-    /// Sends our answer in a round to the leader. If it names varying fields, all members get it,
-    /// including ourselves, so that the same fields are exempt everywhere in the next round.
+    /// Sends our answer in a round to the leader. If the answer names fields that differ between
+    /// two loads of our state, we send it to all members, including ourselves. That way, they all
+    /// leave the same fields out of their next digest.
     pub(super) fn send_report(&mut self, round: Index) {
         let Some(report) = self.report(round) else { return };
         if let PeerMessage::DigestReport { remarks, .. } = &report

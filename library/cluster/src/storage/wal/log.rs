@@ -55,7 +55,7 @@ pub struct Wal<T, D = Vec<u8>> {
     segments: VecDeque<Segment>,
     index: EntryIndex,
     retention: Retention,
-    /// The number of the next record. No segment begins after it.
+    /// The number of the next record. No segment's `first_record` is higher.
     next_record: u64,
     /// The number of the record that came with the latest snapshot, which also names its file.
     snapshot: Option<u64>,

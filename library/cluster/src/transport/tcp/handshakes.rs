@@ -36,7 +36,8 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    /// Makes room for a new connection. Returns its stage, which its thread has to advance.
+    /// Registers a new connection, and closes another if too many are in their handshake. Returns
+    /// the new connection's stage, which the connection's thread has to advance.
     pub(super) fn add(
         &mut self, socket: &Arc<dyn Stream>, sender: Option<IpAddr>,
     ) -> Arc<Mutex<Stage>> {

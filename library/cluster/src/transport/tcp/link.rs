@@ -156,8 +156,9 @@ impl Link {
         true
     }
 
-    /// Makes the dialer the only writer again. Returns what it has to write to the socket first,
-    /// which is already encrypted.
+    /// Stops the replicas from writing to the socket directly, so that the dialer's thread is the
+    /// only writer again. Returns the bytes that they left unsent. Those are already encrypted, and
+    /// have to be written first.
     pub(super) fn reclaim_socket(&self, state: &mut MutexGuard<'_, LinkState>) -> Vec<u8> {
         state.idle_socket = None;
         self.changed.wait_while(state, None, |state| state.is_replica_writing);

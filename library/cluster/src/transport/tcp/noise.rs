@@ -29,7 +29,8 @@ pub(super) const UNKNOWN_SECRET: &str =
 const PROTOCOL: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 /// The size of either handshake message: a 32-byte public key, and a 16-byte authentication tag.
 const HANDSHAKE_BYTES: usize = 48;
-/// What takes the place of message 2 if the acceptor cannot decrypt message 1.
+/// What the acceptor sends in place of its handshake message if none of its secrets decrypts the
+/// dialer's message.
 const REFUSAL: [u8; HANDSHAKE_BYTES] = [0; HANDSHAKE_BYTES];
 const LENGTH_BYTES: usize = size_of::<u16>();
 const TAG_BYTES: usize = 16;
@@ -135,7 +136,8 @@ pub fn send_encrypted(socket: &dyn Stream, secret: &[u8; 32], content: &[u8]) ->
 pub(super) struct Keys(Arc<Mutex<TransportState>>);
 
 impl Keys {
-    /// Returns `content` as records, which must be the next thing that is written to the socket.
+    /// Encrypts `content` as length-prefixed Noise messages. They must be the next thing that is
+    /// written to the socket, because the peer has to decrypt all messages in order.
     pub(super) fn encrypt(&self, content: &[u8]) -> Vec<u8> {
         const OVERHEAD: usize = LENGTH_BYTES + TAG_BYTES;
         let Keys(noise) = self;
@@ -153,7 +155,7 @@ impl Keys {
         records
     }
 
-    /// Returns the length of the content.
+    /// Decrypts one Noise message into `content`, and returns the length of the plaintext.
     fn decrypt(&self, message: &[u8], content: &mut [u8]) -> io::Result<usize> {
         let Keys(noise) = self;
         let mut noise = noise.lock();
@@ -203,7 +205,7 @@ impl<'a> Encrypted<'a> {
         Ok(true)
     }
 
-    /// Returns false at the end of the stream.
+    /// Reads more encrypted bytes from the socket. Returns false at the end of the stream.
     fn receive_more(&mut self) -> io::Result<bool> {
         self.received.copy_within(self.encrypted.clone(), 0);
         self.encrypted = 0..self.encrypted.len();

@@ -131,8 +131,8 @@ impl Tls {
     }
 
     /// Registers an address at which peers dial us. From now on, we refuse a renewed certificate
-    /// that is not valid for it. If the current certificate is not, we only warn, because a host
-    /// without peers still works.
+    /// that is not valid for this address. If the current certificate is not valid for it, we only
+    /// warn, because a host without peers still works.
     pub(super) fn serve_at(&self, address: &str) {
         self.current.lock().addresses.insert(address.into());
         for warning in self.warnings() {
