@@ -56,8 +56,8 @@ pub struct Config {
     /// development only, so it comes from the command line and cannot be set in the file.
     #[serde(skip)]
     pub bootstraps: bool,
-    /// Whether the node serves other machines even if it cannot authenticate clients. This comes
-    /// from the command line too.
+    /// Whether the node serves other machines even if it cannot authenticate clients. Only the
+    /// command line can set this, and not the file.
     #[serde(skip)]
     pub allows_anonymous_clients: bool,
     /// etcd's `--initial-cluster-token`. Nodes only create an empty cluster together if they have the
@@ -69,9 +69,10 @@ pub struct Config {
     pub release: u32,
     /// Where the data goes. Each node uses a subdirectory named after itself.
     pub data_directory: PathBuf,
-    /// Whether this is a translation of etcd's flags. Those have no IDs, so each new member gets the
-    /// one that [`id_at`] derives from its address. And a node may be renamed, so its subdirectory is
-    /// always `kv`. Without `tls`, the peer URLs have said `http://`, so the network is trusted.
+    /// Whether this configuration was translated from etcd's flags, which changes three things. The
+    /// flags have no IDs, so [`id_at`] derives a new member's ID from its address. A node may be
+    /// renamed, so its subdirectory is always `kv`. And without `tls` we trust the network, because
+    /// the user has chosen `http://` peer URLs.
     #[serde(skip)]
     pub replaces_etcd: bool,
     /// Turns off the JSON API, REST and the status page. Health checks and metrics stay.
@@ -103,7 +104,8 @@ pub struct Config {
     pub etcd_version: String,
     /// Limits on requests, memory and the size of the store.
     pub limits: Limits,
-    /// The certificates. Without them, nodes beyond loopback need a shared secret in `RAFT_SECRET`.
+    /// The TLS certificates. Without them, nodes that listen on other addresses than loopback need
+    /// a shared secret in `RAFT_SECRET`.
     pub tls: Option<Tls>,
     /// Separate certificates for the client port. They work with or without `tls`.
     pub client_tls: Option<ClientTls>,
@@ -564,8 +566,8 @@ pub fn without_port(address: &str) -> &str {
     }
 }
 
-/// Whether `host` only has characters that occur in host names and IP addresses. None of them means
-/// anything to a terminal, or inside a quoted string.
+/// Whether `host` only has characters that occur in host names and IP addresses. Such a host is
+/// safe to print to a terminal, or to paste into a quoted string.
 pub fn is_host(host: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:[]%".contains(&byte);
     !host.is_empty() && host.bytes().all(is_allowed)

@@ -79,12 +79,13 @@ pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
     Ok(Some(NodeData { id, replica, contents: Some(Contents::of(store)) }))
 }
 
-/// Writes a backup with all that the most up-to-date of these data directories has. This needs room
-/// for a copy of its store beside `file`.
+/// Writes a backup from the most up-to-date of these data directories. This needs room for a copy
+/// of the store beside `file`.
 ///
 /// # Errors
-/// Fails if a directory is corrupt or in use, if they do not satisfy `recovery`, or if `file`
-/// cannot be written. The backup of another cluster is only replaced if you `may_overwrite` it.
+/// Fails if a directory is corrupt or in use, if the directories do not satisfy `recovery`, or if
+/// `file` cannot be written. The backup of another cluster is only replaced if you `may_overwrite`
+/// it.
 pub fn recover(
     dirs: &[PathBuf], recovery: Recovery, file: &Path, may_overwrite: bool,
 ) -> io::Result<Contents> {

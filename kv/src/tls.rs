@@ -74,9 +74,9 @@ pub(crate) fn open(files: &TlsFiles) -> io::Result<Tls> {
 /// Returns the current TLS configuration of the client port.
 pub(crate) type ServerConfigs = Box<dyn Fn() -> ServerConfig + Send + Sync>;
 
-/// Sets up TLS for the client port of the node `name`, if it is configured. If that port shares its
-/// certificate files with the Raft port, it only picks up a renewed certificate once `peers`, the
-/// Raft port's TLS, has accepted it.
+/// Sets up TLS for the client port of the node `name`, if it is configured. `peers` is the Raft
+/// port's TLS. If the two ports share their certificate files, the client port only switches to a
+/// renewed certificate after `peers` has accepted that certificate.
 pub(crate) fn open_for_clients(
     config: &Config, name: &str, peers: Option<&Tls>,
 ) -> io::Result<Option<ServerConfigs>> {

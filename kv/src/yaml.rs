@@ -8,9 +8,9 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
-/// Enough for thousands of nodes.
+/// The size limit for a configuration file, which leaves room for thousands of nodes.
 const MAX_BYTES: u64 = 1 << 20;
-/// Our deepest setting is at level five.
+/// How deeply the YAML may be nested. Our deepest setting is at level five.
 const MAX_DEPTH: usize = 16;
 
 /// Reads the text of a configuration file.
@@ -35,7 +35,7 @@ pub(crate) struct YamlError {
 
 pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     let budget = serde_saphyr::budget! { max_depth: MAX_DEPTH };
-    // Templates often put all values in quotes.
+    // Templates often put all values in quotes, so we accept quoted numbers and booleans.
     let options =
         serde_saphyr::options! { budget: budget, with_snippet: false, coerce_quoted_scalars: true };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| YamlError {

@@ -78,15 +78,16 @@ pub trait Cluster<T, D = Vec<u8>> {
 
     /// Removes from `pending` the transitions that you could not send, and returns them. They are
     /// abandoned with [`ConflictWithLeader`](crate::TransitionAbandonedReason::ConflictWithLeader).
-    /// Called before they enter the log, where one that cannot be sent would block all later ones.
+    /// This is called before the transitions enter the log, because an entry that cannot be sent
+    /// would block all later entries.
     fn refuse_transitions(&mut self, _pending: &mut Vec<T>) -> Vec<T> {
         Vec::new()
     }
 
-    /// Returns the bytes of the entries that you have sent or received in this iteration, in any form
-    /// that your storage knows. The replica passes them to
-    /// [`Storage::register_encodings`](crate::Storage::register_encodings), so that an entry need not
-    /// be encoded twice.
+    /// Returns the bytes of the entries that you have sent or received in this iteration, in any
+    /// form that your storage can read. The replica passes the bytes to
+    /// [`Storage::register_encodings`](crate::Storage::register_encodings), so that an entry need
+    /// not be encoded twice.
     fn get_encodings(&mut self) -> Box<dyn std::any::Any> {
         Box::new(())
     }
@@ -98,10 +99,11 @@ pub trait Cluster<T, D = Vec<u8>> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Hint {
-    /// The replica's process is gone: its connection was closed, and new ones are refused. Keep
-    /// repeating the hint for as long as that is the case. If a quorum of the voters gets this hint
-    /// about their leader, they elect a new one without waiting for the election timeout. A
-    /// minority cannot start an election this way. A leader gives up a transfer to that replica.
+    /// Another replica's process is gone: its connection was closed, and new connections are
+    /// refused. Keep repeating the hint for as long as that is the case. If a quorum of the voters
+    /// gets this hint about their leader, they elect a new one without waiting for the election
+    /// timeout. A minority cannot start an election this way. A leader aborts any leadership
+    /// transfer to the replica that is down.
     Down(ReplicaID),
     /// There is a new connection to the replica, so earlier messages may never have arrived. If one
     /// of them was a snapshot, the leader sends it again.

@@ -101,7 +101,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.lead();
     }
 
-    /// Begins one round of an election. The round for real votes starts a new term (§5.2), and our
+    /// Begins a pre-vote or a real election. Only a real election starts a new term (§5.2), and our
     /// own vote only counts once it is durable; see [`persisted`](Self::persisted). The election
     /// timer keeps running, so we try again if this attempt fails.
     pub(crate) fn campaign(&mut self, pre_vote: bool, early: bool) {
@@ -123,8 +123,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Grants our vote, at most once per term, if the candidate's log is at least as up-to-date
-    /// (§5.4.1) as both our log and `floor`, which covers any entries that we lost with our data. A
-    /// pre-vote asks about the next term, in which we have not voted.
+    /// (§5.4.1) as our own. It must also reach `floor`, so that it has any entries that we
+    /// acknowledged and then lost with our disk. A pre-vote asks about the next term, in which we
+    /// have not voted.
     pub(crate) fn on_request_vote(&mut self, from: ReplicaID, last: LogId, pre_vote: bool) {
         let may_vote = pre_vote || self.voted_for.is_none_or(|id| id == from);
         if may_vote && last >= self.log.last().max(self.floor) {

@@ -185,14 +185,15 @@ pub trait Storage<T, D = Vec<u8>>: Send {
     fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>>;
 
     /// Makes the update durable before returning, which on a disk means an fsync. If the machine
-    /// crashes in the middle, either all of the update must survive or none of it. While a replica
-    /// that has started empty catches up, `term` is 0, although its entries have later terms.
+    /// crashes in the middle, either all of the update must survive or none of it. Don't reject an
+    /// update whose `term` is 0 although its entries have later terms. A replica that started empty
+    /// persists the term 0 until it has caught up.
     ///
     /// # Errors
     /// Fail unless you are certain that the update is durable.
     fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()>;
 
-    /// Gets the result of [`Cluster::get_encodings`](crate::Cluster::get_encodings) in each iteration,
-    /// before any `persist`.
+    /// Receives the result of [`Cluster::get_encodings`](crate::Cluster::get_encodings) in each
+    /// iteration, before any `persist`.
     fn register_encodings(&mut self, _encodings: Box<dyn std::any::Any>) {}
 }

@@ -57,8 +57,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 // would qualify, which is why we also require this term's first entry.
                 let needed = self.commit.saturating_sub(self.max_inflight).max(*since);
                 let recent = self.now.saturating_sub(*self.election_timeout.end());
-                // A recovering peer only counts once it has reached its floor. Until then, a
-                // restart would make it begin its recovery again.
+                // A peer that lost its data only counts once its log has reached its floor, the
+                // entry that covers all that it lost. Until then, a restart would make the peer
+                // begin its recovery again.
                 let floor = |it: &Progress| it.floors.values().fold(needed, |a, b| b.index.max(a));
                 let is_ready = |it: &Progress| it.matched >= floor(it) && it.acked_at >= recent;
                 let counts = |id| peers.get(&id).map_or(id == self.id, is_ready);
@@ -108,8 +109,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         matches!(self.role, Recovering { .. }) || self.log.last() < self.floor
     }
 
-    /// Starts the recovery, unless we have loaded a term from the storage. With a storage, we only
-    /// found a new cluster if all initial voters are empty, so one surviving disk prevents a second
+    /// Starts to recover any lost data from the other replicas, unless we have loaded a term from
+    /// the storage. If the others are empty too, we found a new cluster instead. With a storage,
+    /// all initial voters must be empty for that, so that one surviving disk prevents a second
     /// cluster. Without a storage, an empty majority is enough.
     pub fn recover_if_empty(&mut self, has_storage: bool) {
         let 0 = self.term else { return };
@@ -123,7 +125,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.role = Recovering { nonce: self.random.random(), awaited: others, spare };
     }
 
-    /// Founds the cluster if enough replicas are empty, and otherwise asks the rest again.
+    /// Founds the cluster if enough replicas are empty. Otherwise, asks the rest again for our
+    /// floor: the entry that our log must reach to cover all that we may have lost.
     pub(crate) fn ask_for_floor(&mut self) {
         let Recovering { nonce, awaited, spare } = self.role.clone() else { return };
         self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
@@ -136,19 +139,21 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Handles a message while we have no floor.
+    /// Handles a message while we wait to learn our floor: the entry that our log must reach to
+    /// cover all that we may have lost.
     pub(crate) fn await_floor(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Recovering { nonce: ours, awaited, .. } = &mut self.role else { return };
-        // Run `ask_for_floor` at the next tick: this may be the last response that we need, or come
-        // from a leader that can give us a floor.
+        // Run `ask_for_floor` at the next tick. This message may be the last response that we need
+        // to found the cluster, or it may come from a leader whom we can now ask.
         self.heartbeat_at = self.now;
         match body {
             Body::Recovered { nonce, .. } if nonce != *ours => {}
             Body::Recovered { floor, .. } if floor.term == 0 => _ = awaited.remove(&from),
             Body::Recovered { floor, .. } => self.resume(floor),
-            // A leader that runs release 0.4 does not understand `Recover`. We recognize it by its
-            // odd timestamps, since ours are even. Its `prev` serves as the floor, because it
-            // covers everything that we have acknowledged to that leader.
+            // A leader that runs release 0.4 does not understand `Recover`. We recognize such a
+            // leader by an odd `sent_at`, because later releases only send even ones. We take
+            // `prev` as our floor, because `prev` covers everything that we have acknowledged to
+            // that leader.
             Body::Append { prev, sent_at, .. } if sent_at.as_nanos() % 2 == 1 => self.resume(prev),
             // The sender may be a member that was added later. We ask it too, so that we don't
             // found a new cluster if it has a log.
@@ -156,19 +161,22 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Ends the wait for a floor, and becomes a follower. We may have voted in this term before we
-    /// lost our data, so we record a vote for ourselves, which keeps us from voting again.
+    /// Becomes a follower, now that we know that our log must reach `floor` to cover what we lost.
+    /// We may have voted in this term before we lost our data, so we record a vote for ourselves,
+    /// which keeps us from voting again.
     fn resume(&mut self, floor: LogId) {
         self.floor = floor;
         self.voted_for = (self.term > 0).then_some(self.id);
         self.role = Follower;
     }
 
-    /// Sends a recovering replica its floor, if we know one. It keeps asking until it gets one.
+    /// Sends a recovering replica its floor: an entry at or after every entry that it may have
+    /// acknowledged. If we know no such entry yet, we don't respond, and the replica asks again.
     pub(crate) fn on_recover(&mut self, from: ReplicaID, nonce: u64) {
         let last = self.log.last();
-        // If we and the sender are the only voters, we are in every quorum, so our log is a valid
-        // floor. The exception is a joint membership in which the sender alone forms one side.
+        // If we and the sender are the only voters, we are in every quorum, so our log has every
+        // committed entry, and our last entry can be the sender's floor. The exception is a joint
+        // membership in which the sender alone forms one side.
         let Membership { voters, outgoing, .. } = &**self.log.membership();
         let is_pair = voters | outgoing == [self.id, from].into() && !self.is_recovering();
         if last.term == 0 || (is_pair && ![voters, outgoing].contains(&&[from].into())) {
@@ -176,8 +184,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
         let Leader { peers, .. } = &mut self.role else { return };
         let Some(peer) = peers.get_mut(&from) else { return };
-        // For a new nonce, the floor is our next entry, so we append an empty one right away. We
-        // respond to a later request, once that entry is committed.
+        // A new nonce means a new recovery. Its floor is our next entry, so we append an empty
+        // entry right away. The sender keeps asking, and we respond once that entry is committed.
         match *peer.floors.entry(nonce).or_insert(LogId { index: last.index + 1, ..last }) {
             it if it > last => _ = self.propose(Arc::default()),
             it if it.index <= self.commit => self.send(from, Body::Recovered { nonce, floor: it }),

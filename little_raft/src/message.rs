@@ -225,10 +225,10 @@ pub enum Role {
     #[non_exhaustive]
     Leader { since: Index, peers: BTreeMap<ReplicaID, Progress>, transferee: Option<ReplicaID> },
     /// Has started without data, and takes no part until it learns how far its log must reach to
-    /// cover what it may have lost. `awaited` are the replicas that have not reported being empty
-    /// too. Once at most `spare` of them remain, it founds a new cluster instead. `spare` is `None`
-    /// if it must never do that, because it is joining or has a part of a log. Responses must echo
-    /// `nonce`, so that it can ignore those to an earlier start.
+    /// cover what it may have lost. `awaited` holds the other replicas that have not reported being
+    /// empty. Once at most `spare` of them remain, this replica founds a new cluster instead. A
+    /// replica that is joining, or has part of a log, must never found one, so its `spare` is
+    /// `None`. Responses must echo `nonce`, which tells them from responses to an earlier start.
     #[non_exhaustive]
     Recovering { nonce: u64, awaited: BTreeSet<ReplicaID>, spare: Option<usize> },
 }
@@ -255,8 +255,8 @@ pub struct Progress {
     /// If a snapshot is on its way to the peer, when it was sent (§7). The peer only gets
     /// heartbeats until it has installed the snapshot.
     pub snapshot_sent_at: Option<Duration>,
-    /// For each [recovery](Role::Recovering) of the peer in this term, by its nonce: the entry that
-    /// we have to commit without the peer before it may take part again.
+    /// The entry that the leader must commit without the peer before the peer may take part again.
+    /// There is one for each [recovery](Role::Recovering) of the peer in this term, keyed by nonce.
     pub floors: BTreeMap<u64, LogId>,
 }
 

@@ -94,9 +94,9 @@ impl Server {
         self.database.config().root_token_sha256.as_ref().is_some_and(|root| sha256(token) == *root)
     }
 
-    /// Whether we must refuse a client at `address` that has no certificate, unless `auth enable`
-    /// is in effect. That applies to a remote client if there is no root token, and anonymous
-    /// clients are not explicitly allowed.
+    /// Whether only `auth enable` could protect this node from a client at `address` that has no
+    /// certificate. If so, we refuse the client until authentication is enabled. Loopback clients
+    /// are exempt, and so is everybody if there is a root token or anonymous clients are allowed.
     pub(crate) fn is_unprotected_from(&self, address: IpAddr) -> bool {
         let config = self.database.config();
         !address.is_loopback()
@@ -195,8 +195,8 @@ impl Auth for Arc<Server> {
             return Err(Status::unknown(NO_PASSWORD));
         }
         let user = user.unwrap_or_default();
-        // A snapshot imported from etcd may have users with an empty password. They must not log
-        // in.
+        // A snapshot imported from etcd may have users with an empty password. Anybody could log in
+        // as such a user, so we refuse an empty password.
         if password.is_empty() {
             return Err(Status::invalid_argument(WRONG_PASSWORD));
         }

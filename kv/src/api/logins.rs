@@ -17,7 +17,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// More than a person mistypes in a [`WINDOW`], and a hundredth of what bcrypt alone would allow.
+/// How many logins may fail per address and user in one [`WINDOW`]. Ten is more than a person
+/// mistypes, and a hundredth of the guesses that bcrypt's slowness alone would allow.
 const MAX_FAILURES: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(60);
 
@@ -26,14 +27,15 @@ type Turn = tokio::sync::Mutex<()>;
 #[derive(Default)]
 pub(super) struct Logins {
     turns: Mutex<HashMap<IpAddr, Weak<Turn>>>,
-    /// Each entry has cost a bcrypt hash within the last [`WINDOW`], which keeps the map small.
+    /// The recent failed logins. The map stays small, because each entry took a slow bcrypt hash
+    /// within the last [`WINDOW`].
     failures: Mutex<HashMap<Guesser, Failures>>,
 }
 
 #[derive(PartialEq, Eq, Hash)]
 struct Guesser {
     address: IpAddr,
-    /// We store a hash, because the client may send a very long name.
+    /// We store a hash of the user name, because the client may send a very long name.
     name_sha256: String,
 }
 

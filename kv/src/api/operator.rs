@@ -71,7 +71,8 @@ impl Server {
         let upload = NamedTempFile::new_in(dir).map_err(unusable)?;
         let mut file = tokio::fs::File::from_std(upload.reopen().map_err(unusable)?);
         file.write_all(&first.bytes).await.map_err(unusable)?;
-        // If the first piece only has the token, we check the file's type on the second one.
+        // The first piece may carry only the token. The file then begins in the second piece, so we
+        // check the file's type there.
         if first.bytes.is_empty()
             && let Some(piece) = pieces.message().await?
         {

@@ -125,8 +125,9 @@ fn check_options(init: &Init) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if two certificates would have the same files. Whoever is handed the files of the user
-/// `apiserver` would otherwise get root's certificate. Some file systems ignore case.
+/// Fails if two certificates would have the same file name, because one would overwrite the other.
+/// For example, a user named `apiserver` could be handed root's certificate. We ignore case, as
+/// some file systems do.
 fn check_distinct(wanted: &[Wanted]) -> Result<(), Failure> {
     let mut taken = HashSet::from(["ca".to_string()]);
     for Wanted { file, common_name, hosts } in wanted {

@@ -251,7 +251,8 @@ fn fail(output: Output, failure: &Failure) -> ExitCode {
 }
 
 fn read_token(path: &Path) -> Result<String, Failure> {
-    /// Far more than any token has. The path may name a wrong file of any size.
+    /// We read at most this much, because the path may name the wrong file, of any size. Real
+    /// tokens are far shorter.
     const MAX_BYTES: usize = 4096;
     const BYTE_ORDER_MARK: char = '\u{feff}';
     let mut text = String::new();

@@ -1,7 +1,7 @@
 //! Creates a cluster, either empty or from a backup.
 //!
-//! The library creates a group once all initial members agree. An empty node consents to whatever
-//! another one with its cluster token plans, so `kv bootstrap` is a call to just one of them.
+//! The library creates a group once all initial members agree. An empty node agrees to the plan of
+//! any node that has the same cluster token, so `kv bootstrap` only has to call one node.
 
 use crate::config::{Config, NodeConfig, new_token};
 use crate::database::replica::{Plan, Replica, Shared, open_host};
@@ -40,8 +40,8 @@ pub(super) struct Started {
 
 /// Binds all Raft addresses but one, and returns that one for the library.
 ///
-/// The library decides from its own listening address whether it requires TLS or a secret, and then
-/// applies that to all ports. So if any address is not loopback, we must give it such an address.
+/// The library only requires TLS or a secret if its own address is not loopback, and applies that
+/// decision to all ports. So if we have an address that is not loopback, the library must get it.
 fn bind_further_ports(addresses: &[String]) -> io::Result<(String, Vec<TcpListener>)> {
     let bind = |address: &String| -> io::Result<TcpListener> {
         let explain = |error| io::Error::other(format!("cannot listen on {address}: {error}"));

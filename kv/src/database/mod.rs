@@ -322,7 +322,7 @@ impl Database {
         Ok(self.replica.call(Handle::keep_group).await?)
     }
 
-    /// Whether this node's data differs from that of a quorum, or of another node if no quorum agrees.
+    /// Whether this node has diverged from a quorum, or is in a dispute with other nodes.
     pub(crate) fn has_diverged(&self) -> bool {
         let Some(NodeStatus { health, .. }) = self.node_status() else { return false };
         health.phase == Phase::Diverged || health.is_disputed
@@ -341,7 +341,7 @@ impl Database {
     }
 
     /// While the returned subscription is alive, the leader sends each write to this node without
-    /// delay.
+    /// delay. An idle follower may otherwise get writes a few milliseconds late.
     pub(crate) fn stay_prompt(&self) -> Option<little_raft_cluster::Subscription> {
         self.replica.with(Handle::subscribe)
     }

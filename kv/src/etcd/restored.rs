@@ -34,8 +34,9 @@ struct Member {
     peer_urls: Vec<Url>,
 }
 
-/// If `data_dir` has a restore that is new to us, moves our own data aside, and asks the node to
-/// create its cluster from that restore.
+/// Checks whether etcd's tools have restored a snapshot into `data_dir` that we have not taken over
+/// yet. If so, moves our own data aside, and asks the node to create its cluster from that
+/// snapshot.
 ///
 /// # Errors
 /// Fails if the directory cannot be written.

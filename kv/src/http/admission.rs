@@ -43,7 +43,7 @@ impl Senders {
     }
 }
 
-/// Fails if we only serve this client with authentication, and `auth enable` is not in effect.
+/// Fails if this client may only be served after `auth enable`, and authentication is still off.
 pub(super) async fn check_port(server: &Server, client: &Client) -> Result<(), Status> {
     if !client.needs_auth_enabled {
         return Ok(());

@@ -94,8 +94,8 @@ pub(super) async fn discard(mut body: Incoming, limit: usize) {
 }
 
 /// The error for an oversized body. In gRPC, we use `RESOURCE_EXHAUSTED` like etcd. That code also
-/// means "overloaded", so we add metadata that tells the client not to retry. In HTTP, it would
-/// become 429, which invites a retry, so we use `INVALID_ARGUMENT` there.
+/// means "overloaded", so we add metadata that tells the client not to retry. In plain HTTP, that
+/// code would become 429, which invites a retry, so we use `INVALID_ARGUMENT` there.
 fn too_large(limit: usize, framing: Framing) -> Status {
     let message = format!("the request body is larger than {limit} bytes");
     if matches!(framing, Framing::Http) {

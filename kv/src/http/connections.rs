@@ -59,8 +59,9 @@ const LAST_REQUESTS: Duration = Duration::from_secs(2);
 /// The polling interval for the waits in this file, short enough that clients hardly notice it.
 /// [`check_regularly`] runs every ten ticks, because the budget expects two checks a second.
 const TICK: Duration = Duration::from_millis(50);
-/// We hand a response to the connection in pieces of this size. The connection drops the body once
-/// it has the last piece, and would count as idle while most of a large response is still unsent.
+/// We hand a response to the connection in pieces of this size. The connection counts as idle once
+/// it has taken the last piece. If a large response were one piece, the connection would look idle
+/// with most of that response still unsent.
 const PIECE: usize = 64 << 10;
 /// We warn of a refused certificate at most this often, so that a client that keeps retrying cannot
 /// flood the log. The value is arbitrary.
@@ -320,8 +321,8 @@ impl Accepted {
             }
             let connection = Arc::downgrade(activity);
             let mut caller = port.server.caller(request.headers(), common_name);
-            // We only admit this client because authentication is on. If `auth disable` ran before
-            // its request, the request would otherwise get full access without a user.
+            // We only admit this client because authentication is on. So its request must require a
+            // user, or an `auth disable` that runs just before it would give it full access.
             caller.requires_user |= needs_auth_enabled;
             let client = Arc::new(Client {
                 caller,
@@ -389,8 +390,8 @@ struct Outgoing {
     _busy: Busy,
 }
 
-/// A part of a response. As it is sent, it tells the memory budget that the client is still
-/// reading.
+/// A part of a response. Whenever some of its bytes are sent, we tell the memory budget that the
+/// client is still reading.
 struct Piece {
     bytes: Bytes,
     client: Arc<Client>,

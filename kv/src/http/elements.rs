@@ -9,12 +9,14 @@ use crate::config::Limits;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use tonic::Status;
 
-/// With nesting, a transaction may have ten times `transaction_steps` steps, and each has fewer
-/// than 25 fields. So a valid request has fewer than 250 elements per allowed step.
+/// How many elements a request may have for each step that `transaction_steps` allows. Nesting
+/// permits ten times as many steps, and a step has fewer than 25 fields, so a valid request stays
+/// below 250.
 const ELEMENTS_PER_STEP: usize = 256;
 /// The number of the field `request_txn` in a `RequestOp`.
 const NESTED_TXN: u32 = 4;
-/// The number of the field `compare` in a `TxnRequest`. The other two are its branches.
+/// The number of the field `compare` in a `TxnRequest`. The request's other two fields are its
+/// branches.
 const COMPARE: u32 = 1;
 
 fn max_elements(limits: &Limits) -> usize {
@@ -22,7 +24,8 @@ fn max_elements(limits: &Limits) -> usize {
     steps.saturating_mul(ELEMENTS_PER_STEP)
 }
 
-/// Fails if `json` has too many elements in its arrays and objects. It need not be well formed.
+/// Fails if `json` has too many elements in its arrays and objects. The JSON need not be well
+/// formed.
 pub(super) fn check_json(json: &[u8], limits: &Limits) -> Result<(), Status> {
     let mut elements = 0;
     let mut is_in_string = false;

@@ -120,8 +120,8 @@ impl Gateway {
         Gateway { grpc, methods, converting: Arc::new(Semaphore::new(CONVERTING_THREADS)) }
     }
 
-    /// Who may call the method at `path`. As in gRPC, a stream of requests reports a missing token in
-    /// its responses.
+    /// Who may call the method at `path`. Anybody may open a stream of requests, because such a
+    /// method reports a missing token in its responses, as it does in gRPC.
     pub(super) fn senders(&self, path: &str) -> Senders {
         match self.methods.get(path) {
             Some(method) if !method.is_client_streaming() => Senders::of(&grpc_path(method)),

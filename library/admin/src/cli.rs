@@ -123,9 +123,9 @@ pub fn command() -> clap::Command {
 /// name, as [`std::env::args`] does. Return the exit code from `main`.
 ///
 /// `open` gets a host's directory, and returns the store that goes with it. For a
-/// [`State`](little_raft_cluster::State), any value will do. `recover` changes that store, so return
-/// a copy if its replica should be able to run again. `restore` passes an empty, temporary
-/// directory, and tests the backup on the new store that you create there.
+/// [`State`](little_raft_cluster::State), any value will do. The command `recover` changes the
+/// store, so return a copy if the replica should be able to run again. The command `restore` passes
+/// an empty, temporary directory, and tests the backup on the new store that you create there.
 ///
 /// If Ctrl-C or SIGTERM ends the command, we first delete our temporary copies of the data.
 pub fn run<S: Store>(

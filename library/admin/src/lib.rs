@@ -1,9 +1,10 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-// `admin_dir` and `protocol` are what the two sides share. `server`, `metrics` and `metrics_port`
-// run in the program. `cli` parses a command, `online` and `offline` carry it out, and `display` prints the
-// result, with `text`. `signals` ends a process that is interrupted.
+// The user's program and the operator's command share `admin_dir` and `protocol`. `server`,
+// `metrics` and `metrics_port` run in the program. `cli` parses a command, `online` and `offline`
+// carry it out, and `display` prints the result, with `text`. `signals` ends a process that is
+// interrupted.
 
 mod admin_dir;
 mod cli;

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The program answers a request for its health at once, unless it is paused as a whole.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long `bootstrap` waits for a program that is still starting. It is arbitrary.
+/// How long `bootstrap` waits for a program that is still starting. The value is arbitrary.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// `add-voter` stops watching if it sees no promotion for this long, and `check` if a member does
 /// not serve. This is long enough for an election.
@@ -299,8 +299,8 @@ impl Client<'_> {
                 Phase::Diverged => {
                     *divergence.get_or_insert(health.reason.clone()) != health.reason
                 }
-                // The leader may still report a check of the replaced data, so we only count later
-                // ones.
+                // The leader may still report a check of the old data, so we only count the checks
+                // after `began_at`.
                 _ => own_check(&health).is_some_and(|it| it.differs && it.index > began_at),
             };
             if differs_again && health.is_disputed {
@@ -363,8 +363,9 @@ impl Client<'_> {
         let mut term_began = Instant::now();
         loop {
             let health = self.healths()?.remove(group).ok_or("the replica has stopped")?;
-            // A new leader knows neither our request nor whether the states differed in their
-            // order, so we ask again in each new term. A member's restart also loses the request.
+            // A new leader has not seen our request for a check, nor its result, so we ask again in
+            // each new term. We also ask every 30 seconds, because a member that restarts forgets
+            // the request.
             if term.replace(health.term) != Some(health.term) {
                 index = index.max(health.commit);
                 term_began = Instant::now();

@@ -55,7 +55,8 @@ pub(crate) enum Action {
     Check,
     ReplaceData,
     KeepGroup,
-    /// Has the path of the program's own copy of the backup to start from, if any.
+    /// Creates the group, from a backup if there is a path. The path names the program's own copy
+    /// of the backup.
     Bootstrap(Option<PathBuf>),
 }
 

@@ -141,7 +141,8 @@ impl Admin {
             let stop_replicas = || server.upgrade().is_none_or(|server| server.stop_replicas());
             let mut have_stopped = stop_replicas();
             thread::sleep(EXIT_DELAY);
-            // A replica that was starting may still be saving its state.
+            // We stop the replicas again, because one that was starting at the first attempt may
+            // still be saving its state.
             have_stopped &= stop_replicas();
             // `process::exit` flushes standard output, which may be a full pipe.
             backup::scratch::delete_all(|| signal_hook::low_level::exit((!have_stopped).into()));
@@ -188,8 +189,9 @@ impl Admin {
         *lock(&self.server.handler) = Some(Arc::new(handler));
     }
 
-    /// From now on, the command `bootstrap` first calls `check` with the name of the group and a
-    /// copy of the backup, if there is one, and does nothing if `check` fails.
+    /// Makes the command `bootstrap` call `check` first, and give up if `check` fails. `check` gets
+    /// the name of the group and, when bootstrapping from a backup, the path of a copy of that
+    /// backup.
     pub fn before_bootstrap(
         &self, check: impl Fn(&str, Option<&Path>) -> StoreResult<()> + Send + Sync + 'static,
     ) {
@@ -373,7 +375,8 @@ impl Server {
     fn bootstrap_from(
         &self, group: &str, name: &str, stream: &UnixStream,
     ) -> StoreResult<AdminResponse> {
-        // The replica would refuse too, but by then the copy could have filled its disk.
+        // A replica that is already a member would refuse to bootstrap anyway. We check first,
+        // because copying the backup could fill its disk.
         if !self.replica_of(group)?.health().members.is_empty() {
             return Err(Error::CannotBootstrap(BootstrapRefusal::AlreadyMember).into());
         }

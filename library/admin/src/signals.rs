@@ -33,8 +33,8 @@ pub fn delete_scratch_on_signal() -> io::Result<()> {
     thread::Builder::new().name("raft signals".into()).spawn(wait).map(drop)
 }
 
-/// Lets signals end PID 1 as they end any other process. Clear the returned flag once somebody else
-/// handles them.
+/// Makes SIGINT and SIGTERM end this process even if it has PID 1, for which Linux drops unhandled
+/// signals. Clear the returned flag once other code handles these signals.
 ///
 /// # Errors
 /// If the handler cannot be installed.

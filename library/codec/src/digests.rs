@@ -10,7 +10,8 @@ use crate::values::digest_of;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A state is hashed together with its header, which takes one more level.
+/// How deeply a state may be nested. We hash a state together with its header, which takes one more
+/// level.
 const MAX_STATE_DEPTH: usize = MAX_DEPTH + 1;
 
 /// Hashes a value in the same way in all releases of a program. The names of types, the order of
@@ -55,8 +56,8 @@ pub struct StateDigest {
 }
 
 impl StateDigest {
-    /// Whether both digests match, ignoring `in_order` if either side lacks it. If they don't, the
-    /// states very likely differ.
+    /// Whether both digests match, ignoring `in_order` if either side lacks it. If the digests
+    /// don't match, the states very likely differ.
     pub fn matches_in_order(self, other: StateDigest) -> bool {
         self.in_any_order == other.in_any_order
             && self.in_order.zip(other.in_order).is_none_or(|(own, other)| own == other)
@@ -118,12 +119,13 @@ pub fn digest_without(value: &impl Serialize, exempt: &Fields) -> Result<u64, Co
 /// A digest for each field that is not empty. Use [`field_of`] to get the path from a key.
 pub type FieldDigests = BTreeMap<String, u64>;
 
-/// Hashes each field, so that the order counts in a `Vec`, a `VecDeque` and a `String`. A set that
-/// a handwritten `Serialize` turns into one of those can make equal values differ.
+/// Hashes each field separately. Order counts in a `Vec`, a `VecDeque` and a `String`. So if a
+/// handwritten `Serialize` writes a set as one of these types, equal values can get different
+/// digests.
 ///
-/// Another release may keep the same data in other containers, and so hash it differently. Each key
-/// therefore ends in a hash of what we treated as ordered, in that field and the enclosing ones.
-/// Only digests with equal keys are comparable.
+/// Another release may keep the same data in other containers, and so hash it differently. So each
+/// key of the result is a field path, followed by a hash of which containers we treated as ordered
+/// in that field and the enclosing fields. Only digests with equal keys are comparable.
 ///
 /// # Errors
 /// As for [`varying_fields`].

@@ -61,7 +61,8 @@ impl Cursor {
     }
 }
 
-/// One entry of an inventory. Footers store this struct with postcard, so don't reorder its fields.
+/// How often one field path occurs in a value, and a checksum of its contents. This struct is
+/// stored with postcard in the footer of an encoded value, so don't reorder its fields.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct FieldPath {
     pub(crate) id: FieldPathID,
@@ -142,7 +143,8 @@ impl Inventory {
         let parent = |field_path: &&FieldPath| {
             self.get(field_path.parent).filter(|parent| parent.id != ROOT)
         };
-        // The limit only matters if a faulty writer has sent us a cycle.
+        // `take` keeps us from looping forever if a faulty writer has sent parents that form a
+        // cycle.
         iter::successors(Some(field_path), parent).take(MAX_DEPTH)
     }
 }
@@ -169,7 +171,7 @@ pub(crate) fn is_unchecked(path: &str, unchecked: &[&str]) -> bool {
     rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-/// Like a [`FieldPath`], but with a sum for each of `N` measures.
+/// Like a [`FieldPath`], but with `N` sums, one for each `Measure` (way of hashing the values).
 pub(crate) struct Occurrences<const N: usize> {
     pub(crate) id: FieldPathID,
     pub(crate) name: Name,
@@ -228,7 +230,7 @@ impl<const N: usize> Tally<N> {
         }
     }
 
-    /// Returns an inventory for each measure.
+    /// Returns one list of all field paths for each of the `N` sums.
     pub(crate) fn finish(mut self) -> [Inventory; N] {
         self.merge();
         array::from_fn(|index| {
@@ -263,7 +265,7 @@ impl<const N: usize> Occurrences<N> {
     }
 }
 
-/// A footer only has the lower 32 bits of a sum.
+/// Serializes only the lower 32 bits of a sum, which is all that an encoded value's footer stores.
 mod low_half {
     use serde::{Deserialize, Deserializer, Serializer};
 

@@ -25,15 +25,17 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::{array, iter};
 
-/// The measures of a [`Survey`].
+/// The three ways in which a [`Survey`] hashes a value, in the order of its fields.
 const SURVEYED: [Measure; 3] = [Measure::Values, Measure::Content, Measure::Arrangement];
 
-/// Takes the inventory of a value. The caller must have checked that it is not nested too deeply.
+/// Lists the value's field paths, each with a count and a sum of hashes. The caller must have
+/// checked that the value is not nested too deeply.
 pub(crate) fn inventory_of(value: &impl Serialize, measure: Measure) -> Result<Inventory, String> {
     Ok(arrangement_of(value, measure)?.sums)
 }
 
-/// Like [`Measure::Content`], but a `None` adds nothing, because a new release may have added it.
+/// Takes the inventory with [`Measure::Content`], but ignores each `None`, because it may be in a
+/// field that a new release has added.
 pub(crate) fn content_of(value: &impl Serialize) -> Result<Inventory, String> {
     let [content] = Walk { counts_none: false, ..Walk::new([Measure::Content]) }.run(value)?;
     Ok(content.sums)
@@ -80,7 +82,7 @@ struct Recursion {
 
 impl Arrangement {
     /// How many entries the ordered lists in this field have. Each byte of a byte list counts as
-    /// 2³².
+    /// 2³² entries.
     pub(crate) fn ordered_in(&self, id: FieldPathID) -> u64 {
         self.ordered.get(&id).copied().unwrap_or(0)
     }
@@ -115,7 +117,8 @@ struct Walk<const N: usize> {
     measures: [Measure; N],
     counts_none: bool,
     field_paths: RefCell<Tally<N>>,
-    /// `ordered` and `recursions` are for the order-sensitive measure. A walk has at most one.
+    /// `ordered` and `recursions` become the fields of an [`Arrangement`]. One of each is enough,
+    /// because at most one of the `measures` is sensitive to order.
     ordered: RefCell<BTreeMap<FieldPathID, u64>>,
     recursions: RefCell<BTreeSet<Recursion>>,
 }
@@ -132,7 +135,8 @@ impl<const N: usize> Walk<N> {
         }
     }
 
-    /// For a survey, this is a constant, so the compiler removes all branches on the measure.
+    /// Returns `measures[index]`. For a survey, we read the constant `SURVEYED` instead, so that
+    /// the compiler can remove all branches on the measure.
     #[inline(always)]
     fn measure(&self, index: usize) -> Measure {
         if N == SURVEYED.len() { SURVEYED[index] } else { self.measures[index] }
@@ -162,9 +166,9 @@ impl<const N: usize> Walk<N> {
 /// A struct or an enum that we are inside of.
 #[derive(Clone, Copy)]
 struct Enclosing<'a> {
-    /// Serde's name of the type, which lacks the module.
+    /// Serde's name of the type, without its module path.
     name: &'static str,
-    /// Rust's name, which may be that of a wrapper such as a `Box`.
+    /// Rust's name of the type, which may name a wrapper such as a `Box`.
     rust_type: &'static str,
     began_at: Cursor,
     outer: Option<&'a Enclosing<'a>>,
@@ -178,9 +182,9 @@ struct Context<'a, const N: usize> {
     outer: Option<&'a Enclosing<'a>>,
     /// Each measure's sum for this occurrence of the field that we are in.
     sums: &'a Cell<[u64; N]>,
-    /// For each measure, an odd number by which we multiply each hash. It is derived from the keys
-    /// that lead here, so the sum changes if two keys swap their values. It is 1 if the measure
-    /// does not depend on keys, and 0 if the measure has no sums.
+    /// For each measure, an odd number by which we multiply each hash. This salt is derived from
+    /// the keys that lead here, so the sum changes if two keys swap their values. The salt is 1 if
+    /// the measure does not depend on keys, and 0 if the measure has no sums.
     salts: [u64; N],
     /// The type of the value that is being serialized.
     rust_type: &'static str,
@@ -229,8 +233,8 @@ impl<'a, const N: usize> Context<'a, N> {
         }
     }
 
-    /// The name of a type may be all that tells two variants of an `untagged` enum apart.
-    /// See `testing/findings/ron-untagged-newtype.sh`.
+    /// Adds a type's name to the `Shape` sum, because the name may be all that tells two variants
+    /// of an `untagged` enum apart. See `testing/findings/ron-untagged-newtype.sh`.
     #[inline]
     fn add_type(self, name: &str) {
         if self.walk.has(|it| it == Measure::Shape) {
@@ -450,8 +454,8 @@ impl<'a, const N: usize> Serializer for Context<'a, N> {
 
     #[inline]
     fn serialize_none(self) -> Done {
-        // We don't salt a `None`, so each one adds the same constant. That lets the check of a seal
-        // allow for the `None`s that another version skips.
+        // Each `None` adds the same constant, whichever keys lead to it. If another version skips
+        // some `None`s, the check of a seal can then work out by how much the sum should differ.
         if self.walk.counts_none {
             Context { salts: [1; N], ..self }.add(Measure::of_none);
         }
@@ -584,8 +588,8 @@ macro_rules! unnamed_parts {
             end!();
 
             fn $method<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
-                // The measures that ignore zeros must not count the elements either, so that a
-                // tuple of zeros adds nothing.
+                // The measures that depend on keys ignore zeros. They must not count the elements
+                // either, or a tuple of zeros would still add something.
                 self.context.add(|measure| u64::from(!measure.depends_on_keys()));
                 self.context = self.context.within(Cursor::NEXT_IN_TUPLE);
                 self.inside().visit(value)

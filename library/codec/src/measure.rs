@@ -11,11 +11,11 @@ pub(crate) enum Measure {
     Names,
     /// Hashes each value, regardless of its key or position. The footer of a state has these sums.
     Values,
-    /// The types and the lengths, and whether each number or string is empty. A value that has lost
-    /// a field or a variant has another shape, whereas "-0.00" has the shape of "0.00".
+    /// Hashes the types and the lengths, and whether each number or string is empty. A value that
+    /// has lost a field or a variant has another shape, whereas "-0.00" has the shape of "0.00".
     Shape,
-    /// Each value together with the keys that lead to it. Order does not count, not even in a
-    /// string, which may be a `HashSet`. Zeros and empty strings add nothing, because another
+    /// Hashes each value together with the keys that lead to it. Order does not count, not even in
+    /// a string, which may be a `HashSet`. Zeros and empty strings add nothing, because another
     /// version may leave them out. A seal has these sums.
     Content,
     /// Like `Content`, but order counts in the types that [keep it](keeps_order).
@@ -63,7 +63,7 @@ impl Measure {
         }
         match self {
             Measure::Shape => 1,
-            // x86 and ARM compute different NaNs.
+            // All NaNs get the same hash, because x86 and ARM compute different bits for them.
             Measure::Order | Measure::Arrangement if number.is_nan() => 1,
             _ => mix(number.to_bits(), 2),
         }
@@ -84,7 +84,8 @@ impl Measure {
 
     pub(crate) fn of_bytes(self, bytes: &[u8]) -> u64 {
         match self {
-            // Hash it like a list of numbers, because another version may have a `Vec<u8>` here.
+            // Hash the bytes like a list of numbers, because another version may have a `Vec<u8>`
+            // here.
             Measure::Content => {
                 let table = &*BYTE_CONTENTS;
                 bytes.iter().fold(0, |sum, byte| sum.wrapping_add(table[usize::from(*byte)]))

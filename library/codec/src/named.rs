@@ -55,14 +55,14 @@ enum Fidelity {
 
 /// Encodes a value with the names of its fields and variants, and checks that it can be decoded.
 ///
-/// We take the format from which the value comes back most faithfully. A type may also change the
-/// value by itself, as a decimal does that reads "-0.00" as 0.00, and we accept that.
+/// We choose the format, MessagePack or RON, from which the value is decoded most faithfully. We
+/// accept changes that the type itself makes, as when a decimal reads "-0.00" as 0.00.
 ///
 /// # Errors
 /// If the value cannot be serialized or deserialized, or is nested too deeply. 127 levels always
-/// fit, where each struct, tuple, enum, collection and `Some` counts as a level. Also if it has a
-/// `Some(None)`, which needs RON, along with something that RON cannot hold. In RON, 42 levels
-/// always fit.
+/// fit, where each struct, tuple, enum, collection and `Some` counts as a level. Only RON can hold
+/// a `Some(None)`, so a value that has one also fails if RON cannot hold the rest of it. In RON, 42
+/// levels always fit.
 pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, CodecError> {
     Ok(encode_state(value)?.bytes)
 }
@@ -173,7 +173,7 @@ fn encode_with<V: Serialize + DeserializeOwned>(
 }
 
 /// Decodes a value, and makes sure that `V` knows all its fields and variants. A
-/// [snapshot](crate::encode_snapshot) must also have the content that its writer read back.
+/// [snapshot](crate::encode_snapshot) must also match the checksums that its writer stored in it.
 ///
 /// You may want to drop or convert something, for example because you have retired a field. Put
 /// such fields into `unchecked`, and they are read as your `Deserialize` sees fit. Name each with

@@ -21,7 +21,8 @@ use crate::measure::Measure;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The last byte of a seal. A footer ends in a varint, whose last byte is below 128.
+/// The last byte of a seal. It tells us that there is a seal, because a footer without one ends in
+/// a varint, whose last byte is below 128.
 pub(crate) const END: u8 = 0xff;
 
 /// How often we reload a snapshot before we refuse it. The chance that a `HashSet` of two entries
@@ -30,7 +31,7 @@ const RELOADS: usize = 32;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Seal {
-    /// Sorted by ID.
+    /// The checksums of each field path, sorted by ID.
     field_paths: Vec<Sealed>,
 }
 
@@ -66,7 +67,7 @@ impl Seal {
 /// Checks a decoded snapshot against its seal.
 pub(crate) struct Reader<'a, V> {
     pub(crate) seal: Seal,
-    /// The footer's inventory. We need it for the names, because the seal only has IDs.
+    /// The writer's list of field paths. We need it for their names, because the seal only has IDs.
     pub(crate) names: &'a Inventory,
     pub(crate) unchecked: &'a [&'a str],
     pub(crate) reload: &'a dyn Fn() -> Result<V, String>,
@@ -162,7 +163,8 @@ fn agree<'a>(
         difference = difference.wrapping_sub(field_path.sum as u32);
         left_out = left_out.wrapping_sub(field_path.count.written);
     }
-    // One of the two versions may leave a field out if it is `None`.
+    // One of the two versions may skip a field that is `None`, so we also accept a difference of
+    // exactly `left_out` times the hash of a `None`.
     difference == 0 || difference == left_out.wrapping_mul(measure.of_none()) as u32
 }
 

@@ -107,7 +107,7 @@ fn unsupported(reason: String) -> io::Error {
 }
 
 fn blocks_of(value: &impl Serialize) -> Result<Blocks, String> {
-    // Serde writes a few bytes at a time, for which a buffer is several times quicker.
+    // Serde writes a few bytes at a time, so a buffer makes this several times quicker.
     let mut to = BufWriter::new(Blocks::default());
     write_message_pack(value, BytesMode::ForceIterables, &mut to)?;
     to.into_inner().map_err(|error| error.to_string())
@@ -178,8 +178,8 @@ fn check_nothing_is_dropped<V: Serialize>(
     let written = inventory_of(value, Measure::Shape)?;
     let read = inventory_of(copy, Measure::Shape)?;
     // The inventory may mistake a string for the name of a variant, so a path can seem to be
-    // missing just because a set was written in another order. We therefore only count it as lost
-    // if the shape of the whole value has changed too.
+    // missing just because a set was written in another order. We therefore only count a path as
+    // lost if the shape of the whole value has changed too.
     let has_other_shape = shape_of(copy)? != shape_of(value)?;
     let is_lost = |before: &FieldPath| match read.get(before.id) {
         Some(after) if after.count.written == before.count.written => {

@@ -158,8 +158,9 @@ impl<S: Service> Node<S> {
         }
     }
 
-    /// Like [`write`](Self::write), for a call of a method. `throttle.rs` explains why the call, or
-    /// its answer, may have to wait.
+    /// Like [`write`](Self::write), for a call of a method. Panics are slow to undo, so we may
+    /// delay the answer to a call that panics, and later calls of the same method. See
+    /// `throttle.rs`.
     pub(crate) fn call_method<F: Fn() -> Command + Send + 'static>(
         self: &Arc<Self>, method: &'static str, submit: Submit, command: F,
     ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
@@ -190,8 +191,8 @@ impl<S: Service> Node<S> {
         }
     }
 
-    /// Submits the write once the throttle admits it. We wait for at most half of the timeout,
-    /// which leaves the write enough time to complete.
+    /// Submits a call of a method that has recently panicked, once the throttle admits that call.
+    /// We wait for at most half of the timeout, which leaves the write enough time to complete.
     async fn write_when_admitted(
         self: &Arc<Self>, method: &str, began: Instant, submit: Submit,
         command: impl Fn() -> Command + Send + 'static,

@@ -34,7 +34,7 @@ pub(crate) enum Action<'a> {
     Upgrade { after: u64, step: Step },
     /// An operator's statement, for the state's console.
     Statement(&'a str),
-    /// A `Stamp` with a new seed for random numbers. Only used from version 2 of the rules on.
+    /// A `Stamp` with a new seed for random numbers. It needs version 2 of the rules or later.
     SeededStamp(Option<Stamp>, Seed),
 }
 

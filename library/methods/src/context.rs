@@ -46,21 +46,22 @@ pub(crate) struct Context {
 pub struct Seed {
     /// Random bytes that no client knows.
     pub key: [u8; 32],
-    /// How many calls have already used this key. It gives each call different numbers. Otherwise a
-    /// call that fails could reveal its numbers in its error, and the next call would draw them
-    /// again.
+    /// How many calls have already used this key. This count gives each call different random
+    /// numbers. Otherwise a call that fails could reveal its numbers in its error, and the next
+    /// call would draw them again.
     pub calls: u32,
 }
 
 /// Where SQL's random numbers come from.
 #[derive(Clone, Copy)]
 pub(crate) enum Randomness {
-    /// There is no seed, as under the rules of 0.3, so the numbers only depend on the time.
+    /// There is no seed, as under version 1 of the rules (release 0.3), so the numbers only depend
+    /// on the time.
     Unseeded,
     /// The leader has put this seed into the log, so all nodes draw the same numbers.
     FromLog(Seed),
-    /// For code that only runs on this node, such as a query. It gets a fresh seed, because with
-    /// the log's seed a client could predict the random numbers of the next write.
+    /// Code that only runs on this node, such as a query, gets a fresh seed, because with the log's
+    /// seed a client could predict the random numbers of the next write.
     Local,
 }
 

@@ -17,14 +17,15 @@ use serde::de::DeserializeOwned;
 use std::mem::replace;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The codec's limit, which keeps a recursive type from overflowing the stack.
+/// The codec's limit on nesting, which keeps a recursive type from overflowing the stack.
 const MAX_DEPTH: usize = 128;
 
 #[derive(Debug)]
 pub struct Frozen<S> {
-    /// `None` once we know that the clone has changed.
+    /// A clone of the state, as a fallback if `image` cannot be decoded exactly. It is `None` once
+    /// we know that the clone shares data with the state, and has changed along with it.
     clone: Option<S>,
-    /// `None` if the state cannot be serialized. Then we have to rely on the clone.
+    /// The serialized state. It is `None` if serializing failed, and then we rely on `clone`.
     image: Option<Image<S>>,
     /// The result of the codec's full `encode`. We only need it if the state has a `Some(None)`,
     /// which `image` would turn into `None`.
@@ -50,13 +51,13 @@ impl<S> Frozen<S> {
 }
 
 impl<S: Clone + Serialize + DeserializeOwned> Frozen<S> {
-    /// Replaces the copy with a new one of `state`. Returns false and keeps the old copy if `state`
-    /// cannot be serialized but the old copy could, because we could not verify the new one.
+    /// Replaces the copy with a new one of `state`. If `state` can no longer be serialized, returns
+    /// false and keeps the old, serialized copy, because we could not verify a mere clone.
     pub(crate) fn renew(&mut self, state: &S) -> bool {
         if self.image.is_some() && structure(state).is_none() {
             return false;
         }
-        // The old copy goes first, so that we never have two.
+        // Drop the old copy first, so that memory never holds two.
         *self = Frozen::empty();
         let clone = self.clone.insert(state.clone());
         self.image = Image::of(clone);
@@ -75,8 +76,8 @@ impl<S: Clone + Serialize + DeserializeOwned> Frozen<S> {
         let is_intact = |clone: &S| self.image.as_ref().is_none_or(|image| image.shows(clone));
         if !is_exact && let Some(clone) = self.clone.take().filter(is_intact) {
             drop(decoded);
-            // The state gets a second clone, and we keep the original one. `image` was made from
-            // it, and another clone might serialize a set in a different order.
+            // We keep our clone, and give the state a clone of it. `image` was made from our clone,
+            // and might not match a new one, which could serialize a set in a different order.
             *state = clone;
             self.clone = Some(replace(state, state.clone()));
             return true;

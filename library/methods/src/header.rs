@@ -55,7 +55,8 @@ pub(crate) struct Header {
     pub(crate) trial: Option<Trial>,
     /// Why the latest migration failed. We don't try again until an operator asks us to.
     pub(crate) migration_error: Option<String>,
-    /// The version of the [rules](RULES) that is in force. `records.rs` stores `rules` and `seed`.
+    /// The version of the [rules](RULES) that is in force. Serde skips `rules` and `seed`, because
+    /// `records.rs` stores them separately.
     #[serde(skip)]
     pub(crate) rules: u32,
     /// The latest seed in the log, or `None` under version 1 of the rules.

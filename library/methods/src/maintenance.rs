@@ -33,8 +33,9 @@ const MAX_NOTE_AGE: Duration = Duration::from_secs(5);
 const LARGE_LEAD: Duration = Duration::from_secs(60);
 /// A snapshot that fails may fill the disk each time, so we don't hurry. The value is arbitrary.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// A restart replays the log since the latest snapshot, and has to roll back each panic in it
-/// again. A snapshot costs about as much as this many rollbacks.
+/// We take a snapshot after this many slow rollbacks of panics, because a restart would have to
+/// repeat every rollback since the latest snapshot. A snapshot costs about as much as these
+/// rollbacks do.
 const UNDOS_PER_SNAPSHOT: u64 = 5;
 
 /// A later release may only add fields, at the end.
@@ -53,8 +54,9 @@ struct Note {
     is_serving: bool,
     /// The newest version of the rules that the node supports.
     rules: u32,
-    /// From `Handle::notes`: whether we have heard from this process since any other member last
-    /// started. If not, it may have been stopped for a rollback.
+    /// Whether we have heard from the note's sender since any other member last started. If not,
+    /// the sender may have been stopped to go back to an older release. `Handle::notes` tells us
+    /// this.
     #[serde(skip)]
     is_confirmed: bool,
 }
@@ -89,13 +91,14 @@ pub(crate) struct Maintenance<S: Service> {
     served_at: Option<Instant>,
     /// When we first learned of each member. A member cannot have sent us a note much earlier.
     known_since: BTreeMap<ReplicaID, Instant>,
-    /// The last of the ticks that we have submitted.
+    /// The last tick that we submitted. A tick is an empty command that lets timers fire.
     tick: Option<Pending<Outcome>>,
     pace: Pace,
     step: Option<Pending<Outcome>>,
     snapshot: Option<SnapshotRequest>,
-    /// The counter `reasons` in `snapshot_if_due` when we requested the latest successful snapshot.
-    /// Another snapshot is due once that counter is higher.
+    /// The value that `reasons` in `snapshot_if_due` had when we requested the latest successful
+    /// snapshot. `reasons` counts the events that call for a snapshot, so another is due once it is
+    /// higher.
     saved_reasons: u64,
 }
 
@@ -125,7 +128,7 @@ impl<S: Service> Maintenance<S> {
         let for_stamps = shared.clone();
         handle.stamp_entries(move || {
             let stamp = for_stamps.clock.lock().stamp(system::now());
-            // Only SQL draws random numbers.
+            // Only SQL draws random numbers, so only a durable (SQLite) state needs a new seed.
             if S::Kind::IS_DURABLE && for_stamps.summary.lock().header.seed.is_some() {
                 return Command::new(&Action::SeededStamp(stamp, new_seed()));
             }
@@ -171,7 +174,8 @@ impl<S: Service> Maintenance<S> {
         self.shared.announce_tick();
     }
 
-    /// Sleeps for a `TICK`. During a backlog of timers, we wake up as soon as our ticks are done.
+    /// Sleeps for a `TICK`. While timers have a backlog, we wake up as soon as the commands that we
+    /// submitted to fire them are applied.
     fn pause(&mut self) {
         let waker = Waker::from(self.shared.clone());
         if self.pace.is_in_a_hurry()
@@ -252,9 +256,10 @@ impl<S: Service> Maintenance<S> {
         }
     }
 
-    /// The entries before an `Enable` need the old rules and timers, which the next release may have
-    /// deleted. A clean stop would save the state too, but we may be killed. The other reason for a
-    /// snapshot is that the log has calls whose panics are slow to undo.
+    /// Requests a snapshot in two cases. The first is after an `Enable`: replaying the entries
+    /// before it needs old rules and timers, which the next release may have deleted. A clean stop
+    /// would save the state too, but we may be killed. The second is when the log has calls whose
+    /// panics are slow to undo, and would delay a restart.
     fn snapshot_if_due(&mut self, now: Instant) {
         if let Some(request) = &mut self.snapshot
             && let Some(Poll::Ready(result)) = request.pending.as_mut().map(poll_once)
@@ -337,7 +342,8 @@ impl<S: Service> Maintenance<S> {
     fn publish_warnings(&self, warnings: Vec<String>) {
         let previous = replace(&mut *self.shared.warnings.lock(), warnings.clone());
         for warning in warnings.iter().filter(|warning| !previous.contains(warning)) {
-            // The error of a timer or a migration may quote a client's text.
+            // We remove control characters, because the error of a timer or a migration may quote a
+            // client's text.
             log::warn!("{} {}", self.handle.address(), warning.replace(char::is_control, " "));
         }
     }

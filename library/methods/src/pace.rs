@@ -14,16 +14,18 @@ use std::time::{Duration, Instant};
 /// How often the maintenance thread wakes up. A timer may fire this much too late, and a call may
 /// take this much longer to notice its timeout.
 pub(crate) const TICK: Duration = Duration::from_millis(50);
-/// A burst of this size fires a timer 6,400 times, which takes longer than committing the burst. So
-/// larger bursts would gain little.
+/// The most ticks (empty commands that fire timers) that we submit at once. They can fire a timer
+/// 6,400 times, which takes longer than committing them, so a larger burst would gain little.
 const MAX_BURST: usize = 64;
-/// We stop sending bursts after this many ticks in which no due time has advanced. That is enough
-/// for a million items that are due at once, and only takes some tens of kilobytes in the log.
+/// We stop sending bursts of ticks once this many have not advanced any timer's due time, because
+/// the timer may be broken. The limit is enough for a million items that are due at once, and only
+/// takes some tens of kilobytes in the log.
 pub(crate) const MAX_BLIND_TICKS: usize = 10_000;
 
 #[derive(Default)]
 pub(crate) struct Pace {
-    /// The cluster time at which a backlog last made visible progress, and our ticks since then.
+    /// The cluster time at which an overdue timer last advanced its due time, and how many ticks we
+    /// have submitted since then.
     progress_at: u64,
     blind_ticks: usize,
     /// The size of the latest burst, and when we submitted it. `None` unless we are sending bursts.
@@ -31,7 +33,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// How many ticks to submit. Call this when a tick is due, and the previous ones are done.
+    /// How many ticks (empty commands that fire timers) to submit. Call this when a tick is due,
+    /// and the previous ones are done.
     pub(crate) fn next_ticks(&mut self, header: &Header, now: Instant) -> usize {
         let previous = self.burst.take();
         // A timer that hits the limit of calls per command is recorded as a failure with no

@@ -24,8 +24,9 @@ const LENGTH_BYTES: usize = size_of::<u64>();
 pub(crate) const NOT_OURS: &str = "this is not a `#[replicated]` state";
 
 /// The header's record begins with this line, which gives the format version of all the records.
-/// That is the version of the rules, so a release refuses a state whose rules are too new for it.
-/// The header's key sorts first, so we check the version before we decode any other record.
+/// The format version equals the version of the rules, so a release refuses a state whose rules are
+/// too new for it. The header's key sorts first, so we check the version before we decode any other
+/// record.
 fn first_line(rules: u32) -> Vec<u8> {
     format!("little_raft_methods {rules}\n").into()
 }

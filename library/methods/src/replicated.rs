@@ -193,7 +193,7 @@ impl<S: Service> Replicated<S> {
         Ok(self.handle().number_with(read, cursor)?)
     }
 
-    /// Like [`cursor_in`](Self::cursor_in), but the cursor fits any feed of this group.
+    /// Like [`cursor_in`](Self::cursor_in), but the cursor is valid for any feed of this group.
     ///
     /// # Errors
     /// If this node is not a member yet.
@@ -262,9 +262,10 @@ impl<S: Service> Replicated<S> {
         })
     }
 
-    /// Resolves once this node leads, has applied all that earlier leaders committed, and its methods
-    /// can be called. Submit your decisions through [`client_as_leader`](Self::client_as_leader). There
-    /// is no timeout, so the call only fails if the replica stops.
+    /// Resolves once this node is the leader, has applied all that earlier leaders committed, and
+    /// accepts calls of methods. Submit your decisions through
+    /// [`client_as_leader`](Self::client_as_leader). There is no timeout, so the call only fails if
+    /// the replica stops.
     pub fn wait_for_leadership(&self) -> Call<Leadership> {
         let node = self.node().clone();
         Call::new(async move {
@@ -472,7 +473,8 @@ impl<S: Service> Caller<S> {
         A: Serialize + DeserializeOwned,
         R: Send + 'static,
     {
-        // A query may run several times, and each run consumes its arguments. They never leave this node.
+        // We encode the arguments although they never leave this node, because a query may run
+        // several times, and each run consumes a copy of them.
         let arguments = match encode_arguments(method, arguments, true) {
             Ok(arguments) => arguments,
             Err(error) => return Call::new(async { Err(error) }),

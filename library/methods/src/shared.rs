@@ -40,7 +40,8 @@ pub(crate) struct Shared {
     pub(crate) failure: OnceLock<String>,
     /// Why the replica has stopped, once it has.
     pub(crate) stop: OnceLock<Error>,
-    /// Ends the maintenance thread's sleep, so that it notices a stop or the end of a burst of ticks.
+    /// Set to wake the maintenance thread, when the replica stops or when the commands that the
+    /// thread submitted to fire timers are applied.
     is_woken: Mutex<bool>,
     woken: Condvar,
     /// Fires after each log entry, and at each tick of the maintenance thread. The ticks let a call
@@ -120,8 +121,8 @@ impl Shared {
         self.wait_on(&self.changed, look).await
     }
 
-    /// Like [`wait_for`](Self::wait_for), but `look` only runs at each tick, so that many callers
-    /// can wait without slowing the writes down.
+    /// Like [`wait_for`](Self::wait_for), but `look` only runs at each tick of the maintenance
+    /// thread, so that many callers can wait without slowing the writes down.
     pub(crate) async fn wait_idly_for<R>(&self, look: impl Fn() -> Option<R>) -> Result<R, Error> {
         self.wait_on(&self.ticked, look).await
     }

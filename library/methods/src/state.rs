@@ -123,7 +123,8 @@ pub trait Durable: Sized + Send + 'static {
     }
 
     /// Puts a version of Little Raft's rules into force. All nodes do this at the same entry. A
-    /// restored group does it again, so the data may follow these rules already.
+    /// group that is restored from a backup calls this again, so the data may already follow these
+    /// rules.
     fn raise_rules(&mut self, _rules: u32) -> StoreResult<()> {
         Ok(())
     }
@@ -217,7 +218,7 @@ pub trait Kind<S> {
         Ok(())
     }
 
-    /// A copy for a slow query, which must not change with the state.
+    /// Returns a copy of the state for a slow query. Later writes must not change the copy.
     fn view(state: &S, options: Options) -> StoreResult<S>;
 
     /// Saves the state for a rollback with `Frozen::renew`. A durable state uses transactions

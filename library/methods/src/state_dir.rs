@@ -90,8 +90,8 @@ impl StateDir {
         let state = match state_dir.current {
             0 => state_dir.fill_next(open)?,
             current => {
-                // An operator may have just moved the directory to this disk, so it may not be
-                // synced.
+                // We sync the directory, because an operator may have just moved it to this disk
+                // without an fsync.
                 let dir = state_dir.generation(current);
                 sync_dir(&dir)?;
                 open(&dir)?

@@ -20,7 +20,8 @@ use std::time::Duration;
 /// [`TestCluster`](testing::TestCluster), with [`client`](Self::client) in the place of `submit`, and
 /// needs the feature `check`.
 ///
-/// It checks that the replicas agree. For the full checks, use [`check`](crate::check::check).
+/// This type only checks that the replicas agree. For the full checks, use
+/// [`check`](crate::check::check).
 pub struct TestCluster<S: Service> {
     /// This field is dropped first, so the replicas are killed before dropping `nodes` could shut
     /// them down cleanly.

@@ -18,20 +18,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The cooldown is this many times as long as the undo, so undos take at most an eighth of the
-/// time. That leaves room for the snapshots that they cause.
+/// Undoing a panic starts a *cooldown*, during which we slow down the calls that panic. The
+/// cooldown is this many times as long as the undo, so undos take at most an eighth of the time.
+/// That leaves room for the snapshots that they cause.
 const COOLDOWN_FACTOR: u32 = 8;
-/// We subtract this from each delay, so a rare panic in a small state is reported at once.
+/// We subtract this from the delay before we report a panic, so that a rare panic in a small state
+/// is reported at once.
 const MIN_COOLDOWN: Duration = Duration::from_millis(100);
-/// Quicker undos don't count towards a snapshot, because a restart can replay thousands of them.
+/// Undoing a panic is slow if it takes this long. Only slow undos make us take a snapshot, because
+/// a restart can replay thousands of quick ones.
 const SLOW_UNDO: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 pub(crate) struct Throttle {
-    /// Zero until the node starts to accept calls.
+    /// The timeout of a call. It is zero until the node starts to accept calls.
     call_timeout: Duration,
     cooldown_until: Option<Instant>,
-    /// What the latest undo has added to the cooldown.
+    /// How much the undo of the latest panic has extended `cooldown_until`.
     latest_cooldown: Duration,
     /// The methods that have panicked during this cooldown, each with its number of calls in
     /// flight.
@@ -66,7 +69,7 @@ impl Throttle {
         self.call_timeout = call_timeout;
     }
 
-    /// How many undos were slow enough that replaying them would delay a restart.
+    /// How many panics were so slow to undo that replaying them would delay a restart.
     pub(crate) fn slow_undos(&self) -> u64 {
         self.slow_undos
     }
@@ -79,7 +82,8 @@ impl Throttle {
         }
         self.suspects.entry(method).or_default();
         self.latest_cooldown = time * COOLDOWN_FACTOR;
-        // A node that replays many old panics must not refuse their method for hours.
+        // We cap the cooldown, or a node that replays many old panics would refuse calls of that
+        // method for hours.
         let remaining = remaining.min(self.call_timeout.saturating_mul(2));
         self.cooldown_until = Some(now + remaining + self.latest_cooldown);
     }
@@ -93,7 +97,8 @@ impl Throttle {
         self.remaining_cooldown(now).saturating_sub(MIN_COOLDOWN)
     }
 
-    /// Returns `None` if a call of this method has to wait.
+    /// Returns a permit to submit a call of `method`, or `None` if the call has to wait because the
+    /// method keeps panicking.
     pub(crate) fn admit(&self, method: &str, now: Instant) -> Option<Ticket> {
         let Some(calls) = self.suspects.get(method) else { return Some(Ticket { _counted: None }) };
         let remaining = self.remaining_cooldown(now);

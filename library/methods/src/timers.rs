@@ -29,8 +29,8 @@ const MAX_CALLS: usize = 100;
 /// upper bound is how long an operator has to wait after a repair.
 const MIN_BACKOFF: u64 = 1_000_000;
 const MAX_BACKOFF: u64 = 10_000_000;
-/// If a timer succeeds but its due time does not advance, we wait this long before we back off,
-/// because many items may be due in the same second.
+/// For how many microseconds a timer may keep succeeding without advancing its due time, before we
+/// back off. It need not be broken, because many items may be due in the same second.
 const MAX_STANDSTILL: u64 = 60_000_000;
 /// An error may quote any amount of data, and we write it at every checkpoint.
 const MAX_ERROR_CHARS: usize = 500;

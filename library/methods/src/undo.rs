@@ -24,21 +24,22 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// We take a new copy once the calls since the last one have taken this many times as long as
-/// copying. So copies cost at most about a tenth of the methods' time.
+/// We take a new copy of the state once the calls since the last copy have taken this many times as
+/// long as copying. So copies cost at most about a tenth of the methods' time.
 const CALLS_PER_COPY: u32 = 10;
 /// A small state is not worth copying more often than this. The value is arbitrary.
 const MIN_REDO_TIME: Duration = Duration::from_millis(10);
-/// We charge this much time for each byte in the redo list, so that large arguments trigger a new
-/// copy too. A state is copied at about a byte per nanosecond, so the list does not get much larger
-/// than the state.
+/// Each byte of arguments that we keep for repeating a call counts as this much running time, so
+/// that large arguments trigger a new copy of the state too. A state is copied at about a byte per
+/// nanosecond, so the arguments do not get much larger than the state.
 const TIME_PER_BYTE: Duration = Duration::from_nanos(10);
 /// How many different panicking calls we remember. The value is arbitrary.
 const MAX_PANICS: usize = 16;
 
 pub(crate) struct Undo<S> {
     shared: Arc<Shared>,
-    /// The state before the calls in `redo`. It is empty until a call needs it.
+    /// The state before the calls in `redo`. To undo a panic, we go back to this copy and repeat
+    /// those calls. The copy is empty until a call needs it.
     copy: Frozen<S>,
     redo: Vec<Done>,
     /// The arguments of the calls in `redo`, concatenated.
@@ -48,7 +49,8 @@ pub(crate) struct Undo<S> {
     panics: VecDeque<Panicked>,
 }
 
-/// How long things have taken since we last tried to take a copy.
+/// How long the latest attempt to copy the state took, and how long the calls since then have
+/// taken.
 #[derive(Default)]
 struct Times {
     copy: Duration,
@@ -92,7 +94,8 @@ impl<S: Service> Undo<S> {
         }
     }
 
-    /// Forgets everything, because the state has changed in a way that we cannot repeat.
+    /// Drops the copy of the state and the recorded calls, because the state has changed in a way
+    /// that we cannot repeat.
     pub(crate) fn reset(&mut self) {
         *self = Undo::new(self.shared.clone());
     }
@@ -103,7 +106,8 @@ impl<S: Service> Undo<S> {
     ) -> StoreResult<std::thread::Result<R>> {
         let Call { name, arguments, context } = call;
         let run = |state: &mut S| context.run(|| code(state)).map_err(|it| failed_in(name, it));
-        // SQLite rolls back by itself, and under version 1 of the rules, a panic keeps its changes.
+        // There is nothing for us to undo in two cases: SQLite rolls back by itself, and under
+        // version 1 of the rules, a method that panics keeps its changes.
         if S::Kind::IS_DURABLE || header.rules < 2 {
             return run(state);
         }
@@ -185,9 +189,9 @@ impl<S: Service> Undo<S> {
 }
 
 impl Times {
-    /// Whether the redo list is long enough to justify a new copy. We ignore the slowest call: with
-    /// `Arc::make_mut`, the first call after a copy pays for the clone, and that call alone must
-    /// not trigger the next copy.
+    /// Whether repeating the calls since the last copy of the state would take long enough to
+    /// justify a new copy. We ignore the slowest call: with `Arc::make_mut`, the first call after a
+    /// copy pays for the clone, and that call alone must not trigger the next copy.
     fn is_list_too_long(&self) -> bool {
         self.calls - self.slowest_call > MIN_REDO_TIME.max(self.copy * CALLS_PER_COPY)
     }

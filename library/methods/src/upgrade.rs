@@ -44,14 +44,15 @@ pub(crate) struct Situation<'a> {
     pub(crate) is_leader: bool,
     /// The outcome of the trial that `header` names, if this node has run that trial to its end.
     pub(crate) trial_result: Option<MigrationResult>,
-    /// What `Handle::have_upgraded` says about the [`awaited`] members.
+    /// Whether all [`awaited`] members run the same program as we do, according to
+    /// `Handle::have_upgraded`.
     pub(crate) all_have_our_program: bool,
-    /// The newest version of the rules that all awaited members support, or `None` if it is already
-    /// in force.
+    /// The newest version of the rules that all [`awaited`] members support, or `None` if it is
+    /// already in force.
     pub(crate) new_rules: Option<u32>,
     /// All members, including us.
     pub(crate) members: Vec<Member>,
-    /// A new seed, in case the step needs one.
+    /// A new seed for random numbers, in case the step needs one.
     pub(crate) seed: Seed,
 }
 
@@ -60,7 +61,8 @@ pub(crate) enum Member {
     Heard {
         incarnation: u64,
     },
-    /// We have only just begun to listen to this member, or its note is not confirmed yet.
+    /// We don't know about this member yet. Either we have only just begun to listen to it, or we
+    /// have not heard from it since another member last started.
     Awaited,
     Silent,
 }

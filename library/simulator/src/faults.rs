@@ -82,9 +82,9 @@ pub struct Faults {
     pub crashes: Option<Duration>,
     /// How long a replica is down after a crash, on average.
     pub downtime: Duration,
-    /// Crashes after which a replica comes back empty, under its old ID. They only happen if a
-    /// majority, or the other of two voters, keeps its data. They need
-    /// [`Subject::wipe`](crate::Subject::wipe).
+    /// Crashes after which a replica comes back empty, under its old ID. We only wipe a replica if
+    /// a majority keeps its data or, with two voters, if the other voter does. The subject must
+    /// implement [`Subject::wipe`](crate::Subject::wipe).
     pub wipes: Option<Duration>,
     /// Fsyncs that are slow, or hang forever.
     pub stalls: Option<Duration>,

@@ -122,7 +122,8 @@ struct Replica {
     /// The disks that this replica has lost. A leader may still count the entries on them as
     /// acknowledged.
     lost_disks: Vec<Durable>,
-    /// Whether it was recovering at its latest start. It persists no term until that is over.
+    /// Whether the replica was recovering at its latest start. It persists the term 0 until it has
+    /// recovered.
     has_started_empty: bool,
 }
 
@@ -153,7 +154,7 @@ pub struct Invariants {
     leaders: BTreeMap<Term, ReplicaID>,
     /// Every vote that has been durable, by term and voter.
     votes: BTreeMap<(Term, ReplicaID), ReplicaID>,
-    /// The votes that are on no disk, because it was lost or their voter was still recovering.
+    /// The votes that are on no disk, because the voter lost its disk or was still recovering.
     forgotten_votes: BTreeSet<Ballot>,
     known: BTreeMap<LogId, Known>,
     /// The committed entries, and the base. Only a forged snapshot leaves a gap.
@@ -260,7 +261,8 @@ impl Invariants {
         replica.has_started_empty = raft.is_recovering();
     }
 
-    /// Records that a replica has lost its disk, and will recover. All checks stay on.
+    /// Records that a replica has lost its disk, and will recover. Unlike [`wipes`](Self::wipes),
+    /// this turns off no checks.
     pub fn loses_disk(&mut self, id: ReplicaID) {
         let Replica { disk, mut lost_disks, .. } = std::mem::take(&mut self.replicas[id]);
         lost_disks.push(disk);
@@ -396,7 +398,8 @@ impl Invariants {
             let term = observed.term;
             if observed.leads
                 && let Some((_, last)) = self.last_committed_in.range(..term).next_back()
-                // The first leader only persists the initial state with its first entry.
+                // `base` need not be on the disk yet, because the first leader only persists the
+                // initial state together with its first entry.
                 && (!(disk.has(*last) || *last == self.base) || observed.last < *last)
             {
                 let detail =

@@ -68,7 +68,7 @@ impl<S: Subject> Simulation<S> {
 
     /// Chooses the replicas that are connected in the end: all of them or, if some faults are
     /// permanent, a majority of each configuration that may be in force. A replica that has yet to
-    /// recover does not count towards that.
+    /// recover does not count towards that majority.
     fn choose_connected(&mut self) -> BTreeSet<ReplicaID> {
         let mut connected: BTreeSet<ReplicaID> = (0..self.nodes.len()).collect();
         if !self.faults.permanent {

@@ -43,7 +43,8 @@ pub trait Subject {
     fn storage(&mut self, id: ReplicaID) -> Self::Storage;
 
     /// Deletes all that a replica has stored, in its storage and in its state machine, and returns
-    /// true. The replica has crashed. By default this returns false, and no disk is ever lost.
+    /// true. This is only called after the replica has crashed. By default this returns false, and
+    /// no disk is ever lost.
     fn wipe(&mut self, _id: ReplicaID) -> bool {
         false
     }

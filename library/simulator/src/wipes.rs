@@ -43,8 +43,8 @@ impl<S: Subject> Simulation<S> {
         self.invariants.disk(id).term > 0
     }
 
-    /// Whether a membership change would result in voters of which no majority has its data. A
-    /// leader cannot refuse such a request if it has not heard of the lost disks yet.
+    /// Whether lost disks leave the requested voters without a majority that has its data. A leader
+    /// cannot refuse such a request if it has not heard of the lost disks yet.
     pub(crate) fn needs_lost_disks(&self, request: &Request) -> bool {
         let Request::ChangeMembers { voters, .. } = request else { return false };
         let is_lost =

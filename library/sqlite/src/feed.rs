@@ -63,7 +63,8 @@ impl<E> Feed<E> {
         self.trim_before(db, self.end(db)?.saturating_sub(count))
     }
 
-    /// Drops the events in front of a cursor. Get its number from [`number_in`](Self::number_in).
+    /// Drops the events whose numbers are below `number`. To drop those before a cursor, get the
+    /// number from [`number_in`](Self::number_in).
     pub fn trim_before(&self, db: &mut Database, number: u64) -> Result<()> {
         let delete = format!("DELETE FROM {} WHERE number <= ?", quote(self.table));
         db.execute(&delete, [saturate(number)]).map(drop)
@@ -93,7 +94,8 @@ impl<E> Feed<E> {
     }
 
     /// The number of the event that follows a cursor, as for [`trim_before`](Self::trim_before).
-    /// Like [`Replicated::number_in`], it fails unless the cursor fits this feed at `node`.
+    /// Like [`Replicated::number_in`], this fails unless the cursor is from this feed, and `node`
+    /// has caught up with it.
     pub fn number_in<S: Service + HasDatabase>(
         &self, node: &Replicated<S>, cursor: Cursor,
     ) -> Result<u64, CallError> {
@@ -106,7 +108,7 @@ impl<E> Feed<E> {
         Ok(Boundary { number, mark: self.outline(db, lookup)?.mark })
     }
 
-    /// An excerpt without events.
+    /// Answers a reader's lookup with the feed's bounds and their marks, but without any events.
     fn outline(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<()>> {
         let end = self.end(db)?;
         let start = self.next_event(db, 0)?.unwrap_or(end);
@@ -166,8 +168,8 @@ impl<E> Feed<E> {
         Ok(page.with_events(events.collect()))
     }
 
-    /// An excerpt with the marks of the events, but not their values. A method can delete any rows,
-    /// so the excerpt ends at the first gap in the numbers.
+    /// Answers a reader's lookup with the marks of the events, but not their values. A method can
+    /// delete any rows, so the answer ends at the first gap in the numbers.
     fn page(&self, db: &Database, lookup: Lookup) -> Result<Excerpt<()>> {
         let Lookup { from, max_events, other_group, .. } = lookup;
         let outline = self.outline(db, lookup)?;

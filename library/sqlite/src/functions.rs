@@ -21,7 +21,7 @@ pub(crate) struct Inputs {
     pub(crate) time: u64,
     /// How many random numbers the database has generated in its lifetime.
     pub(crate) draws: u64,
-    /// Entries that follow the rules of 0.3 have no seed.
+    /// The seed for random numbers. It is `None` under version 1 of the rules (release 0.3).
     pub(crate) seed: Option<Seed>,
     /// The call's position in the log, which goes into the marks of the events that it pushes.
     pub(crate) origin: Origin,

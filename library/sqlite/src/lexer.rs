@@ -68,9 +68,9 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token> {
     tokens_and_comments(sql).into_iter().filter(|token| token.kind != Kind::Comment).collect()
 }
 
-/// Turns the `LIMIT ?` of the outermost query into `LIMIT +?`, which means the same. SQLite's
-/// planner uses the value of a bare parameter, and so recompiles the statement each time that it is
-/// bound.
+/// Turns the `LIMIT ?` of the outermost query into `LIMIT +?`, which means the same but is faster.
+/// SQLite's planner uses the value of a bare parameter, and so recompiles the statement each time
+/// that the parameter is bound.
 ///
 /// This runs for each read, so we only scan the last few words. If they contain no quote and no
 /// parenthesis, the `LIMIT` cannot be in a string or a subquery. It may be in a comment, where a
@@ -78,7 +78,7 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token> {
 pub(crate) fn hide_bound_limit(sql: &str) -> Option<String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"?:@$_,;".contains(&byte);
     let mut rest = sql.trim_ascii_end();
-    // The longest ending is `LIMIT ? OFFSET ? ;`.
+    // We look at five words, because the longest ending is `LIMIT ? OFFSET ? ;`.
     for _ in 0..5 {
         let word = rest.split_ascii_whitespace().next_back()?;
         if word.eq_ignore_ascii_case("limit") {

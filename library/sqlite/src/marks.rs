@@ -13,8 +13,8 @@ use little_raft_methods::macros::Mark;
 use rusqlite::{Connection, OptionalExtension, Result, Row, ffi};
 use std::ops::RangeInclusive;
 
-/// Each row has the marks of consecutive events from one Raft group. `number` is that of the last
-/// one.
+/// Creates the table of marks. Each row has the marks of consecutive events from one Raft group,
+/// and `number` is the number of the last of those events.
 pub(crate) const CREATE_TABLE: &str = "
     CREATE TABLE little_raft_marks (
         feed TEXT NOT NULL, number INTEGER NOT NULL, group_tag INTEGER NOT NULL,
@@ -32,7 +32,7 @@ const CHUNK: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Marks {
     feed: String,
-    /// The last number in the table, and its mark.
+    /// The number of the last mark that is saved in `little_raft_marks`, and that mark.
     saved_end: u64,
     last_saved: Mark,
     /// The marks that follow `saved_end`.
@@ -76,7 +76,8 @@ impl Marks {
         self.unsaved.push(mark);
     }
 
-    /// Goes back to an earlier [`end`](Self::end). There must have been no save since then.
+    /// Goes back to an earlier [`end`](Self::end). We can only drop unsaved marks, so `save` must
+    /// not have run since then.
     pub(crate) fn truncate(&mut self, end: u64) {
         self.unsaved.truncate((end - self.saved_end) as usize);
     }

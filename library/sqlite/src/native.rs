@@ -161,8 +161,9 @@ unsafe extern "C" fn open_file(path: *const c_char, flags: c_int, mode: c_int) -
     thread_local! {
         static ABANDONED_PATH: Cell<*const c_char> = const { Cell::new(null()) };
     }
-    // If SQLite cannot open a file for writing, it at once tries to open it for reading. That would
-    // double the wait, and might give it a file that it cannot write.
+    // If SQLite cannot open a file for writing, it at once tries again for reading. If we have just
+    // given up waiting for a descriptor, we fail that second attempt too. It would double the wait,
+    // and might give SQLite a file that it cannot write.
     if ABANDONED_PATH.replace(null()) == path && flags & libc::O_ACCMODE == libc::O_RDONLY {
         return -1;
     }

@@ -51,14 +51,15 @@ pub(crate) struct Ended {
 }
 
 impl Numbering {
-    /// Switches the database to our own numbering. Call [`reload`](Self::reload) afterwards.
+    /// Makes us number the events of feeds from now on, instead of leaving that to `AUTOINCREMENT`.
+    /// Call [`reload`](Self::reload) afterwards.
     pub(crate) fn begin(connection: &Connection) -> Result<()> {
         connection.execute_batch(marks::CREATE_TABLE)?;
         connection.execute_own("UPDATE little_raft_state SET format = 2", [])
     }
 
     /// Reads the feeds from the database, and forgets the marks that were not saved. A feed that is
-    /// new gets its first mark, and one that was dropped loses them all.
+    /// new gets its first mark, and a feed that was dropped loses all its marks.
     pub(crate) fn reload(&mut self, connection: &Connection) -> Result<()> {
         let previous = take(&mut self.feeds);
         if has_rules_3(connection)? {
@@ -101,8 +102,8 @@ impl Numbering {
     }
 
     /// Numbers and marks the events that a statement has pushed. After an error, the caller must
-    /// roll the transaction back. `rowids_of` returns the new rows of one of the
-    /// [`tables`](Self::tables), given its position.
+    /// roll the transaction back. `rowids_of(i)` returns the rowids that the statement has inserted
+    /// into the table at position `i` of [`tables`](Self::tables).
     pub(crate) fn settle(
         &mut self, connection: &Connection, rowids_of: impl Fn(usize) -> Vec<i64>, statement: Ended,
     ) -> Result<()> {
@@ -160,7 +161,8 @@ impl NumberedFeed {
         Ok(NumberedFeed { table, may_lose_count, marks, savepoints: Vec::new() })
     }
 
-    /// `rowids` are those that SQLite has given to the statement's events, in their order.
+    /// Numbers and marks the events that a statement has pushed to this feed. `rowids` has the
+    /// rowids that SQLite gave them, in the order of insertion.
     fn settle(&mut self, connection: &Connection, rowids: &[i64], statement: Ended) -> Result<()> {
         // The update hook also reports rows that were rolled back when the statement failed. SQLite
         // rolls back either all of them or none, so we check whether any still exists.
@@ -207,7 +209,8 @@ impl NumberedFeed {
             }
             Ok(())
         };
-        // The feed's own trigger refuses an update, and the user's triggers must not see it.
+        // We turn triggers off, because the feed's own trigger would refuse our update, and the
+        // user's triggers must not see the update.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
         let result = move_rows();
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;

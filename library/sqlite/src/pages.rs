@@ -23,7 +23,8 @@ struct SharedPage {
 }
 
 impl Pages {
-    /// Arbitrary. It leaves room for a few feeds, and for readers that lag.
+    /// How many pages we cache. The value is arbitrary, and leaves room for a few feeds, and for
+    /// readers that lag.
     const CAPACITY: usize = 16;
 
     pub(crate) fn get(

@@ -99,8 +99,10 @@ impl Step {
                 sandbox.set_inputs(*inputs);
                 migration::run(sandbox, sql, rust_steps)?;
                 acceptance::certify(sandbox, *is_final)?;
-                // Use the check of the rules in force. The first migration is never replayed from a
-                // log, so it always gets the newest check. A seed means at least version 2.
+                // A replayed migration must have the same result as it first had, so we check JSON
+                // indexes as the rules in force do. The first migration is never replayed from a
+                // log, so it always gets the newest check. If there is a seed, at least version 2
+                // of the rules is in force.
                 if *is_final && (*version == 1 || numbering::has_rules_3(&sandbox.connection)?) {
                     json_indexes::check(&sandbox.connection)?;
                 } else if *is_final && inputs.seed.is_some() {

@@ -26,19 +26,22 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 pub(crate) type Writes = BTreeMap<String, BTreeSet<String>>;
 type Compiled<'a> = Result<(Statement<'a>, Writes)>;
 
-/// What the guard needs from the sandbox.
+/// What [`ReplaceGuard`] needs from the sandbox to examine a statement.
 pub(crate) struct Compiler<'a> {
     pub(crate) connection: &'a Connection,
     /// Compiles a statement, and also returns what it may write.
     pub(crate) compile: &'a dyn Fn(&str) -> Compiled<'a>,
 }
 
-/// We clear the cache of verdicts at this size, which is a few times that of the statement cache.
+/// We clear [`ReplaceGuard`]'s cache of checked statements at this size, which is a few times that
+/// of the statement cache.
 const MAX_VERDICTS: usize = 1024;
 /// SQLite's `OPFLAG_ISUPDATE`, in the fifth operand of `Insert`.
 const IS_UPDATE: i64 = 0x04;
 
-/// Checks statements for the bug, and caches its verdicts. Make a new one when the schema changes.
+/// Detects the `UPDATE`s with which SQLite would corrupt an index: those that `REPLACE` a row whose
+/// `ON DELETE` actions write to the same table. It caches its verdicts, so make a new guard when
+/// the schema changes.
 #[derive(Debug)]
 pub(crate) struct ReplaceGuard {
     /// Whether the schema may have `ON DELETE` actions, and whether it mentions `REPLACE`. These
@@ -59,7 +62,7 @@ impl ReplaceGuard {
     }
 
     /// Returns the reason to refuse this statement, or `None` if it is safe. Foreign keys must be
-    /// on.
+    /// on, or SQLite would not compile the `ON DELETE` actions that we look for.
     pub(crate) fn refusal(&mut self, compiler: &Compiler<'_>, sql: &str) -> Result<Option<Error>> {
         if !self.may_have_actions || !(self.schema_says_replace || says_replace(sql)) {
             return Ok(None);
@@ -101,7 +104,8 @@ fn judge(compiler: &Compiler<'_>, sql: &str) -> Result<Option<Error>> {
     Ok(None)
 }
 
-/// Reads the output of `EXPLAIN`, which is no stable interface. The tests notice if it changes.
+/// Finds the tables in which an `UPDATE` may replace a row, by reading the output of `EXPLAIN`.
+/// That output is not a stable interface, but our tests notice if it changes.
 fn tables_with_replacing_updates(program: &mut Statement<'_>) -> Result<BTreeSet<String>> {
     /// A row was deleted to make room for one that has yet to be written.
     struct Replacement {
@@ -142,8 +146,8 @@ fn tables_with_replacing_updates(program: &mut Statement<'_>) -> Result<BTreeSet
     Ok(tables)
 }
 
-/// Whether setting these columns may change a unique key. If one of them is a foreign key, SQLite
-/// also checks the keys that stay as they are.
+/// Whether setting these columns may change a unique key. We need this because an update of a
+/// foreign key makes SQLite check all unique keys, even those that cannot change.
 fn may_conflict(connection: &Connection, table: &str, columns: &BTreeSet<String>) -> Result<bool> {
     // `pragma_table_info` leaves out the generated columns, and an expression has no name.
     let query = r#"SELECT 1 WHERE ?2 = 'ROWID'
@@ -161,7 +165,7 @@ fn may_conflict(connection: &Connection, table: &str, columns: &BTreeSet<String>
     Ok(false)
 }
 
-/// A table whose `ON DELETE` action may end up writing to its parent.
+/// Finds a child table whose `ON DELETE` action may end up writing to `parent`.
 ///
 /// Compiling a `DELETE` of the parent would include the parent's own triggers, which `REPLACE` does
 /// not fire. So we compile what each action does.

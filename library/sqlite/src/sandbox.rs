@@ -24,9 +24,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// How many compiled statements we keep. It is arbitrary, but more than most programs have.
 const CACHED_STATEMENTS: usize = 256;
-/// SQLite calls the progress handler after this many instructions of its virtual machine. We keep
-/// it down to a few rows' worth, because a statement that has exceeded the limit on repeated blobs
-/// keeps writing until the next call.
+/// SQLite calls the progress handler after this many instructions of its virtual machine. The
+/// handler interrupts a statement that writes a large blob into too many rows. Until then the
+/// statement keeps writing, so we only allow a few rows' worth of instructions.
 const INSTRUCTIONS_PER_TICK: i32 = 100;
 /// A read that takes more ticks than this makes way for the writes. That is enough for thousands of
 /// rows, and takes about as long as the checkpoint that it costs to move the read to a view.
@@ -149,8 +149,8 @@ impl Sandbox {
     }
 
     /// Sets SQLite's count of deferred violations to 0, as a commit would. The count can become
-    /// negative. It would then hide the violation of a later call, but only on the nodes that have
-    /// made no checkpoint in between, or it would fail that checkpoint.
+    /// negative, and would then fail the next checkpoint or hide a later call's violation. Nodes
+    /// make their checkpoints at different times, so they would disagree about that call.
     ///
     /// We rely on the side effect that `testing/findings/sqlite-defer-off-forgets-violations.sh` shows.
     pub(crate) fn reset_deferred_keys(&self) -> rusqlite::Result<()> {
@@ -212,8 +212,8 @@ impl Sandbox {
         run(&self.connection)
     }
 
-    /// Numbers the events that a statement has pushed. Call this after each write of the user's. If
-    /// it fails, the whole transaction is rolled back.
+    /// Numbers the events that a statement has pushed. Call this after each of the user's writes.
+    /// If the numbering fails, the whole transaction is rolled back.
     pub(crate) fn settle_feeds(&self, statement: Ended) -> rusqlite::Result<()> {
         let connection = &self.connection;
         if connection.is_autocommit() {

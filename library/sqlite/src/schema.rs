@@ -96,10 +96,11 @@ pub(crate) fn is_of_extension(module: &str) -> bool {
 
 /// Fails if a table has a `STORED` generated column.
 ///
-/// Every `UPDATE` computes such a column again, but only updates its indexes if one of its inputs
-/// was set. If the result differs from the stored one, as it may with another version of SQLite,
-/// the index is then corrupt on every node. `REINDEX` cannot prevent that, because it keeps the old
-/// values. See `testing/findings/sqlite-stored-column-upgrade.sh`.
+/// Every `UPDATE` computes such a column again, but only updates the column's indexes if the
+/// statement sets one of the column's inputs. If the result differs from the stored one, as it may
+/// with another version of SQLite, the index is then corrupt on every node. `REINDEX` cannot
+/// prevent that, because it keeps the old values. See
+/// `testing/findings/sqlite-stored-column-upgrade.sh`.
 pub(crate) fn check_stored_columns(connection: &Connection) -> StoreResult<()> {
     // `hidden` is 3 for a stored column.
     let query = "SELECT format('%s.%s', tables.name, columns.name)
@@ -219,7 +220,8 @@ pub(crate) fn feeds(connection: &Connection) -> rusqlite::Result<Vec<FeedTable>>
     connection.prepare(query)?.query_map([], feed)?.collect()
 }
 
-/// The statements that create a feed's table. Nodes compare their text, so **it must never change.**
+/// The statements that create a feed's table. Nodes compare their schemas, so **this text must
+/// never change.**
 ///
 /// `numbering.rs` may correct the numbers that `AUTOINCREMENT` chooses. The first trigger raises an
 /// error if a user tries to choose a number, and [`feeds`] recognizes the table by that trigger.

@@ -20,19 +20,23 @@ use std::cell::RefCell;
 /// build may change it.
 pub(crate) const MAX_LENGTH: i32 = 1_000_000_000;
 
-/// Twice the default limit on a command, so that any argument of a method fits into a row.
+/// The usual limit on a value or a row in a write, and the limit on all blobs that one statement
+/// makes. It is twice the default limit on a command, so any argument of a method fits into a row.
 const MAX_BYTES: u64 = 128 << 20;
-/// The meter ignores smaller blobs, so that a migration can give a token to any number of rows.
+/// Smaller blobs don't count towards a statement's limit, so that a migration can give a random
+/// token to any number of rows.
 const MIN_METERED_BYTES: u64 = 1000;
 
-/// Records a higher limit if the database has large rows. This reads all tables, but skips the
+/// Raises the limit on the size of a row if the database already has large rows, because SQLite
+/// also applies the limit to the rows that a write reads. This reads all tables, but skips the
 /// content of large values.
 pub(crate) fn make_room_for_existing_rows(connection: &Connection) -> Result<()> {
     let mut largest = 0;
     for table in schema::tables(connection)? {
         largest = largest.max(row_bytes(connection, &table)?);
     }
-    // An update may add to a row, and a migration may copy a column or turn it into hex.
+    // We leave room for rows to grow: an update may add to a row, and a migration may copy a column
+    // or turn it into hex.
     let max_length = (largest * 2 + (1 << 20)).min(MAX_LENGTH as u64);
     if max_length > MAX_BYTES {
         connection.execute_batch(&format!(
@@ -99,7 +103,8 @@ pub(crate) struct Meter {
 }
 
 thread_local! {
-    /// Like the clock in `native.rs`, this belongs to the thread that runs the statement.
+    /// The meter of the running statement. SQLite runs a statement on the thread that steps it, so
+    /// our callbacks can find the meter here.
     static METER: RefCell<Option<Meter>> = const { RefCell::new(None) };
 }
 
@@ -123,8 +128,9 @@ pub(crate) fn admit_blob(bytes: u64) -> bool {
 
 /// Counts a row that was written, and returns whether the statement may go on.
 ///
-/// SQLite computes `zeroblob(1000000)` only once, however many rows get it, and does not tell us how
-/// large a row is. So if there are more rows than blobs, we assume that each has the largest blob.
+/// SQLite computes `zeroblob(1000000)` only once, however many rows get it, and does not tell us
+/// how large a row is. So if there are more rows than blobs, we assume that each extra row has the
+/// largest blob.
 pub(crate) fn admit_row(table: &str) -> bool {
     METER.with_borrow_mut(|meter| {
         let Some(meter) = meter.as_mut().filter(|meter| meter.blobs > 0) else { return true };

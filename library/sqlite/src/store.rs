@@ -177,7 +177,7 @@ impl Database {
         }
         // Migration 1 can never be edited once a cluster has run it, so we cannot refuse its
         // statements under newer rules. But we can refuse a database that it has actually
-        // corrupted, unless a later migration may repair that.
+        // corrupted, unless there are later migrations, which may repair the damage.
         if self.program.migrations.len() == 1 {
             find_damage(&self.sandbox.connection).map_err(|error| {
                 format!(
@@ -546,8 +546,8 @@ pub fn size_hint(database: &Database) -> u64 {
 /// Fails if a page is damaged, or if an index does not match its table. A snapshot would carry that
 /// damage to followers and into backups, until a single call could stop a quorum.
 fn check_structure(connection: &Connection) -> StoreResult<()> {
-    // The check looks each row up in each index. With the default cache of 2 MB instead of 64 MB,
-    // most of those lookups would read a page.
+    // The check looks each row up in each index. We give it a cache of 64 MB, because with the
+    // default of 2 MB, most of those lookups would read a page from the file.
     connection.execute_batch("PRAGMA cache_size = -65536")?;
     find_damage(connection)
 }

@@ -84,7 +84,8 @@ pub(crate) fn trim(connection: &Connection, path: &Path) -> StoreResult<()> {
     Ok(())
 }
 
-/// Backfills if the log has grown long enough. No transaction may be open.
+/// Copies the WAL's pages into the database file (a *backfill*) if the WAL has grown long enough.
+/// No transaction may be open.
 ///
 /// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have
 /// to stop the node. See `testing/findings/sqlite-auto-checkpoint-hides-errors.sh`.

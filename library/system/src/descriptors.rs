@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 /// Opens a file or a directory, and waits if the process has run out of file descriptors. A burst
-/// of clients can cause that, and must not stop the replicas of a whole cluster.
+/// of clients can use them up, and that must not stop the replicas of a whole cluster.
 pub fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     /// `ENFILE` and `EMFILE`, which have these numbers on every Unix.
     const OUT_OF_DESCRIPTORS: [Option<i32>; 2] = [Some(23), Some(24)];

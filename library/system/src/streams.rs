@@ -104,8 +104,9 @@ impl Write for &dyn Stream {
 
 /// Listens at the first of a name's addresses that this machine has.
 ///
-/// `TcpListener::bind` also moves on if the port is in use. With `localhost`, a second program would
-/// then listen at the other IP version without an error, or report that the machine lacks IPv6.
+/// Unlike `TcpListener::bind`, we don't try the next address if the port is in use. With
+/// `localhost`, a second program would otherwise listen at the other IP version without an error,
+/// or report that the machine lacks IPv6.
 pub fn bind(name: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let mut result = Err(io::Error::new(ErrorKind::InvalidInput, "the name has no address"));
     for address in name.to_socket_addrs()? {

@@ -84,7 +84,8 @@ pub fn note(text: impl Display) {
 /// process has one value of each type, which its clients and tasks share. The value begins as its
 /// default, and **a crash or a restart erases it.**
 ///
-/// To change the value, give it a `Mutex` or a `RefCell`. Release that before you wait for a call.
+/// To change the value, give it a `Mutex` or a `RefCell`. Release the lock or the borrow before you
+/// wait for a call.
 pub fn process_memory<T: Default + 'static>() -> Rc<T> {
     enter();
     let key = TypeId::of::<T>();

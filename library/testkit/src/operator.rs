@@ -291,7 +291,8 @@ fn has_diverged(machine: MachineID) -> bool {
     health_of(machine).is_ok_and(|health| health.phase == Phase::Diverged)
 }
 
-/// `None` unless the machine is serving, or in a dispute.
+/// The latest comparison of this machine's state with the others. Returns `None` if the machine is
+/// neither serving nor in a dispute.
 fn last_check_of(machine: MachineID) -> Option<LastCheck> {
     let health =
         health_of(machine).ok().filter(|it| it.phase == Phase::Serving || it.is_disputed)?;

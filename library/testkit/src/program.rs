@@ -101,7 +101,7 @@ pub(crate) fn pause_task_now_and_then() {
     let now = scheduler::now();
     let is_due = is_stormy() && now >= NEXT_PAUSE.get() && scheduler::thread_name() == TASK;
     if is_due && dice::chance(0.5) {
-        // That is long enough for a successor to be elected, and to make decisions of its own.
+        // The pause is long enough for a successor to be elected, and to make decisions of its own.
         let length = 4 * settings().election_timeout;
         let until = settings().faults_end.min(now + length);
         NEXT_PAUSE.set(until + 2 * length);

@@ -93,7 +93,8 @@ impl<'a> Input<'a> {
         self.rest.split_off(..length).ok_or(Mismatch)
     }
 
-    /// Reads all that follows the value, and returns the writer's digest if it has added one.
+    /// Reads the rest of the input after the value: the hash of its types, which we skip, and the
+    /// digest, if the writer added one.
     #[inline]
     pub(super) fn into_digest(mut self) -> Result<Option<u64>, Mismatch> {
         let _types: [u8; 8] = self.array()?;

@@ -36,36 +36,36 @@ use std::fmt;
 /// The first byte of a compact command. [`Format`](crate::values::Format) uses the lower numbers.
 pub(crate) const FORMAT: u8 = 3;
 
-/// How deeply a value may be nested. Only recursive types come near this. It is far below the named
-/// format's limits, so we need not check the depth of a translated value again.
+/// How deeply a value may be nested. Only recursive types come near this. The limit is far below
+/// those of the named format, so a value that we translate to that format needs no second check.
 const MAX_LEVELS: usize = 32;
 
-/// The maximum length of a field's or a variant's name. A translation repeats the name for every
-/// value, so this bounds how much a command can grow when it is translated.
+/// The maximum length of a field's or a variant's name. Translating a command to the named format
+/// repeats the name for every value, so this limit bounds how much the command can grow.
 const MAX_NAME_BYTES: usize = 64;
 
 /// The first byte of each part of a value. Lengths and numbers are varints, and a name is prefixed
 /// with a one-byte length. As in MessagePack, `Some` and newtypes are written as their inner value.
 mod tag {
-    /// A number up to this one is its own tag.
+    /// A number up to `MAX_SMALL` takes one byte, which serves as both its tag and its value.
     pub(super) const MAX_SMALL: u8 = 0x7f;
     /// `None` or `()`.
     pub(super) const NIL: u8 = 0x80;
     pub(super) const FALSE: u8 = 0x81;
     pub(super) const TRUE: u8 = 0x82;
     pub(super) const UNSIGNED: u8 = 0x83;
-    /// The number follows with its bits inverted.
+    /// A negative number, which follows with its bits inverted.
     pub(super) const NEGATIVE: u8 = 0x84;
     pub(super) const F32: u8 = 0x85;
     pub(super) const F64: u8 = 0x86;
     pub(super) const TEXT: u8 = 0x87;
-    /// Also a `Vec<u8>`, or a number of 128 bits.
+    /// A byte string. We also use this tag for a `Vec<u8>` and for a 128-bit number.
     pub(super) const BYTES: u8 = 0x88;
     pub(super) const LIST: u8 = 0x89;
     pub(super) const TUPLE: u8 = 0x8a;
     pub(super) const MAP: u8 = 0x8b;
     pub(super) const UNIT_VARIANT: u8 = 0x8c;
-    /// A name and a value follow.
+    /// A variant with data. Its name and its value follow.
     pub(super) const VARIANT: u8 = 0x8d;
     /// The first occurrence of a struct: field names and values alternate up to `END`. The struct
     /// then gets the next free number, by which `STRUCT` refers to it.
@@ -89,9 +89,10 @@ pub(crate) fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u
     let written = storing(|| writer::write(value, bytes))?;
     let mut bytes = written.output;
     if written.may_change_order {
-        // `decode` will only compare digests, which miss the fields that a type adds while
-        // `is_storing` is true. Such fields must not end up in a translation's inventory, so we
-        // check that the value serializes to the same bytes outside of `storing`.
+        // Some types write extra fields while `is_storing` is true. The digest that `decode`
+        // compares would miss those fields, but a reader that translates the command to the named
+        // format would count them. So we check that the value has none: it must serialize to the
+        // same bytes outside of `storing`.
         compare(value, &bytes[1..])?;
         bytes.extend(digest_of(value).map_err(|_| Mismatch)?.to_le_bytes());
     }

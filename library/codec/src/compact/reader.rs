@@ -162,8 +162,9 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         self, _: &'static str, visitor: V,
     ) -> Result<V::Value, Mismatch> {
         if self.input.is_next(tag::BYTES) {
-            // The newtype may wrap a `Vec<u8>`. A derived visitor also accepts a list of one entry,
-            // and that way we learn the inner type, so `value` can use its fast path.
+            // The newtype may wrap a `Vec<u8>`. So we present it as a list of one entry, which a
+            // derived visitor accepts too. That reveals the inner type to `Reader::value`, which
+            // can then copy the bytes in one piece.
             return self.entries(1, |entries| visitor.visit_seq(entries));
         }
         self.nested(|reader| visitor.visit_newtype_struct(reader))

@@ -19,7 +19,8 @@ pub(crate) struct Translation {
     pub(crate) digest: Option<u64>,
 }
 
-/// Translates what follows the first byte. Fails only if the bytes are damaged.
+/// Translates a compact command, without its format byte, to the named format. Fails only if the
+/// bytes are damaged.
 pub(crate) fn translate(bytes: &[u8]) -> Result<Translation, Mismatch> {
     let mut translator = Translator {
         input: Input::new(bytes),

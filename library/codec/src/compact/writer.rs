@@ -39,11 +39,12 @@ pub(super) fn write<O: Output>(value: &impl Serialize, output: O) -> Result<Writ
 struct Writer<O> {
     output: O,
     /// A hash of what the bytes don't show: the names of types, the widths of numbers, and each
-    /// `Some`. That may be all that tells two variants of an `untagged` enum apart.
+    /// `Some`. These details may be all that tells two variants of an `untagged` enum apart.
     types: u64,
     /// The structs whose field names we have already written. A struct's number is its index here.
     structs: Vec<KnownStruct>,
-    /// For each of the first `depth` levels, the hash of its type's name, or 0 if it has none.
+    /// For each of the `depth` values that we are inside of, the hash of its type's name, or 0 if
+    /// the type has no name.
     enclosing: [u32; MAX_LEVELS],
     depth: usize,
     /// The position in the output at which the latest `Some` began.
@@ -127,13 +128,15 @@ impl<O: Output> Writer<O> {
 
     #[inline]
     fn nil(&mut self) -> Done {
-        // `Some(None)` would look like `None`.
+        // Refuse `Some(None)`. A `Some` writes no bytes of its own, so it would be read back as
+        // `None`.
         require(self.latest_some != Some(self.output.position()))?;
         self.output.put_byte(tag::NIL)
     }
 
-    /// Descends one level, and refuses a recursive type. An inventory folds the levels of such a
-    /// type into one, and a translation could not do that, because the bytes have no type names.
+    /// Descends one level, and refuses a recursive type. The named format gives all levels of such
+    /// a type the same field paths. A reader that translates our bytes to that format could not do
+    /// the same, because the bytes have no type names.
     #[inline(always)]
     fn enter(&mut self, name: Option<&str>) -> Done {
         require(self.depth < MAX_LEVELS)?;
@@ -320,7 +323,7 @@ impl<'a, O: Output> Serializer for &'a mut Writer<O> {
     #[inline]
     fn serialize_map(self, length: Option<usize>) -> Result<Entries<'a, O>, Mismatch> {
         self.may_change_order |= length > Some(1);
-        // A map without a length is a struct with `#[serde(flatten)]`.
+        // We refuse a map without a length, which is how serde presents `#[serde(flatten)]`.
         self.entries(tag::MAP, length.ok_or(Mismatch)?, self.depth)
     }
 

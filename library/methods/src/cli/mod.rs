@@ -102,8 +102,9 @@ pub struct Settings {
     /// See [`ServiceStore::with_max_key_bytes`].
     pub max_key_bytes: usize,
     /// Whether SIGTERM and Ctrl-C stop the node cleanly. To finish your requests first, switch this
-    /// off, handle those signals in `serve`, and return from `serve`. Until we call `serve`, a signal
-    /// then ends the process at once, even if it has PID 1. Default: true.
+    /// off, handle those signals in `serve`, and return from `serve`. With this off, a signal that
+    /// arrives before we call `serve` ends the process at once, even if the process has PID 1.
+    /// Default: true.
     pub stops_on_signal: bool,
 }
 
@@ -188,9 +189,10 @@ pub fn main_with<S: Service>(
 /// Like [`main_with`], but the node's connections come from your `transport`, so that Raft can share a
 /// port with your API. `docs/controllers.md` in the repository shows that with axum.
 ///
-/// A node needs connections to become a member, so **we call `serve` at once.** Listen at
-/// [`Host::address`], and pass the streams of the other nodes to [`Host::accept`]. Until the node is a
-/// member, its calls fail or wait. `--tls` and `RAFT_SECRET` work as usual, and `--listen` is refused.
+/// A node needs connections to become a member, so **we call `serve` before it is one.** Listen at
+/// [`Host::address`], and pass the streams of the other nodes to [`Host::accept`]. Until the node
+/// is a member, its calls fail or wait. `--tls` and `RAFT_SECRET` work as usual, and `--listen` is
+/// refused.
 ///
 /// ```no_run
 /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]

@@ -15,7 +15,7 @@ use little_raft_methods::StoreResult;
 use rusqlite::Connection;
 use std::ops::Range;
 
-/// These functions may return one of their arguments as it is.
+/// The SQL functions that may return one of their arguments unchanged.
 const TRANSPARENT: [&str; 11] = [
     "cast",
     "coalesce",
@@ -30,7 +30,8 @@ const TRANSPARENT: [&str; 11] = [
     "unlikely",
 ];
 
-/// Fails if an index's key or `WHERE` clause passes a column to such a JSON function, directly or
+/// Fails if an index's key or `WHERE` clause passes a column to a function that embeds it in JSON,
+/// such as `json_array`, because SQLite can compute wrong entries for that index. We also look
 /// through any number of virtual columns.
 pub(crate) fn check(connection: &Connection) -> StoreResult<()> {
     let objects = schema::objects(connection)?;
@@ -62,9 +63,9 @@ pub(crate) fn check(connection: &Connection) -> StoreResult<()> {
 }
 
 struct Column {
-    /// In lower case, because the lexer lowercases its tokens.
+    /// The column's name in lower case, because the lexer lowercases its tokens.
     name: String,
-    /// Whether it is a key of an index, which may be that of a `UNIQUE` constraint.
+    /// Whether the column is a key of an index, including the index behind a `UNIQUE` constraint.
     is_key: bool,
     /// For a generated column, the range of its expression in the `CREATE TABLE` statement.
     expression: Option<Range<usize>>,
@@ -103,7 +104,8 @@ fn mentions(tokens: &[Token], column: &str) -> bool {
 }
 
 fn embeds_a_column(call: &Group, columns: &[Column]) -> bool {
-    // `subtype` reveals whether its argument came from a JSON function, so it has the same problem.
+    // Like `json_array`, `subtype` gives a different result if its argument has just come from a
+    // JSON function, so it corrupts an index in the same way.
     let values = match call.name.as_str() {
         "subtype" => call.arguments.iter().collect(),
         _ => embedded_values(call),
@@ -111,7 +113,7 @@ fn embeds_a_column(call: &Group, columns: &[Column]) -> bool {
     values.into_iter().any(|value| {
         let signs = value.iter().take_while(|token| token.is("+")).count();
         match &value[signs..] {
-            // Even `true` may be a column.
+            // A bare word may name a column, even if the word is `true`.
             [name] if name.kind == Kind::Bare && columns.iter().any(|it| it.name == name.text) => {
                 true
             }
@@ -136,7 +138,8 @@ fn refusal(object: &Object, function: &str, arguments: &str) -> String {
 /// The arguments that a JSON function puts into its result.
 fn embedded_values(call: &Group) -> Vec<&Vec<Token>> {
     let name = call.name.strip_prefix("json_").or(call.name.strip_prefix("jsonb_"));
-    // The other arguments are documents, labels and paths.
+    // The values start at `first`, and are `step` apart. The other arguments are documents, labels
+    // and paths.
     let (first, step) = match name {
         Some("array" | "quote") => (0, 1),
         Some("object") => (1, 2),

@@ -75,7 +75,7 @@ struct Bank {
     #[serde(with = "as_map")]
     map: Locked<Vec<u64>>,
     nested: Locked<Option<Option<u64>>>,
-    /// Serde cannot write a time before 1970.
+    /// Setting this to a time before 1970 makes the state fail to serialize.
     founded: Option<SystemTime>,
     #[serde(skip)]
     has_opened_one: Locked<bool>,
