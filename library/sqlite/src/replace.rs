@@ -119,7 +119,8 @@ fn tables_with_replacing_updates(program: &mut Statement<'_>) -> Result<BTreeSet
         let opcode: String = instruction.get("opcode")?;
         let cursor: i64 = instruction.get("p1")?;
         match opcode.as_str() {
-            // Only `REPLACE` deletes from a named table without counting that as a change.
+            // `p4` names the table, and `p2` has the flag that counts the row in `changes()`. Only
+            // `REPLACE` deletes a table's row without that flag.
             "Delete" if instruction.get::<_, i64>("p2")? == 0 => {
                 if let Some(table) = instruction.get("p4")? {
                     by_cursor.insert(cursor, Replacement { table, has_sought_again: false });

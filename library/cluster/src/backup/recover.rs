@@ -245,8 +245,8 @@ fn elect<'a>(
 }
 
 /// Returns the latest consistency check on which a quorum agreed, and fails if a later check ended
-/// in a dispute. A result describes a committed entry, so we can take it from any survivor's log,
-/// even if the result itself was never committed.
+/// in a dispute. A check's result is a log entry about an earlier entry, which is committed. So the
+/// result is true even if its own entry was never committed, and any survivor's log will do.
 fn find_agreement(survivors: &[Survivor]) -> io::Result<Option<CheckResult>> {
     let latest = survivors.iter().filter_map(Survivor::verdict).max_by_key(|result| result.round);
     if let Some(CheckResult { round, finding: Finding::Disputed, .. }) = latest {

@@ -354,8 +354,8 @@ impl Control {
                 return Step::Wait(ControlError::NotCaughtUp(*id));
             }
             // Check that a quorum of the new voters is up, because the core would still count on a
-            // voter that died within the last election timeout. The new voters may have taken long
-            // to catch up, so we only count the answers from now on.
+            // voter that died within the last election timeout. A voter may also have died while
+            // the learners caught up, so only its responses to later heartbeats count.
             let since = when_ready.get_or_insert_with(|| status.clone());
             let is_up = |id: &&ReplicaID| **id == own_id || has_answered(**id, since, status);
             if 2 * voters.iter().filter(is_up).count() <= voters.len() {
