@@ -128,8 +128,9 @@ export class Cluster {
       const role = isAsking || machine.role === "leader" || machine.role === "down" ? machine.role : "follower";
       let name = `replica ${role} ${machine.is_paused ? "paused" : ""} ${isSelected ? "selected" : ""}`;
       if (machine.is_persisting) name += " persisting";
+      if (machine.will_crash) name += " will-crash";
       if (shown.group.getAttribute("class") !== name) shown.group.setAttribute("class", name);
-      const label = `Replica ${machine.id}, ${words}, term ${machine.term}`;
+      const label = `Replica ${machine.id}, ${words}, term ${machine.term}${machine.will_crash ? ", will crash" : ""}`;
       if (shown.group.getAttribute("aria-label") !== label) {
         shown.group.setAttribute("aria-label", label);
         shown.group.setAttribute("style", hue(machine.term));
@@ -151,6 +152,7 @@ export class Cluster {
       "g", { transform: `translate(${x} ${y})`, tabindex: 0, ...asButton(() => this.onSelect({ replica: id })) },
       svg("circle", { class: "track", r: RING }), ring, svg("circle", { class: "disc", r: DISC }),
       svg("text", { class: "id", y: 1 }, String(id)), term, role, state,
+      svg("path", { class: "bolt", d: "M44-54 26-30h11l-5 20 21-28H41z" }, svg("title", {}, "It will crash at its next fsync")),
     );
     this.shownReplicas.set(id, { group, ring, term, role, state, offset: "" });
     return group;

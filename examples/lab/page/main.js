@@ -3,7 +3,7 @@
 import { Cluster } from "./cluster.js";
 import { html, setText } from "./elements.js";
 import { drawLogs, measureLogs } from "./logs.js";
-import { drawAnswers, drawDetails, drawLesson, drawNotes, seconds } from "./panels.js";
+import { drawAnswers, drawDetails, drawLesson, drawNotes, isLastStep, seconds } from "./panels.js";
 import { request } from "./simulation.js";
 
 const element = (id) => document.getElementById(id);
@@ -22,6 +22,13 @@ let selection = null;
 let lastFrame = null;
 /** How many letters the page still writes by itself, so that a new cluster shows something. */
 let lettersToWrite = 0;
+/** The ID of the current entry in the browser's history. */
+let historyId = null;
+/**
+ * The run that we last showed for each `historyId`. We only hear of Back or Forward once the browser
+ * has left an entry, which is too late to save the run in that entry's address.
+ */
+const savedRuns = new Map();
 
 /** How much slower than real time the cluster runs, from 200 times to not at all. */
 const slowness = () => 200 ** (1 - element("speed").value / 100);
@@ -58,7 +65,7 @@ function stop(error) {
   isPlaying = false;
   stopAt = null;
   hasStopped = true;
-  history.replaceState(null, "", `#${view?.moment ?? ""}`);
+  setAddress(view?.moment ?? "");
   say("The simulation has stopped because of a bug in it. Please report it with the address of this page.");
   console.error(error);
 }
@@ -82,18 +89,31 @@ function draw() {
 
 function drawControls() {
   const leader = leading();
-  const isBroken = view.links.length || view.machines.some((machine) => machine.role === "down" || machine.is_paused);
-  // A leader changes no members before its first entry is committed.
-  const canAdd = leader && leader.commit >= leader.term_start && view.machines.length < MAX_REPLICAS;
-  const uses = { crash: leader, write: leader, read: leader, heal: isBroken, add: canAdd, back: view.now, step: view.next };
+  const uses = {
+    crash: leader, write: leader, read: leader, heal: repairs().length, add: view.can_add, back: view.now, step: view.next,
+  };
   // Unlike `disabled`, this leaves the focus where it is.
   for (const [id, use] of Object.entries(uses)) element(id).ariaDisabled = String(!use);
   element("transport").dataset.state = isPlaying ? "playing" : stopAt === null ? "paused" : "stepping";
   element("play-icon").setAttribute("d", isPlaying ? PAUSE : PLAY);
   element("play").ariaLabel = isPlaying ? "Pause" : "Go on";
   setText(element("clock"), seconds(view.now));
-  element("timeline").max = view.end;
-  element("timeline").value = view.now;
+  // The slider only stops at whole steps, so rounding down would put the last action out of reach.
+  const timeline = element("timeline");
+  const roundUp = (time) => Math.ceil(time / timeline.step) * timeline.step;
+  timeline.max = roundUp(view.end);
+  timeline.value = roundUp(view.now);
+}
+
+/** The actions that undo every fault. */
+function repairs() {
+  const actions = view.links.length ? ["heal"] : [];
+  for (const { id, role, will_crash, is_paused } of view.machines) {
+    if (role === "down") actions.push(`restart.${id}`);
+    if (will_crash) actions.push(`cancel-crash.${id}`);
+    if (is_paused) actions.push(`resume.${id}`);
+  }
+  return actions;
 }
 
 const leading = () => view.machines.find((machine) => machine.id === view.leader);
@@ -112,6 +132,11 @@ const lab = {
   act(...actions) {
     lettersToWrite = 0;
     keepFuture();
+    // A lesson ends paused, and invites the visitor to try something, which takes time to show.
+    if (view.lesson && isLastStep(view.lesson) && !view.lesson.is_disturbed) {
+      isPlaying = true;
+      stopAt = null;
+    }
     for (const action of actions) ask({ do: "act", action });
   },
   explain: send,
@@ -134,9 +159,13 @@ const lab = {
     return content ? ask(content) : draw();
   },
   go: (to) => lab.pause({ do: "go", to }),
-  back: () => lab.pause({ do: "back" }),
+  back() {
+    finishStep();
+    lab.pause({ do: "back" });
+  },
   repeat: () => lab.pause({ do: "repeat" }),
   step() {
+    finishStep();
     lab.pause();
     stopAt = view.next;
     draw();
@@ -150,31 +179,19 @@ const lab = {
   lesson(name) {
     leaveRun();
     lab.pause({ do: "lesson", name });
-    history.replaceState(null, "", `#${view.moment}`);
+    setAddress(view.moment);
     element("lesson").querySelector("button").focus();
   },
-  nextLesson() {
+  /** The name of the lesson after this one, unless it is the last. */
+  lessonAfter(name) {
     const names = lessons.map(([name]) => name);
-    lab.lesson(names[names.indexOf(view.lesson.name) + 1] ?? names[0]);
-  },
-  ask(name) {
-    const leader = leading();
-    if (leader) lab.act(`${name}.${leader.id}`);
-  },
-  repair() {
-    lab.act("heal");
-    for (const machine of view.machines) {
-      if (machine.role === "down") lab.act(`restart.${machine.id}`);
-      else if (machine.is_paused) lab.act(`resume.${machine.id}`);
-    }
+    return names[names.indexOf(name) + 1];
   },
   async share() {
     lab.pause();
-    const link = new URL(location.href);
-    link.hash = view.moment;
-    history.replaceState(null, "", link);
+    setAddress(view.moment);
     try {
-      await navigator.clipboard.writeText(link.href);
+      await navigator.clipboard.writeText(location.href);
       say("The link to this moment is copied.");
     } catch {
       say("The link could not be copied. Copy it from the address line.");
@@ -184,24 +201,40 @@ const lab = {
 
 const cluster = new Cluster(element("cluster"), lab.select);
 
-/** Keeps a moment in the browser's history, so that its Back button returns there. */
-function keep(moment) {
-  history.replaceState(null, "", `#${moment}`);
+/** Skips the rest of a step's animation, so that a quick second key press counts from its end. */
+function finishStep() {
+  if (stopAt !== null) ask({ do: "advance", to: stopAt });
+}
+
+function setAddress(moment) {
+  history.replaceState(historyId, "", `#${moment}`);
+}
+
+/** Saves the run for the history entry that we have left, and gives the current entry an ID. */
+function switchHistoryEntry() {
+  if (view) savedRuns.set(historyId, view.moment_with_future);
+  // A counter would start over after a reload, and repeat the IDs of older entries.
+  historyId = history.state ?? Math.random();
+  history.replaceState(historyId, "");
+}
+
+/** Keeps the run in the browser's history, so that its Back button returns there. */
+function keepRun() {
+  setAddress(view.moment_with_future);
   history.pushState(null, "", location.pathname);
+  switchHistoryEntry();
 }
 
 function leaveRun() {
   selection = null;
   stopAt = null;
-  if (view) keep(view.moment);
+  if (view) keepRun();
 }
 
 /** An action in the past takes the place of all later ones. */
 function keepFuture() {
-  const { moment } = send({ do: "go", to: view.end });
-  send({ do: "go", to: view.now });
-  if (moment.split("~").length === view.moment.split("~").length) return;
-  keep(moment);
+  if (view.moment_with_future === view.moment) return;
+  keepRun();
   say("The run goes on from here, without what you did later. The browser's Back button restores that.");
 }
 
@@ -229,8 +262,9 @@ function drawSpeed() {
 
 const KEYS = {
   " ": lab.toggle, arrowleft: lab.back, arrowright: lab.step, escape: () => lab.select(null),
-  w: () => lab.ask("write"), r: () => lab.ask("read"), c: () => lab.ask("crash"), h: lab.repair,
 };
+// These keys click their buttons, so they do nothing while a button is greyed out.
+for (const [key, id] of Object.entries({ w: "write", r: "read", c: "crash", h: "heal" })) KEYS[key] = () => element(id).click();
 for (let replica = 1; replica <= MAX_REPLICAS; replica++) KEYS[replica] = () => lab.select({ replica });
 
 /** Our keys work wherever the focus is. That leaves Enter for buttons, and ↑ and ↓ for sliders and lists. */
@@ -244,8 +278,8 @@ function onKey(event) {
 
 function connect() {
   const on = (id, event, action) => element(id).addEventListener(event, (it) => element(id).ariaDisabled !== "true" && action(it));
-  for (const name of ["write", "read", "crash"]) on(name, "click", () => lab.ask(name));
-  on("heal", "click", lab.repair);
+  for (const name of ["write", "read", "crash"]) on(name, "click", () => lab.act(`${name}.${view.leader}`));
+  on("heal", "click", () => lab.act(...repairs()));
   on("add", "click", () => lab.act("add"));
   on("close", "click", () => lab.select(null));
   on("first-lesson", "click", () => lab.lesson(lessons[0][0]));
@@ -254,7 +288,7 @@ function connect() {
   on("step", "click", lab.step);
   on("share", "click", lab.share);
   on("speed", "input", drawSpeed);
-  on("timeline", "input", (event) => lab.go(Number(event.target.value)));
+  on("timeline", "input", (event) => lab.go(Math.min(event.target.valueAsNumber, view.end)));
   const offer = (id, text, onclick) =>
     element(id).append(html("button", { type: "button", popovertarget: id, popovertargetaction: "hide", onclick }, text));
   for (const [name, title] of lessons) offer("lessons", title, () => lab.lesson(name));
@@ -265,13 +299,14 @@ function connect() {
     measureLogs(element("logs"));
     draw();
   });
-  addEventListener("hashchange", openLink);
+  addEventListener("popstate", openHistoryEntry);
 }
 
-/** Opens the moment in the address, if there is one. */
-function openLink() {
-  // Some programs encode these two characters in a link.
-  const moment = location.hash.slice(1).replaceAll("%7E", "~").replaceAll("%40", "@");
+/** Opens the run that belongs to the current history entry, or else the link in its address, if any. */
+function openHistoryEntry() {
+  switchHistoryEntry();
+  // Some programs encode ~, @ and + in a link.
+  const moment = savedRuns.get(historyId) ?? location.hash.slice(1).replace(/%(7E|40|2B)/gi, decodeURIComponent);
   selection = null;
   return moment && lab.pause({ do: "open", moment });
 }
@@ -280,5 +315,5 @@ element("loading").remove();
 connect();
 measureLogs(element("logs"));
 drawSpeed();
-if (!openLink()) lab.begin(5);
+if (!openHistoryEntry()) lab.begin(5);
 requestAnimationFrame(frame);

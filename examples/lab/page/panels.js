@@ -59,6 +59,7 @@ function aboutReplica(machine, now) {
     machine.voted_for === null ? "It has not voted in this term." : `It has voted for replica ${machine.voted_for}.`,
     machine.state && `Its state is ${machine.state}.`,
     machine.timer !== null && `Its election timer ends in ${seconds(Math.max(0, machine.timer - now))}.`,
+    machine.will_crash && "It will crash at its next fsync.",
     machine.role === "down" && "What you see is on its disk.",
   ];
   return { title: `Replica ${machine.id}`, text: [sentences.filter(Boolean).join(" ")] };
@@ -159,17 +160,21 @@ export function drawNotes(root, view, lab) {
   )));
 }
 
+export const isLastStep = (lesson) => lesson.step + 1 === lesson.steps;
+
 /** Shows the text of a lesson. */
 export function drawLesson(root, view, isPlaying, lab) {
   const { lesson } = view;
   root.hidden = !lesson;
   fill(root, [lesson, isPlaying], () => {
     if (!lesson) return [];
-    const isLast = lesson.step + 1 === lesson.steps;
+    const isLast = isLastStep(lesson);
+    const next = isLast && lab.lessonAfter(lesson.name);
     const buttons = [];
-    if (lesson.is_disturbed) buttons.push(button("Start this step again", lab.repeat, { class: "primary" }));
-    else if (!isLast) buttons.push(button(isPlaying ? "Pause" : "Go on", lab.toggle, { class: "primary" }));
-    if (isLast) buttons.push(button("Next lesson", lab.nextLesson, { class: "primary" }));
+    if (next) buttons.push(button("Next lesson", () => lab.lesson(next)));
+    if (isLast || !lesson.is_disturbed) buttons.push(button(isPlaying ? "Pause" : "Go on", lab.toggle));
+    if (lesson.is_disturbed) buttons.push(button("Start this step again", lab.repeat));
+    buttons[0].classList.add("primary");
     return [
       html("p", { class: "heading" }, `${lesson.title} `, html("span", {}, `${lesson.step + 1} of ${lesson.steps}`)),
       html("p", { class: "text" }, lesson.text ?? "", " ", html("span", {}, lesson.next)),

@@ -37,6 +37,24 @@ function describe(lab) {
   return `${labels.sort().join("\n")}\n${lab.text("#notes")}\n${lab.text("#clock")}`;
 }
 
+/** Clicks "Go on" until the lesson shows its last step. */
+function finishLesson(lab) {
+  return until(() => {
+    const [step, steps] = lab.text("#lesson .heading span").split(" of ");
+    if (step !== steps) lab.button("Go on")?.click();
+    return step === steps;
+  }, `${lab.text("#lesson .heading")} ends`);
+}
+
+/** Goes back or forward in the browser's history, and waits until the page has handled that. */
+function traverse(lab, delta) {
+  waitingFor = `the history moves by ${delta}`;
+  return new Promise((resolve) => {
+    lab.frame.contentWindow.addEventListener("popstate", resolve, { once: true });
+    lab.frame.contentWindow.history.go(delta);
+  });
+}
+
 /** Waits until something is true. `browser.rs` has the deadline. */
 async function until(condition, name) {
   waitingFor = name;
@@ -72,19 +90,19 @@ const tests = {
     await until(() => !lab.find(".replica.down"), "all replicas run");
   },
 
-  async "each lesson ends"() {
+  async "each lesson ends, and then an action has an effect"() {
     const lab = await open();
     const names = [...lab.find("#lessons").children].map((button) => button.textContent);
     same(names.length, 8, "the number of lessons");
     lab.choose("#speed", 100);
     for (const name of names) {
       lab.button(name).click();
-      await until(() => {
-        lab.button("Go on")?.click();
-        return lab.button("Next lesson");
-      }, `the lesson ${name} ends`);
-      const [, step, steps] = lab.text("#lesson .heading span").match(/(\d+) of (\d+)/);
-      same(step, steps, `the last step of ${name}`);
+      await finishLesson(lab);
+      holds(lab.isPaused() && lab.button("Go on"), `${name} must end paused, with a way to go on`);
+      same(Boolean(lab.button("Next lesson")), name !== names.at(-1), `whether a lesson follows ${name}`);
+      const before = lab.text(".replica.leader .state");
+      lab.find("#write").click();
+      await until(() => lab.text(".replica.leader .state") !== before, `a write after ${name} is applied`);
     }
   },
 
@@ -92,10 +110,7 @@ const tests = {
     const lab = await open();
     lab.choose("#speed", 65);
     lab.button("A snapshot for a slow follower").click();
-    await until(() => {
-      lab.button("Go on")?.click();
-      return lab.button("Next lesson");
-    }, "the lesson ends");
+    await finishLesson(lab);
     same(lab.text(".replica.leader .state"), "…DEFGHIJKL", "the end of the twelve letters");
   },
 
@@ -120,6 +135,64 @@ const tests = {
       same(describe(lab), after, "the state after the same step");
     }
     holds(lab.text("#clock") !== first, "steps must take time");
+  },
+
+  async "each quick key press is a step"() {
+    const lab = await open("#5~1~~@167754");
+    const before = describe(lab);
+    for (const key of ["ArrowLeft", "ArrowRight"]) {
+      for (let count = 0; count < 12; count++) lab.press(key);
+    }
+    lab.press("ArrowRight");
+    lab.press("ArrowLeft");
+    same(describe(lab), before, "the state after as many steps forward as back");
+  },
+
+  async "the timeline reaches the last action"() {
+    const lab = await open("#5~1~~@500000");
+    lab.press("c");
+    const crashed = describe(lab);
+    lab.choose("#timeline", 0);
+    lab.choose("#timeline", lab.find("#timeline").max);
+    same(describe(lab), crashed, "the end of the timeline");
+  },
+
+  async "Back and Forward lose nothing"() {
+    const lab = await open("#5~1~~400000.crash.1~@500000");
+    lab.choose("#timeline", 300000);
+    const older = describe(lab);
+    lab.button("3 replicas").click();
+    lab.choose("#speed", 90);
+    await until(() => lab.find(".replica.leader"), "a leader is elected");
+    lab.press(" ");
+    lab.press("w");
+    const newer = describe(lab);
+    await traverse(lab, -1);
+    same(describe(lab), older, "the older run");
+    lab.choose("#timeline", lab.find("#timeline").max);
+    holds(lab.find(".replica.down"), "the older run must still have its crash");
+    await traverse(lab, 1);
+    same(describe(lab), newer, "the newer run");
+  },
+
+  async "a repair calls off a crash, and does nothing if nothing is broken"() {
+    const lab = await open("#5~1~~400000.crash-before-fsync.3~@400000");
+    holds(lab.shows(lab.find(".will-crash .bolt")), "the replica must have a mark");
+    lab.press("h");
+    holds(!lab.find(".will-crash"), "the mark must be gone");
+    const repaired = describe(lab);
+    lab.press("h");
+    same(describe(lab), repaired, "the state after a needless repair");
+    lab.press("w");
+    lab.choose("#speed", 100);
+    lab.press(" ");
+    await until(() => lab.text('[aria-label^="Replica 3"] .state') === "A", "replica 3 applies the write");
+  },
+
+  async "a link may be encoded, and may be pasted into an open page"() {
+    const lab = await open("#3~1~~@0");
+    lab.frame.contentWindow.location.hash = "3%7E1%7e~400000.members.1%2B2.~%40900000";
+    await until(() => lab.text("#members").includes("voters 1 and 2."), "the link is opened");
   },
 
   async "a link leads to the same moment"() {
@@ -152,6 +225,7 @@ const tests = {
     const isAt = (id, role) => lab.find(`.replica[aria-label^="Replica ${id}, ${role}"]`);
     await until(() => lab.find("#add").ariaDisabled === "false", "a replica can be added");
     lab.find("#add").click();
+    same(lab.find("#add").ariaDisabled, "true", "whether the button waits for the change");
     await until(() => isAt(4, "learner"), "replica 4 is a learner");
     lab.press("4");
     await until(() => {
@@ -228,8 +302,9 @@ const tests = {
     const before = describe(lab);
     lab.choose("#timeline", 300000);
     lab.press("r");
-    lab.frame.contentWindow.history.back();
-    await until(() => describe(lab) === before, "the Back button restores what a key has replaced");
+    await traverse(lab, -1);
+    lab.choose("#timeline", lab.find("#timeline").max);
+    same(describe(lab), before, "what the Back button restores");
   },
 
   async "open panels follow their subjects"() {
@@ -261,6 +336,17 @@ const tests = {
       }
     }
   },
+
+  async "the page fits a phone, upright and on its side"() {
+    for (const [width, height] of [[390, 720], [844, 390], [667, 320]]) {
+      const lab = await open("#5~1~election~@900000", width, height);
+      const { scrollWidth, scrollHeight } = lab.page.documentElement;
+      same(`${scrollWidth} × ${scrollHeight}`, `${width} × ${height}`, "the size of the page");
+      for (const control of lab.page.querySelectorAll("nav > button, #actions button, #lesson button, footer :is(button, input)")) {
+        holds(lab.shows(control), `${control.id || control.textContent} must be in view at ${width}`);
+      }
+    }
+  },
 };
 
 const report = (result) => fetch("/report", { method: "POST", body: JSON.stringify(result) });
@@ -273,7 +359,7 @@ for (const [name, test] of Object.entries(tests)) {
     await test();
     await report({ name });
   } catch (error) {
-    await report({ name, error: String(error.stack ?? error) });
+    await report({ name, error: `${error}\n${error.stack}` });
   }
 }
 await report({ end: true });

@@ -3,6 +3,7 @@
 //! A page's address is the numbers of the steps that lead to it, such as `/2/0/1`. So the server
 //! keeps nothing, and needs no fingerprints, which symmetric states would share.
 
+use crate::input::Input;
 use crate::model::{Action, ClusterModel};
 use crate::state::State;
 use stateright::Model;
@@ -14,6 +15,7 @@ pub fn page(model: &ClusterModel, address: &str) -> Option<String> {
     let mut state = model.init_states().pop()?;
     let mut url = String::new();
     let mut path = link("/", "the beginning");
+    let address = address.split_once('?').map_or(address, |(address, _query)| address);
     for number in address.split('/').filter(|part| !part.is_empty()) {
         let number: usize = number.parse().ok()?;
         let (action, next) = steps(model, &state).into_iter().nth(number)?;
@@ -22,14 +24,29 @@ pub fn page(model: &ClusterModel, address: &str) -> Option<String> {
         state = next;
     }
     let mut next = String::new();
+    let mut faults = String::new();
     for (number, (action, _)) in steps(model, &state).iter().enumerate() {
-        next += &link(&format!("{url}/{number}"), &format!("{action:?}"));
+        let list = if is_fault(action) { &mut faults } else { &mut next };
+        *list += &link(&format!("{url}/{number}"), &format!("{action:?}"));
+    }
+    // Most steps come with two variants that crash, which would bury the ordinary ones.
+    if !faults.is_empty() {
+        faults = format!("<details><summary>Inject a fault</summary><ul>\n{faults}</ul></details>");
     }
     let mut facts = model.properties();
     facts.retain(|property| (property.condition)(model, &state));
     let facts = Vec::from_iter(facts.iter().map(|property| property.name)).join("; ");
     let state = escape(&format!("{state:?}\ntrue in this state: {facts}"));
-    Some(TEMPLATE.replace("{state}", &state).replace("{next}", &next).replace("{path}", &path))
+    let page = TEMPLATE.replace("{state}", &state).replace("{path}", &path);
+    Some(page.replace("{next}", &next).replace("{faults}", &faults))
+}
+
+fn is_fault(action: &Action) -> bool {
+    match action {
+        Action::Iteration(id, Input::Message(packet), None) => packet.message.to_id != *id,
+        Action::Iteration(_, _, crash) => crash.is_some(),
+        Action::Crash(_) | Action::Wipe(_) | Action::Drop(_) | Action::Duplicate(_) => true,
+    }
 }
 
 fn steps(model: &ClusterModel, state: &State) -> Vec<(Action, State)> {

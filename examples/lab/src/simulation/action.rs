@@ -39,6 +39,8 @@ pub enum Action {
     Read(ReplicaID),
     /// Crash a replica now, or at its next fsync.
     Crash(ReplicaID, CrashPoint),
+    /// Call off the crash that is scheduled for a replica's next fsync.
+    CancelCrash(ReplicaID),
     /// Start a replica from what it has persisted.
     Restart(ReplicaID),
     /// Freeze a replica. It keeps all its state, but does nothing.
@@ -81,6 +83,7 @@ impl Display for Action {
             Action::Crash(id, CrashPoint::Now) => write!(f, "crash.{id}"),
             Action::Crash(id, CrashPoint::BeforeFsync) => write!(f, "crash-before-fsync.{id}"),
             Action::Crash(id, CrashPoint::AfterFsync) => write!(f, "crash-after-fsync.{id}"),
+            Action::CancelCrash(id) => write!(f, "cancel-crash.{id}"),
             Action::Restart(id) => write!(f, "restart.{id}"),
             Action::Pause(id) => write!(f, "pause.{id}"),
             Action::Resume(id) => write!(f, "resume.{id}"),
@@ -126,6 +129,7 @@ impl FromStr for Action {
             "crash" => Action::Crash(parse(next())?, CrashPoint::Now),
             "crash-before-fsync" => Action::Crash(parse(next())?, CrashPoint::BeforeFsync),
             "crash-after-fsync" => Action::Crash(parse(next())?, CrashPoint::AfterFsync),
+            "cancel-crash" => Action::CancelCrash(parse(next())?),
             "restart" => Action::Restart(parse(next())?),
             "pause" => Action::Pause(parse(next())?),
             "resume" => Action::Resume(parse(next())?),
@@ -175,7 +179,7 @@ pub struct TimedAction {
 pub struct Moment {
     /// How the run begins.
     pub setup: Setup,
-    /// What is done to the cluster, in chronological order.
+    /// What is done to the cluster, in chronological order. Some actions may come after `at`.
     pub actions: Vec<TimedAction>,
     /// The time of the moment.
     pub at: Time,
@@ -199,7 +203,9 @@ impl FromStr for Moment {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Moment, String> {
-        let mut parts = text.split('~');
+        let (run, at) =
+            text.rsplit_once("~@").ok_or("it does not end with a time, so it may be cut off")?;
+        let mut parts = run.split('~');
         let replicas = parse(parts.next())?;
         let seed = parse(parts.next())?;
         let lesson = parts.next().filter(|name| !name.is_empty()).map(String::from);
@@ -207,12 +213,8 @@ impl FromStr for Moment {
             return Err(format!("there can be 3 to 7 replicas, not {replicas}"));
         }
         let setup = Setup { replicas, seed, lesson };
-        let mut moment = Moment { setup, actions: Vec::new(), at: 0 };
+        let mut moment = Moment { setup, actions: Vec::new(), at: parse(Some(at))? };
         for part in parts {
-            if let Some(at) = part.strip_prefix('@') {
-                moment.at = parse(Some(at))?;
-                continue;
-            }
             let (at, action) = part.split_once('.').ok_or("an action has no time")?;
             let at = parse(Some(at))?;
             if moment.actions.last().is_some_and(|last| at <= last.at) {

@@ -111,6 +111,8 @@ struct View {
     machines: Vec<Machine>,
     /// The replica that leads the latest term.
     leader: Option<ReplicaID>,
+    /// Whether a new machine would become a member.
+    can_add: bool,
     /// The latest configuration, as a sentence.
     members: String,
     messages: Vec<MessageView>,
@@ -121,6 +123,8 @@ struct View {
     lesson: Option<LessonView>,
     /// The encoded moment, for a link.
     moment: String,
+    /// Like `moment`, but with the later actions of a rewound run, for the browser's history.
+    moment_with_future: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -224,6 +228,7 @@ fn view_run(run: &Run) -> View {
         max_timer: ELECTION.1,
         machines: world.nodes.iter().map(machine).collect(),
         leader: world.leader().map(|leader| leader.id),
+        can_add: world.can_add_machine(),
         members: members(world),
         messages,
         links,
@@ -231,6 +236,7 @@ fn view_run(run: &Run) -> View {
         answers: answers(world),
         lesson: world.progress.as_ref().map(|progress| lesson(progress, world.now)),
         moment: run.moment().to_string(),
+        moment_with_future: run.moment_with_future().to_string(),
     }
 }
 

@@ -34,6 +34,7 @@ impl Run {
     /// Replays a run up to the moment that a link describes.
     pub fn at(moment: Moment) -> Run {
         let mut run = Run::new(moment.setup);
+        run.end = moment.actions.last().map_or(0, |action| action.at);
         run.actions = moment.actions;
         run.advance(moment.at);
         run
@@ -43,6 +44,11 @@ impl Run {
     pub fn moment(&self) -> Moment {
         let actions = self.actions[..self.done].to_vec();
         Moment { setup: self.setup.clone(), actions, at: self.world.now }
+    }
+
+    /// The current moment, along with the actions that are still ahead if the run was rewound.
+    pub fn moment_with_future(&self) -> Moment {
+        Moment { setup: self.setup.clone(), actions: self.actions.clone(), at: self.world.now }
     }
 
     /// When the next event or action happens, if there is one before the run ends.

@@ -59,8 +59,6 @@ pub struct ReplicaView {
     pub votes: BTreeSet<ReplicaID>,
     /// The replica to which it transfers its leadership.
     pub transferee: Option<ReplicaID>,
-    /// The index of the first entry of its leadership.
-    pub term_start: Option<Index>,
     /// The last entry that was compacted.
     pub base: LogId,
     /// The index of the first one of `entries`.
@@ -89,7 +87,6 @@ impl ReplicaView {
             leader: raft.leader,
             votes: BTreeSet::new(),
             transferee: None,
-            term_start: None,
             base: log.base,
             first: log.base.index + 1,
             entries: Vec::new(),
@@ -107,10 +104,9 @@ impl ReplicaView {
                 view.role = if *pre_vote { RoleView::PreCandidate } else { RoleView::Candidate };
                 view.votes = votes.clone();
             }
-            Role::Leader { transferee, since, .. } => {
+            Role::Leader { transferee, .. } => {
                 view.role = RoleView::Leader;
                 view.transferee = *transferee;
-                view.term_start = Some(*since);
             }
             // The view defaults to a follower.
             _ => {}

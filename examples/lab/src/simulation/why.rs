@@ -71,21 +71,35 @@ fn obstacles(world: &World, raft: &Replica, have: &BTreeSet<ReplicaID>) -> Vec<S
 
 fn why_no_leader(world: &World) -> Explanation {
     let works = |id| world.node(id).is_some_and(Node::is_working);
-    let reaches_quorum = |raft: &Replica| {
-        let is_linked = |id| [(raft.id, id), (id, raft.id)].map(|(from, to)| world.link(from, to));
-        let is_reached = |id| works(id) && !is_linked(id).contains(&LinkState::Cut);
-        raft.log.membership().reached_by_quorum(is_reached)
+    let reaches = |from, to| {
+        let links = [world.link(from, to), world.link(to, from)];
+        works(to) && !links.contains(&LinkState::Cut)
     };
-    let mut voters = world.running().filter(|raft| works(raft.id) && may_campaign(raft));
-    let summary = if !voters.any(reaches_quorum) {
-        "No voter can reach a quorum, so none can be elected."
+    // The voters that can reach a quorum, and whether any of them would also get its votes.
+    let mut connected = BTreeSet::new();
+    let mut can_elect = false;
+    for raft in world.running().filter(|raft| works(raft.id) && may_campaign(raft)) {
+        let members = raft.log.membership();
+        if members.reached_by_quorum(|id| reaches(raft.id, id)) {
+            connected.insert(raft.id);
+        }
+        let is_ahead =
+            |id| world.running().any(|it| it.id == id && it.log.last() > raft.log.last());
+        can_elect |= members.reached_by_quorum(|id| reaches(raft.id, id) && !is_ahead(id));
+    }
+    let summary = if connected.is_empty() {
+        "No voter can reach a quorum, so none can be elected.".into()
+    } else if !can_elect {
+        let logs = if connected.len() == 1 { "its log is" } else { "their logs are" };
+        let replicas = named("replica", &connected);
+        format!("Only {replicas} can reach a quorum, and {logs} too old to win an election.")
     } else if world.running().any(|raft| works(raft.id) && campaign_of(raft).is_some()) {
-        "An election is under way."
+        "An election is under way.".into()
     } else {
-        "All wait. When a voter's timer ends, and it has heard no leader, it campaigns."
+        "All wait. When a voter's timer ends, and it has heard no leader, it campaigns.".into()
     };
     let mut ids = BTreeSet::from_iter(world.nodes.iter().map(|node| node.id));
-    let mut text = [vec![summary.into()], stopped(world, &ids)].concat();
+    let mut text = [vec![summary], stopped(world, &ids)].concat();
     while let Some(id) = ids.pop_first() {
         text.extend(cut_links(world, id, &ids));
     }

@@ -361,6 +361,7 @@ impl World {
                 }
             }
             Action::Crash(id, _)
+            | Action::CancelCrash(id)
             | Action::Restart(id)
             | Action::Pause(id)
             | Action::Resume(id)
@@ -391,6 +392,20 @@ impl World {
         }
     }
 
+    /// Whether the leader would accept another member. We only ask it once for each new machine,
+    /// so a machine that it rejects stays outside the cluster.
+    pub fn can_add_machine(&self) -> bool {
+        let id = self.nodes.len() + 1;
+        let Some(leader) = self.leader() else { return false };
+        let Some(node) = self.node(leader.id) else { return false };
+        // A request that arrives during an fsync waits in the inbox, where Raft cannot see it.
+        let has_request = node.inbox.iter().any(|input| matches!(input, Input::Request(_)));
+        if id > MAX_MACHINES || node.is_paused || has_request {
+            return false;
+        }
+        leader.clone().request(add_learner(leader, id)).is_ok()
+    }
+
     fn add_machine(&mut self) {
         let id = self.nodes.len() + 1;
         if id > MAX_MACHINES {
@@ -400,13 +415,8 @@ impl World {
         node.start(self.now, &mut self.monitor);
         self.nodes.push(node);
         self.note(format!("Replica {id} starts. It is empty, and waits to be added."));
-        // A new replica starts as a learner, so that it can catch up before its vote counts.
-        let Some(raft) = self.leader() else { return };
-        let Membership { voters, learners, .. } = &**raft.log.membership();
-        let mut learners = learners.clone();
-        learners.insert(id);
-        let voters = voters.clone();
-        self.ask_leader(Request::ChangeMembers { voters, learners });
+        let Some(leader) = self.leader() else { return };
+        self.ask_leader(add_learner(leader, id));
     }
 
     fn set_link(&mut self, from: ReplicaID, to: ReplicaID, state: LinkState) {
@@ -452,6 +462,10 @@ impl World {
                 node.crash = Some(*point);
                 "will crash at its next fsync"
             }
+            Action::CancelCrash(_) => {
+                node.crash = None;
+                "will not crash after all"
+            }
             Action::Pause(_) => {
                 node.is_paused = true;
                 "is paused, and does nothing until it resumes"
@@ -468,4 +482,12 @@ impl World {
         };
         self.note(format!("Replica {id} {text}."));
     }
+}
+
+/// A new replica starts as a learner, so that it can catch up before its vote counts.
+fn add_learner(leader: &Replica, id: ReplicaID) -> Request {
+    let Membership { voters, learners, .. } = &**leader.log.membership();
+    let mut learners = learners.clone();
+    learners.insert(id);
+    Request::ChangeMembers { voters: voters.clone(), learners }
 }

@@ -49,6 +49,30 @@ fn why_is_there_no_leader() {
 }
 
 #[test]
+fn the_only_voter_that_reaches_a_quorum_may_be_too_far_behind() {
+    let moment = "5~1~~400001.cut.2.5~400002.cut.5.2~400003.write.2~1002207.crash.2\
+                  ~1002208.cut.1.3~1002210.cut.1.4~1002212.cut.3.4~@5000000";
+    let (_, view) = ask(&mut Lab::new(), json!({"do": "open", "moment": moment}));
+    let answer = answer_to(&view, "Why is there no leader?");
+    assert!(answer.contains("Only replica 5 can reach a quorum, and its log is"), "{answer}");
+}
+
+#[test]
+fn a_replica_can_only_be_added_once_the_previous_one_is_a_member() {
+    // After a write, the first request has to wait for the leader's fsync.
+    for moment in ["5~1~~400000.add~@400000", "5~1~~399999.write.2~400000.add~@400000"] {
+        let mut lab = Lab::new();
+        let (_, view) = ask(&mut lab, json!({"do": "open", "moment": moment}));
+        assert_eq!(view["can_add"], false, "{moment}");
+        advance_until(&mut lab, |view| view["can_add"] == true);
+        ask(&mut lab, json!({"do": "act", "action": "add"}));
+        let (_, view) = ask(&mut lab, json!({"do": "go", "to": 2_000_000}));
+        assert_eq!(view["machines"][6]["members"]["learners"], json!([6, 7]), "{moment}");
+        assert_eq!(view["can_add"], false, "there is no room for an eighth replica");
+    }
+}
+
+#[test]
 fn why_is_an_entry_not_committed() {
     let mut lab = Lab::new();
     let view = advance_until(&mut lab, |view| leader(view).is_some());

@@ -21,7 +21,7 @@ fn draw_action(random: &mut Xoshiro256PlusPlus) -> Action {
     let other = random.random_range(0..9);
     let number = random.random_range(0..400);
     let states = [LinkState::Works, LinkState::Slow, LinkState::Cut];
-    match random.random_range(0..18) {
+    match random.random_range(0..19) {
         0..=2 => Action::Write(id),
         3 => Action::Read(id),
         4 => Action::Crash(id, CrashPoint::Now),
@@ -36,6 +36,7 @@ fn draw_action(random: &mut Xoshiro256PlusPlus) -> Action {
         14 => Action::Lose(number),
         15 => Action::Deliver(number),
         16 => Action::AddMachine,
+        17 => Action::CancelCrash(id),
         _ if random.random() => Action::TransferLeadership(id),
         _ => {
             let mut draw = || (0..random.random_range(0..6)).map(|_| id.max(1)).collect();
@@ -142,12 +143,13 @@ fn an_action_replaces_what_came_later() {
 fn corrupt_links_are_refused() {
     let links = [
         "",
-        "x",
-        "5",
-        "2~1~",
-        "8~1~",
-        "5~x~",
-        "5~1~~write.1",
+        "x~@0",
+        "5~@0",
+        "2~1~~@0",
+        "8~1~~@0",
+        "5~x~~@0",
+        "5~1~~write.1~@0",
+        "5~1~~100.write.1",
         "5~1~~100.fly.1~@200",
         "5~1~~100.write~@200",
         "5~1~~200.write.1~100.write.1~@300",
