@@ -10,6 +10,38 @@ use std::io::ErrorKind;
 use std::path::Path;
 use test_support::fixtures;
 
+/// A group only writes these two once all its members can read them, so other fixtures lack them.
+#[test]
+fn the_compact_command_and_the_group_backup_of_every_release_are_read() {
+    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    enum Command {
+        Order { items: Vec<Item>, note: Option<String>, image: Vec<u8> },
+    }
+    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    struct Item {
+        cents: i64,
+        weight: f32,
+    }
+    let items = vec![Item { cents: -300, weight: 0.5 }, Item { cents: 7, weight: 2.0 }];
+    let command = Command::Order { items, note: Some("a gift".into()), image: vec![0, 255] };
+    let write = |dir: &Path| {
+        fs::write(dir.join("command"), little_raft_codec::encode_compact(&command).unwrap())
+            .unwrap();
+        let replica = alone::<Sum>(Config::for_tests(1));
+        replica.submit(42).wait().unwrap();
+        wait_until("the gate", || replica.may_write_compact());
+        replica.write_backup(dir.join("backup")).unwrap();
+    };
+    for dir in fixtures("behind-the-gate", write) {
+        let bytes = fs::read(dir.path().join("command")).unwrap();
+        assert_eq!(bytes[0], 3, "the compact format");
+        assert_eq!(little_raft_codec::decode::<Command>(&bytes, &[]).unwrap(), command);
+        let file = dir.path().join("backup");
+        assert!(fs::read(&file).unwrap().starts_with(b"little_raft_cluster backup 2\n"));
+        assert_eq!(backup::read::<Sum>(&file).unwrap().value, 42);
+    }
+}
+
 #[test]
 fn the_backup_of_every_release_is_read_unless_it_is_damaged_or_of_another_type() {
     for dir in fixtures("cluster-backup", |dir| {
