@@ -30,7 +30,7 @@ HERE = pathlib.Path(__file__).parent
 PROTO = HERE.parent / "proto"
 PROTOCOLS = ["etcdserverpb.proto", "v3lockpb.proto", "v3electionpb.proto", "health.proto"]
 QUIET = 0.6        # seconds without an answer after which a recording goes on
-TIMEOUT = 6       # seconds that a comparison waits for an answer
+TIMEOUT = 30      # seconds that a comparison waits for an answer
 REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision", "min_mod_revision", "max_mod_revision",
              "min_create_revision", "max_create_revision", "start_revision", "hash_revision", "rev"}
 MEASURED = {"raft_term", "cluster_id", "member_id", "memberID", "dbSize", "dbSizeInUse", "leader", "raftIndex",

@@ -173,10 +173,12 @@ fn survive_once(situation: Situation, seed: u64) -> Vec<&'static str> {
 
 #[test]
 fn a_laggard_catches_up_during_a_dispute_without_deciding_it_for_its_sender() {
-    let events = survive(Situation::Dispute, 6);
-    assert!(events.contains("recoveries that needed a choice"));
-    assert!(events.contains("disputes in which nobody answers"));
-    assert!(events.contains("rule: a dispute takes two digests that differ"));
+    let wanted = [
+        "recoveries that needed a choice",
+        "disputes in which nobody answers",
+        "rule: a dispute takes two digests that differ",
+    ];
+    survive_until(Situation::Dispute, 6, &wanted);
 }
 
 #[test]
