@@ -159,7 +159,9 @@ fn callers_do_not_wait_for_their_timeout_if_no_new_leader_appears() {
 fn the_callers_of_a_frozen_replica_do_not_wait_for_their_timeout() {
     let cluster = start(3, List::patient);
     let (leader, _) = roles(&cluster);
-    assert_eq!(cluster.with(leader, |list| list.callers.submit(7).wait()), Err(Error::Timeout));
+    let result = cluster.with(leader, |list| list.callers.submit(7).wait());
+    // The replica may still be ending an iteration, and then takes the write before it freezes.
+    assert!(matches!(result, Err(Error::Timeout | Error::OutcomeUnknown)), "{result:?}");
 }
 
 #[test]
