@@ -325,7 +325,8 @@ impl CallTracker {
     pub(super) fn on_read(&mut self, id: u64, state: ReadState, wakers: &mut Wakers) {
         self.run.has_answered_a_read = true;
         let Some(leader_state) = &mut self.run.leader_state else { return };
-        let Some((.., requests)) = leader_state.confirming.pop_front_if(|it| it.0 == id) else {
+        let is_this_read = |(oldest, ..): &mut (u64, _, _)| *oldest == id;
+        let Some((.., requests)) = leader_state.confirming.pop_front_if(is_this_read) else {
             return;
         };
         if state != ReadState::Ready {

@@ -222,7 +222,8 @@ impl<R, A> Callers<R, A> {
     /// clone of the receiver, because we detect that the replica has stopped when the receiver is
     /// dropped.
     pub fn notifications(&self) -> Receiver<()> {
-        self.tracker.with(|tracker, wakers| tracker.open(wakers).1)
+        let (_, notifications) = self.tracker.with(|tracker, wakers| tracker.open(wakers));
+        notifications
     }
 
     /// Resolves once this replica has applied every write that was done anywhere before this call.

@@ -437,7 +437,8 @@ impl Control {
         loop {
             let latest = self.latest.lock();
             let ids = latest.status.as_ref().map(|it| it.membership.members()).unwrap_or_default();
-            let release_of = |id| (self.address_of(id), latest.reports.release_of(id));
+            let name_of = |id| self.address_of(id).unwrap_or_else(|| Address::of(id));
+            let release_of = |id| (name_of(id), latest.reports.release_of(id));
             let members = Vec::from_iter(ids.into_iter().map(release_of));
             drop(latest);
             let result = check_release(&members, release, began);
@@ -448,12 +449,11 @@ impl Control {
         }
     }
 
-    /// The address of replica `id`, or its ID as text if we don't know the address.
-    fn address_of(&self, id: ReplicaID) -> Address {
+    fn address_of(&self, id: ReplicaID) -> Option<Address> {
         if id == self.mailbox.id() {
-            return self.mailbox.address.clone();
+            return Some(self.mailbox.address.clone());
         }
-        self.addresses.address_of(id).unwrap_or_else(|| Address::of(id))
+        self.addresses.address_of(id)
     }
 
     /// Makes the membership change that takes away the vote of `from`, which has handed the
@@ -594,7 +594,7 @@ impl Control {
     /// The address of the leader, if this replica is hearing from one. The network learns it from the
     /// leader's packets, so this also works for a leader that you have never configured here.
     pub fn leader(&self) -> Option<String> {
-        Some(self.address_of(self.leader_id()?).to_string())
+        Some(self.address_of(self.leader_id()?)?.to_string())
     }
 
     /// The ID of the [`leader`](Self::leader).
