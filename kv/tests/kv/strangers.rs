@@ -9,25 +9,15 @@ use crate::common::{
 use kv::config::{Config, Replicas};
 use kv::database::Database;
 use serde_json::json;
-use std::process::Command;
-use test_support::free_address;
+use test_support::{free_address, is_alone};
 
 /// The namespace's address beyond loopback. A connection to it also comes from it.
 const OUTSIDE: &str = "10.77.0.1";
-const MARK: &str = "KV_TEST_HAS_NAMESPACE";
 
-/// Runs the calling test again in a new namespace, and returns true once it has passed there.
-fn has_passed_in_a_namespace() -> bool {
-    if std::env::var_os(MARK).is_some() {
-        return false;
-    }
-    let script = format!("ip link set lo up && ip address add {OUTSIDE}/32 dev lo && exec \"$@\"");
-    let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--net", "sh", "-c", &script, "sh"]).env(MARK, "1");
-    command.arg(std::env::current_exe().unwrap());
-    let ran = finish(command.args(["--exact", std::thread::current().name().unwrap()]), b"");
-    assert!(ran.code == 0 && ran.out.contains("1 passed"), "{}{}", ran.out, ran.err);
-    true
+/// Whether the calling test is in a network namespace. If not, this runs it again in one.
+fn is_in_a_namespace() -> bool {
+    let script = format!("ip link set lo up; ip address add {OUTSIDE}/32 dev lo");
+    is_alone(&["unshare", "--map-root-user", "--net"], &script)
 }
 
 fn outside(address: &str) -> String {
@@ -49,7 +39,7 @@ async fn start_exposed(change: impl FnOnce(&mut Config)) -> (Cluster, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_client_port_is_closed_until_it_can_authenticate() {
-    if has_passed_in_a_namespace() {
+    if !is_in_a_namespace() {
         return;
     }
     let (cluster, remote) = start_exposed(|_| {}).await;
@@ -92,7 +82,7 @@ async fn the_client_port_is_closed_until_it_can_authenticate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_only_leaves_the_machine_in_clear_if_the_user_says_so() {
-    if has_passed_in_a_namespace() {
+    if !is_in_a_namespace() {
         return;
     }
     let root = Some(kv::api::sha256("secret"));
@@ -110,7 +100,7 @@ async fn a_token_only_leaves_the_machine_in_clear_if_the_user_says_so() {
 
 #[tokio::test]
 async fn every_raft_port_beyond_loopback_needs_a_secret_except_under_etcds_flags() {
-    if has_passed_in_a_namespace() {
+    if !is_in_a_namespace() {
         return;
     }
     let dir = test_support::dir_in_memory();

@@ -6,7 +6,7 @@ mod tutorial;
 mod waiting;
 
 pub use fixtures::{fixtures, fixtures_by_release};
-pub use process::{Process, example};
+pub use process::{Process, example, is_alone};
 pub use tutorial::{code_blocks, follow};
 pub use waiting::{DEADLINE, SetOnDrop, insist, wait_for, wait_until, wait_until_eq};
 

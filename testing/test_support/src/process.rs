@@ -1,9 +1,9 @@
 //! The processes that a test starts.
 
-use std::env;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::{env, thread};
 
 /// A child process that is killed without warning when this is dropped, so that it does not outlive
 /// a test that fails.
@@ -82,4 +82,27 @@ pub fn example(name: &str) -> PathBuf {
     let path = dir.join(name).with_extension(env::consts::EXE_EXTENSION);
     assert!(path.exists(), "build the example `{name}` first, with `cargo build --examples`");
     path
+}
+
+/// Whether the calling test has its process to itself. If not, this runs the test again in a new
+/// process, and the caller should return.
+///
+/// `launcher` is a command such as `unshare --net`, or empty. It starts a shell, which runs `script`
+/// and then the test.
+///
+/// # Panics
+/// If the test fails in the new process.
+#[track_caller]
+pub fn is_alone(launcher: &[&str], script: &str) -> bool {
+    const ALONE: &str = "LITTLE_RAFT_TEST_IS_ALONE";
+    if env::var_os(ALONE).is_some() {
+        return true;
+    }
+    let mut child = Command::new("env");
+    child.args(launcher).args(["sh", "-ec", &format!("{script}\nexec \"$0\" \"$@\"")]);
+    child.arg(env::current_exe().unwrap()).args(["--exact", thread::current().name().unwrap()]);
+    let output = child.env(ALONE, "").output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && text.contains(" 1 passed"), "{text}");
+    false
 }

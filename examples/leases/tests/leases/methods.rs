@@ -10,13 +10,15 @@ use std::thread;
 use test_support::{DEADLINE, free_address, wait_until};
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-pub struct Sum(u64);
+pub struct Sum {
+    total: u64,
+}
 
 #[replicated]
 impl Sum {
     pub fn add(&mut self, amount: u64) -> u64 {
-        self.0 += amount;
-        self.0
+        self.total += amount;
+        self.total
     }
 }
 

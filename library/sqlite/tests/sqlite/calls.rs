@@ -147,7 +147,7 @@ fn a_damaged_file_yields_no_snapshot_and_stops_the_node_even_if_the_method_ignor
 #[test]
 fn a_full_disk_stops_the_node_even_if_the_method_ignores_errors() {
     let Some(dir) = env::var_os(DISK) else {
-        return rerun_on_small_disk("a_full_disk_stops", 1, "");
+        return rerun_on_small_disk(1, "");
     };
     let mut state = Sql { db: macros::open(Path::new(&dir), &["CREATE TABLE t (a)"]).unwrap() };
     // The value must be larger than SQLite's cache, or nothing is written before a checkpoint.
@@ -181,11 +181,7 @@ impl LargeTimer {
 #[test]
 fn a_full_temporary_disk_fails_a_read_but_never_skips_a_timer() {
     if env::var_os(DISK).is_none() {
-        return rerun_on_small_disk(
-            "a_full_temporary",
-            1,
-            &format!("export SQLITE_TMPDIR=${DISK}"),
-        );
+        return rerun_on_small_disk(1, &format!("export SQLITE_TMPDIR=${DISK}"));
     }
     let mut state = LargeTimer { db: Database::in_memory(MIGRATIONS).unwrap() };
     assert_eq!(state.count().unwrap_err().kind(), ErrorKind::TooBig);
@@ -203,7 +199,7 @@ fn a_large_call_needs_no_temporary_directory() {
         done
         cd /tmp";
     let Some(dir) = env::var_os(DISK) else {
-        return rerun_on_small_disk("a_large_call_needs_no", 1, MAKE_READ_ONLY);
+        return rerun_on_small_disk(1, MAKE_READ_ONLY);
     };
     let mut state = Sql { db: macros::open(Path::new(&dir), &["CREATE TABLE t (a)"]).unwrap() };
     state.run(statements("INSERT INTO t VALUES (zeroblob(200000))")).unwrap();

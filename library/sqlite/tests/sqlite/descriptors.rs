@@ -5,31 +5,15 @@ use little_raft_cluster::backup;
 use little_raft_methods::{Error, ServiceStore, replicated};
 use little_raft_sqlite::{Database, Result};
 use std::fs::File;
-use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
-use std::{env, iter, thread};
-use test_support::wait_until;
+use std::{iter, thread};
+use test_support::{is_alone, wait_until};
 
 static CLIENTS: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
 fn take_all_descriptors() {
     CLIENTS.lock().unwrap().extend(iter::from_fn(|| File::open("/dev/null").ok()));
-}
-
-/// Whether this process runs nothing but `test`, with few descriptors. If not, this starts one that
-/// does.
-fn is_alone(test: &str) -> bool {
-    const ALONE: &str = "LITTLE_RAFT_FEW_DESCRIPTORS";
-    if env::var_os(ALONE).is_some() {
-        return true;
-    }
-    let mut child = Command::new("sh");
-    child.args(["-c", r#"ulimit -n 200 && exec "$0" "$@""#]).arg(env::current_exe().unwrap());
-    let output = child.arg(test).env(ALONE, "").output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains(" 1 passed"), "{output:?}");
-    false
 }
 
 struct Blobs {
@@ -73,7 +57,7 @@ fn impatient_cluster() -> Cluster {
 
 #[test]
 fn a_large_write_waits_for_a_descriptor() {
-    if !is_alone("a_large_write_waits_for_a_descriptor") {
+    if !is_alone(&[], "ulimit -n 200") {
         return;
     }
     let cluster = impatient_cluster();
@@ -87,7 +71,7 @@ fn a_large_write_waits_for_a_descriptor() {
 
 #[test]
 fn a_stop_keeps_its_deadline_while_sqlite_waits_for_a_descriptor() {
-    if !is_alone("a_stop_keeps_its_deadline_while_sqlite_waits_for_a_descriptor") {
+    if !is_alone(&[], "ulimit -n 200") {
         return;
     }
     let mut cluster = impatient_cluster();
@@ -113,7 +97,7 @@ fn a_restore_waits_for_each_of_its_descriptors() {
     /// How long each shortage lasts. The test passes with any value, but a longer one is more likely
     /// to catch a step that does not wait.
     const SHORTAGE: Duration = Duration::from_millis(50);
-    if !is_alone("a_restore_waits_for_each_of_its_descriptors") {
+    if !is_alone(&[], "ulimit -n 200") {
         return;
     }
     let cluster = Cluster::new(1);

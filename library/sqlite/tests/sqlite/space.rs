@@ -17,32 +17,25 @@ const MIB: u64 = 1 << 20;
 /// The environment variable that names the disk of a test in its own mount namespace.
 pub const DISK: &str = "LITTLE_RAFT_SMALL_DISK";
 
-/// Starts a test again in a mount namespace, with a disk of this many MiB at [`DISK`], after this
-/// shell script.
-pub fn rerun_on_small_disk(test: &str, mebibytes: u64, script: &str) {
-    let unshare = || {
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--mount"]);
-        command
-    };
-    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
+/// Runs the calling test again in a mount namespace, with a disk of this many MiB at [`DISK`], after
+/// this shell script.
+pub fn rerun_on_small_disk(mebibytes: u64, script: &str) {
+    let unshare = ["unshare", "--map-root-user", "--mount"];
+    if !Command::new("env").args(unshare).arg("true").status().is_ok_and(|it| it.success()) {
         return test_support::skip("`unshare` cannot create a mount namespace");
     }
     let dir = TempDir::new().unwrap();
+    let setting = format!("{DISK}={}", dir.path().display());
     let mount = format!("mount -t tmpfs -o size={mebibytes}m none ${DISK}");
-    let script = format!("{mount}\n{script}\nexec \"$0\" \"$@\"");
-    let mut child = unshare();
-    child.args(["sh", "-ec", &script]).arg(env::current_exe().unwrap()).arg(test);
-    let output = child.env(DISK, dir.path()).output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains(" 1 passed"), "{output:?}");
+    let launcher = [&[setting.as_str()], unshare.as_slice()].concat();
+    test_support::is_alone(&launcher, &format!("{mount}\n{script}"));
 }
 
 /// Whether the test's temporary directories are on a small disk. If not, this runs it again on one.
-fn is_on_small_disk(test: &str, mebibytes: u64) -> bool {
+fn is_on_small_disk(mebibytes: u64) -> bool {
     let is_rerun = env::var_os(DISK).is_some();
     if !is_rerun {
-        rerun_on_small_disk(test, mebibytes, &format!("export TMPDIR=${DISK}"));
+        rerun_on_small_disk(mebibytes, &format!("export TMPDIR=${DISK}"));
     }
     is_rerun
 }
@@ -75,7 +68,7 @@ fn size_of(file: &Path) -> u64 {
 /// to move the newer row.
 #[test]
 fn freeing_space_needs_no_space_in_proportion_to_what_is_freed() {
-    if !is_on_small_disk("freeing_space_needs_no_space", 300) {
+    if !is_on_small_disk(300) {
         return;
     }
     const SCHEMA: &str = "CREATE TABLE junk (a); CREATE TABLE kept (a)";
@@ -124,7 +117,7 @@ fn write(node: &Replicated<Sql>, sql: &str) {
 
 #[test]
 fn an_idle_node_on_a_nearly_full_disk_gives_back_the_space_of_deleted_rows() {
-    if !is_on_small_disk("an_idle_node_on_a_nearly_full_disk", 200) {
+    if !is_on_small_disk(200) {
         return;
     }
     let mut cluster = Cluster::new(1);
@@ -140,7 +133,7 @@ fn an_idle_node_on_a_nearly_full_disk_gives_back_the_space_of_deleted_rows() {
 
 #[test]
 fn scattered_rows_can_be_deleted_a_thousand_at_a_time_on_a_tight_disk() {
-    if !is_on_small_disk("scattered_rows_can_be_deleted", 200) {
+    if !is_on_small_disk(200) {
         return;
     }
     let mut cluster = Cluster::new(1);
@@ -165,7 +158,7 @@ fn scattered_rows_can_be_deleted_a_thousand_at_a_time_on_a_tight_disk() {
 
 #[test]
 fn a_write_that_fills_the_disk_does_not_also_fill_the_memory() {
-    if !is_on_small_disk("a_write_that_fills_the_disk_does_not", 40) {
+    if !is_on_small_disk(40) {
         return;
     }
     let cluster = Cluster::new(1);
@@ -182,7 +175,7 @@ fn a_write_that_fills_the_disk_does_not_also_fill_the_memory() {
 
 #[test]
 fn a_backup_has_room_unless_the_node_warns() {
-    if !is_on_small_disk("a_backup_has_room_unless", 300) {
+    if !is_on_small_disk(300) {
         return;
     }
     let cluster = Cluster::new(1);
@@ -206,7 +199,7 @@ fn a_backup_has_room_unless_the_node_warns() {
 
 #[test]
 fn a_migration_that_fills_the_disk_does_not_blame_the_data() {
-    if !is_on_small_disk("a_migration_that_fills_the_disk", 8) {
+    if !is_on_small_disk(8) {
         return;
     }
     let mut replica =

@@ -303,12 +303,8 @@ fn a_full_text_index_leaves_no_writes_for_the_next_call() {
 fn a_full_text_index_with_too_many_segments_is_not_mistaken_for_a_full_disk() {
     // We blame the disk if SQLite's memory grows by much while we repeat the write. SQLite counts its
     // memory for the whole process, so the tests with huge values must not run beside this one.
-    const ALONE: &str = "LITTLE_RAFT_ALONE";
-    if std::env::var_os(ALONE).is_none() {
-        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let output = child.arg("with_too_many_segments").env(ALONE, "").output().unwrap();
-        let text = String::from_utf8_lossy(&output.stdout);
-        return assert!(output.status.success() && text.contains(" 1 passed"), "{output:?}");
+    if !test_support::is_alone(&[], "") {
+        return;
     }
     let mut replica = Replica::new(&["CREATE VIRTUAL TABLE words USING fts5 (text);
         CREATE VIRTUAL TABLE terms USING fts5vocab (words, row);
