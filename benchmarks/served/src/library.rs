@@ -302,9 +302,10 @@ fn distant_quorum(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
         Setup { delay: Some(Duration::from_millis(50)), ..Setup::default() }.start(dir)?;
     for (clients, in_flight) in [(1, 1), (16, 1), (16, 16)] {
         let writes = run("write", &Load { clients, in_flight, duration: DURATION })?;
-        let figure =
-            format!("median latency at {clients} × {in_flight} with round trips of 100 ms, ms");
-        add(&figure, milliseconds(writes.median));
+        for (figure, latency) in [("median", writes.median), ("p99", writes.p99)] {
+            let load = format!("{clients} × {in_flight} with round trips of 100 ms");
+            add(&format!("{figure} latency at {load}, ms"), milliseconds(latency));
+        }
     }
     Ok(())
 }
