@@ -49,7 +49,7 @@ pub(super) enum Fate {
     /// The existing backup is kept under another name. It may be from the group that ours was
     /// restored from, so the nightly backup job must not fail. But we cannot replace it either,
     /// because it may have data that our group lacks.
-    Renamed,
+    Copied,
     /// The existing backup stays, and the new backup fails.
     Kept,
 }
@@ -116,7 +116,7 @@ impl BackupInfo {
 
     /// Decides what happens to the `earlier` backup at our path. We only replace it if it is
     /// certain to be from our own group. Whether our group was restored from the earlier one is
-    /// only a guess, so that guess merely decides between `Renamed` and `Kept`, which lose no data.
+    /// only a guess, so that guess merely decides between `Copied` and `Kept`, which lose no data.
     pub(super) fn fate_of(&self, earlier: &BackupInfo) -> Fate {
         // Different groups can have the same abridged ID if they were restored.
         let is_ambiguous = matches!(
@@ -127,7 +127,7 @@ impl BackupInfo {
             return Fate::Replaced;
         }
         let Some((own, other)) = self.origin.abridged().zip(earlier.origin.abridged()) else {
-            return Fate::Renamed;
+            return Fate::Copied;
         };
         let are_whole =
             matches!((self.origin, earlier.origin), (Origin::Whole(_), Origin::Whole(_)));
@@ -138,7 +138,7 @@ impl BackupInfo {
         };
         let is_predecessors =
             is_from_before_restore && own.may_descend_from(other, earlier.taken_at);
-        if is_from_before_upgrade || is_predecessors { Fate::Renamed } else { Fate::Kept }
+        if is_from_before_upgrade || is_predecessors { Fate::Copied } else { Fate::Kept }
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
@@ -179,7 +179,7 @@ fn unframe<F: DeserializeOwned>(format: u8, bytes: &[u8]) -> Option<(F, &[u8])> 
 
 #[cfg(test)]
 mod tests {
-    use super::Fate::{Kept, Renamed, Replaced};
+    use super::Fate::{Copied, Kept, Replaced};
     use super::*;
 
     /// An arbitrary day in 2027. The tests count seconds from there.
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_groups_own_backup_is_replaced_and_only_a_predecessors_is_renamed() {
+    fn only_a_groups_own_backup_is_replaced_and_only_a_predecessors_is_copied() {
         let new = |group| Origin::of(group, true);
         let old = |group| Origin::of(group, false);
         let production = created(0);
@@ -214,13 +214,13 @@ mod tests {
         for (case, own, earlier, taken_at, fate) in [
             ("the same group", new(staging), new(staging), 300, Replaced),
             ("during an upgrade", old(production), old(production), 300, Replaced),
-            ("a restored group during an upgrade", old(staging), old(staging), 300, Renamed),
-            ("after an upgrade", new(production), old(production), 300, Renamed),
-            ("a restored group after an upgrade", new(staging), old(staging), 300, Renamed),
-            ("after an upgrade from 0.3", new(production), Origin::Unknown, 300, Renamed),
-            ("after a restore", new(staging), new(production), 100, Renamed),
-            ("after a restore of an old backup", new(staging), old(production), 100, Renamed),
-            ("after a restore of unknown data", new(orphan), new(production), 100, Renamed),
+            ("a restored group during an upgrade", old(staging), old(staging), 300, Copied),
+            ("after an upgrade", new(production), old(production), 300, Copied),
+            ("a restored group after an upgrade", new(staging), old(staging), 300, Copied),
+            ("after an upgrade from 0.3", new(production), Origin::Unknown, 300, Copied),
+            ("after a restore", new(staging), new(production), 100, Copied),
+            ("after a restore of an old backup", new(staging), old(production), 100, Copied),
+            ("after a restore of unknown data", new(orphan), new(production), 100, Copied),
             ("newer than the restore", new(staging), new(production), 300, Kept),
             ("newer than the restore, and old", new(staging), old(production), 300, Kept),
             ("newer than a restore of unknown data", new(orphan), new(production), 300, Kept),
@@ -228,7 +228,7 @@ mod tests {
             ("a successor's", new(production), new(staging), 300, Kept),
             ("unrelated", new(staging), new(stranger), 100, Kept),
             ("a group that was created by mistake", new(stranger), old(production), 0, Kept),
-            ("no group", Origin::Unknown, new(production), 100, Renamed),
+            ("no group", Origin::Unknown, new(production), 100, Copied),
             ("no group either", Origin::Unknown, Origin::Unknown, 100, Replaced),
         ] {
             assert_eq!(backup(own, 400).fate_of(&backup(earlier, taken_at)), fate, "{case}");

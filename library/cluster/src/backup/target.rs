@@ -100,16 +100,16 @@ impl BackupTarget {
         finish().map_err(|error| self.explain(error))
     }
 
-    /// Deals with the `earlier` backup at our path: leaves it to be replaced, renames it, or fails.
+    /// Deals with the `earlier` backup at our path: leaves it to be replaced, copies it, or fails.
     /// `earlier` is `None` if we cannot read its header.
     fn make_way(&self, earlier: Option<BackupInfo>) -> io::Result<()> {
         // We read our own header back, because another process may have written it.
         let mut file = self.file.try_clone()?;
         file.rewind()?;
         let own = BackupInfo::decode(&read_header(&mut file)?).map(|(header, _)| header);
-        match own.zip(earlier).map_or(Fate::Renamed, |(own, earlier)| own.fate_of(&earlier)) {
+        match own.zip(earlier).map_or(Fate::Copied, |(own, earlier)| own.fate_of(&earlier)) {
             Fate::Replaced => Ok(()),
-            Fate::Renamed => self.rename_earlier(earlier.map_or_else(unix_time, |it| it.taken_at)),
+            Fate::Copied => self.copy_earlier(earlier.map_or_else(unix_time, |it| it.taken_at)),
             Fate::Kept => Err(io::Error::new(
                 ErrorKind::AlreadyExists,
                 "a backup of another group has this name. If this group was created by mistake, \
@@ -118,12 +118,16 @@ impl BackupTarget {
         }
     }
 
-    fn rename_earlier(&self, taken_at: Duration) -> io::Result<()> {
+    /// Keeps the earlier backup under another name. If we renamed it, a crash could leave no backup
+    /// at our path, and many network shares have no hard links.
+    fn copy_earlier(&self, taken_at: Duration) -> io::Result<()> {
         let mut names = (taken_at.as_secs()..=u64::MAX)
             .map(|second| self.path.with_added_extension(format!("kept-{second}")));
         let name =
             names.find(|name| files().metadata(name).is_err()).ok_or(ErrorKind::AlreadyExists)?;
-        files().rename(&self.path, &name)?;
+        let mut copy = BackupTarget::create(&name)?;
+        io::copy(&mut files().open(&self.path, Access::Read)?, &mut copy.file)?;
+        copy.finish()?;
         log::info!(target: BACKUPS, "an earlier backup is kept as {}", name.display());
         Ok(())
     }
