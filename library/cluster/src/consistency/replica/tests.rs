@@ -126,6 +126,20 @@ fn a_dispute_outlasts_a_round_that_somebody_has_skipped() {
 }
 
 #[test]
+fn a_replica_that_has_skipped_a_disputed_round_asks_for_another_at_once_but_only_once() {
+    let now = Instant::now();
+    let mut verifier = unverified();
+    round(&mut verifier, 9, Finding::Agreed(5));
+    for (round, request) in [(11, Some(Urgency::Now)), (13, None)] {
+        verifier.on_entry(round);
+        verifier.on_round(Purpose::Round, Hashing::Direct, false, LoggedRounds::default());
+        verifier.on_own_digest(round, DigestOutcome::Skipped, now);
+        verifier.on_result(CheckResult { round, finding: Finding::Disputed, ..AGREED }, now);
+        assert_eq!(verifier.take_request(now, 1), request);
+    }
+}
+
+#[test]
 fn a_replica_that_cannot_be_compared_or_outvoted_never_waits() {
     let mut sole_voter = unverified();
     sole_voter.on_group(true, false);
