@@ -2,7 +2,7 @@
 //! that the damage is real, and that old entries replay as they did.
 
 use crate::replicas::{Migrations, Replica, Replicas, statements};
-use little_raft_sqlite::rusqlite::Connection;
+use little_raft_sqlite::rusqlite::{self, Connection};
 use little_raft_sqlite::{Database, macros};
 
 /// A draft, which was copied from the final document.
@@ -149,7 +149,9 @@ fn an_index_that_depends_on_a_json_call_in_any_way_is_refused() {
         let mut replicas = Replicas::new(both).with_rules(2);
         replicas.migrate(2).unwrap();
         replicas.call("INSERT INTO t (a) VALUES (json('[1]'))");
-        assert!(is_damaged(&replicas.steady), "{schema}");
+        // Before 3.55, SQLite keeps this partial index intact.
+        let is_spared = index.contains("WHERE") && rusqlite::version_number() < 3_055_000;
+        assert_eq!(is_damaged(&replicas.steady), !is_spared, "{schema}");
 
         let error = Replicas::new(both).with_rules(3).migrate(2).expect_err(&schema);
         assert!(error.contains("would lose rows"), "{error}");
